@@ -35,6 +35,8 @@ NAVIGATION = {
     "What if the data must stay where it is?": [
         "federated",
         "studies",
+        "formulas",
+        "survival",
         "sites",
         "own-training",
         "vertical",

@@ -88,6 +88,7 @@ def _files() -> list[tuple[str, str, str]]:
             "the largest visible sheet, or `sheet`; numbers and dates as they are stored",
         ),
         ("table", _suffixes((".parquet", ".pq")), "its columns and their types"),
+        ("table", _suffixes((".dta", ".sav", ".zsav", ".sas7bdat", ".xpt")), "with labels; needs the extra `studies`"),
         ("encoding", ", ".join(_ENCODINGS), "it is written"),
         ("encoding", "any other", f"Windows-1252, with a note ({guessed}), or as `encoding` says, such as `cp1250`"),
         (

@@ -322,6 +322,11 @@ class StudySettings(_Settings):
         times: The grid of Kaplan-Meier curves, in the unit of the task's `time`; empty: chosen from the data.
         curves_by: A column of categories, each of which gets a Kaplan-Meier curve.
         units: The units that the report names, by column, such as `{age = "year"}`. Nothing is converted.
+        describe_by: A column of categories, such as the treatment arm, by which a regression's cohort is also
+            described.
+        medians: The numeric columns whose medians and quartiles a regression's cohort table has; true for all.
+        unadjusted: Whether each predictor of a regression is also fitted alone.
+        risk_at: The times at which Cox regression estimates absolute risks, which it then also predicts.
     """
 
     folds: int = Field(default=0, ge=0, le=20)
@@ -331,6 +336,26 @@ class StudySettings(_Settings):
     times: tuple[float, ...] = ()
     curves_by: str = ""
     units: dict[str, str] = Field(default_factory=dict)
+    describe_by: str | None = None
+    medians: bool | tuple[str, ...] | None = None
+    unadjusted: bool | None = None
+    risk_at: tuple[float, ...] | None = None
+
+    @model_validator(mode="after")
+    def _require_valid_tables(self) -> Self:
+        """Check that `risk_at` ascends, and that the cohort's table is not configured with `describe` off."""
+        times = self.risk_at or ()
+        if len(times) > 10 or not all(a < b for a, b in pairwise([0, *times, float("inf")])):
+            raise RecipeError(
+                f"`risk_at` in [study] must be up to 10 ascending times after 0; got {str(list(times))[:100]}",
+                "risk_at = [365, 730], in the unit of the task's `time`",
+            )
+        if self.describe is False and (self.describe_by or self.medians):
+            raise RecipeError(
+                "`describe_by` and `medians` in [study] are for the cohort's table, which `describe = false` turns off",
+                "remove them, or `describe`",
+            )
+        return self
 
     @model_validator(mode="after")
     def _require_several_folds(self) -> Self:

@@ -27,14 +27,18 @@ from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
+from quorate.statistics._details import OLD_SITES, Details
+from quorate.statistics._log_rank import describe_test
 from quorate.statistics._screening.notes import NOT_SCREENED, list_notes
 from quorate.statistics._screening.procedure import Screening, screen
 from quorate.statistics._screening.scope import Scope
+from quorate.statistics._screening.ungrouped import leave_out_ungrouped
+from quorate.statistics._selection import count_exclusions
 from quorate.statistics.cohort import Description
 from quorate.statistics.regression.fit import Fit, FittedModel, fit_regression
 from quorate.statistics.regression.plan import list_models, plan_regression, read_settings
 from quorate.statistics.regression.validation import list_schemes, validate
-from quorate.statistics.regression.weights import compute_parameters
+from quorate.statistics.regression.weights import _compute_shift, compute_parameters
 from quorate.statistics.results import Validation
 from quorate.tasks.columns.encoding import Feature
 from quorate.training.training import Training
@@ -51,6 +55,7 @@ class FittedStudy(NamedTuple):
         notes: Sentences on sites that are left out, and on results that are missing.
         warnings: Sentences on predictors that were merged or dropped to protect a few people.
         min_cell: The strictest `min_cell` of the recipe and the sites; None: the recipe's.
+        details: The checks of the data, tests, risks and unadjusted estimates.
     """
 
     parameters: Tensor
@@ -60,6 +65,7 @@ class FittedStudy(NamedTuple):
     notes: Sequence[str]
     warnings: Sequence[str] = ()
     min_cell: int | None = None
+    details: Details | None = None
 
 
 def _plan(
@@ -137,9 +143,12 @@ async def regression(
     rounds = StatisticsRounds(server, statistics, exchange, patience=patience, least=cohort, gathering=gathering)
     widths = [Feature.model_validate(each).width for each in training.task.settled["features"][:-1]]
 
-    def to_parameters(model: FittedModel) -> Tensor:
+    def to_parameters(model: FittedModel, details: Details | None = None) -> Tensor:
         """Convert a fitted regression into the flat parameters (d,) of the task's model."""
-        return torch.from_numpy(compute_parameters(model, widths)).to(initial)
+        baseline = torch.zeros(len(study.risk_at or ()), dtype=torch.float64)
+        if details is not None and details.risks is not None:
+            baseline = torch.from_numpy(details.risks.baseline) * math.exp(-_compute_shift(model))
+        return torch.cat([torch.from_numpy(compute_parameters(model, widths)), baseline]).to(initial)
 
     def commit(model: FittedModel) -> None:
         """Commit a round of the fit, with the negative objective per row as its loss."""
@@ -160,24 +169,36 @@ async def regression(
     screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
     if await rounds.can_screen():
         screening = await rounds.run(screen(scope, study.min_cell))
+    if rounds._has_details:
+        screening = await rounds.run(leave_out_ungrouped(screening, study))
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
     design = replace(design, recoding=recoding)
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
+    details = Details(fit)
+    if rounds._has_details:
+        for step in details.list_steps(screening, study):
+            await run_unless_withheld(step)
+    else:
+        details.notes.append(OLD_SITES)
     description = None
     if study.describe is not False:
-        description = await run_unless_withheld(screening.describe_cohort(study))
+        test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
+        description = await run_unless_withheld(screening.describe_cohort(study, test))
+    if description is not None and schema._criteria and rounds._has_details:
+        details.exclusions = await run_unless_withheld(count_exclusions(schema, description.cohort)) or ()
 
     schemes = list_schemes(design, models, has_test_rows=fit.count("test_rows") > 0)
     if recoding is not None and not recoding.has_folds:
         schemes = [each for each in schemes if each.kind != "cross_validation"]
     validations = [await run_unless_withheld(screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
-    notes = [*rounds.notes, *missing]
+    notes = [*rounds.notes, *missing, *details.notes]
     if recoding is not None:
         notes += list_notes(schema, recoding)
-    return FittedStudy(to_parameters(fit.model), fit, description, found, notes, screening.warnings, min_cell)
+    parameters = to_parameters(fit.model, details)
+    return FittedStudy(parameters, details.fit, description, found, notes, screening.warnings, min_cell, details)
 
 
 regression.given = frozenset({"study"})  # type: ignore[attr-defined]  # no key of [program]

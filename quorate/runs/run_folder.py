@@ -23,6 +23,11 @@ Files:
     rounds.jsonl: the clients of each round of a federation; see `quorate.federated.round_log`.
     clients.json: each client's metrics at the end of a federation; see `quorate.federated.validation.comparison`.
     coefficients.csv: the terms of a regression, with estimate, standard error, 95 % interval and p-value.
+    unadjusted.csv: the same for each predictor alone.
+    tests.csv: a regression's tests of whole terms and of proportional hazards, and the log-rank test.
+    risks.csv: the absolute risks of a typical person, by time and site.
+    exclusions.csv: the number of rows that each criterion has removed.
+    cohort_by_group.csv: the cohort's table by the categories of `describe_by`.
     folds/: the parameters of the models that [study] has trained without a fold or a site; see
         `quorate.runs.validation.fold_files`.
     privacy.jsonl: the privacy budget that clients have spent; see `quorate.privacy.differential.ledger`.

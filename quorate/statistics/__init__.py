@@ -18,6 +18,7 @@ from quorate.tasks.records import Floats, Records
 
 if TYPE_CHECKING:
     from quorate.privacy.secure_aggregation import Participant
+    from quorate.tasks._table_facts import TableFacts
 
 T = TypeVar("T")
 
@@ -78,6 +79,7 @@ class Site:
     predict_alone: Callable[[Records], Floats] | None = None
     get_participant: Callable[[], Participant] | None = None
     read_unfiltered: Callable[[], Records] | None = None
+    _read_facts: Callable[[], TableFacts] | None = None
 
 
 class Contribution(NamedTuple):

@@ -6,14 +6,17 @@ the curves one or two more. `quorate.statistics.suppression` explains what is wi
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
 
 from quorate.core.settings import StudySettings
-from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, survival
+from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, _late_entry, survival
+from quorate.statistics._base import Renamed, add_prefix
+from quorate.statistics._cohort_groups import PREFIX, Grouping, find_grouping
+from quorate.statistics._quartiles import CountsBelow, choose_variables, find_quartiles
 from quorate.statistics.cohort_counts import LEFT_OUT, MOST_OUTCOMES, CohortCells, CohortSums, Layout
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask, reveals_small_count, round_coarsely, withhold_means
@@ -42,14 +45,32 @@ def build_statistics(schema: Schema, settings: StudySettings, sites: int) -> lis
     """
     layout = Layout(schema)
     table: list[Statistic] = [CohortSums(layout, settings.min_cell), CohortCells(layout, settings.min_cell, sites)]
+    with_medians = choose_variables(layout, settings)
+    if with_medians:
+        table.append(CountsBelow(layout, with_medians))
+    grouping = find_grouping(schema, settings)
+    if grouping is not None:
+        table.append(Renamed(CohortSums(grouping.layout, settings.min_cell), PREFIX, grouping.view))
+        table.append(Renamed(CountsBelow(grouping.layout, tuple(filter(None, with_medians))), PREFIX, grouping.view))
+    if schema.entry is not None and survival.has_curves(schema):
+        table.append(_late_entry.EntryCounts(schema, settings))
     return table + survival.build_statistics(schema, settings)
 
 
-def describe(schema: Schema, settings: StudySettings, sites: int, *, has_rules: bool = False) -> Procedure[Description]:
+def _list_groups(schema: Schema, settings: StudySettings) -> tuple[int, ...]:
+    """Return the indices of the predictors by which the curves or a table are divided."""
+    named = {"curves_by": settings.curves_by, "describe_by": settings.describe_by}
+    return tuple(survival._find_categories(schema, name, setting) for setting, name in named.items() if name)
+
+
+def describe(
+    schema: Schema, settings: StudySettings, sites: int, *, has_rules: bool = False, _test: str = ""
+) -> Procedure[Description]:
     """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
 
     Args:
         has_rules: Whether a site has rules, and so coarsens its part of the curves.
+        _test: A sentence on the exact log-rank test, if the study has one.
     """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
@@ -60,15 +81,24 @@ def describe(schema: Schema, settings: StudySettings, sites: int, *, has_rules: 
     by_site = _Columns(*(np.stack([own.by_site[each][name] for each in numbers]) for name in _Columns._fields))
     overall = _withhold_pooled(layout, rule, pooled, plan, by_site)
     columns = _Columns(*(np.concatenate(both) for both in zip(overall, by_site, strict=True)))
+    quartiles = yield from find_quartiles(layout, choose_variables(layout, settings), settings.min_cell)
+    notes = list(_list_notes(layout, settings.min_cell, columns, pooled.rows[0] > 0))
+    if quartiles and has_rules and settings.min_cell > 1:
+        notes.append("Medians and quartiles are approximate: sites with rules count the values of groups of people.")
+    grouping = find_grouping(schema, settings)
+    by_group = None
+    if grouping is not None:
+        by_group = yield from _describe_groups(grouping, rule, plan, by_site, quartiles)
     cohort = Cohort(
         columns=(
             CohortColumn(),
             *(CohortColumn(outcome=each) for each in layout.outcomes),
             *(CohortColumn(site=each) for each in numbers),
         ),
-        rows=tuple(_list_rows(layout, columns, pooled.rows[0] > 0)),
+        rows=tuple(_list_rows(layout, columns, pooled, quartiles)),
         min_cell=settings.min_cell,
-        notes=tuple(_list_notes(layout, settings.min_cell, columns, pooled.rows[0] > 0)),
+        notes=tuple(notes),
+        by_group=by_group,
     )
     if not survival.has_curves(schema):
         return Description(cohort, ())
@@ -80,7 +110,55 @@ def describe(schema: Schema, settings: StudySettings, sites: int, *, has_rules: 
         group_totals=np.ones(1, dtype=bool) if groups is None else np.isfinite(overall.rows[0, groups]),
         group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
-    return Description(cohort, (yield from survival.estimate_curves(schema, settings, shown, has_rules=has_rules)))
+    if schema.entry is None:
+        estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=bool(_test))
+    else:
+        estimating = _late_entry.estimate_curves(schema, settings, shown, has_rules)
+    whole, *others = yield from estimating
+    return Description(cohort, (whole.model_copy(update={"note": f"{whole.note} {_test}".strip()}), *others))
+
+
+def _describe_groups(
+    grouping: Grouping, rule: CellRule, plan: _Plan, by_site: _Columns, overall: Mapping[int, Floats]
+) -> Procedure[Cohort]:
+    """Describe the predictors by group, and withhold what the main table withholds.
+
+    Args:
+        overall: The quartiles of the main table.
+    """
+    layout = grouping.layout
+    main = Layout(grouping.schema)
+    first_predictor = len(main.variables) - len(main.schema.predictors)
+
+    def replace_outcome(cells: np.ndarray) -> np.ndarray:
+        """Return cells (..., size) of the main table with those of the groups in place of the outcome's."""
+        groups = cells[..., main.parts[first_predictor + grouping.index]]
+        return np.concatenate([groups, np.zeros_like(groups[..., :2]), cells[..., main.parts[0].stop :]], axis=-1)
+
+    pooled = _read_sums(layout, rule, (yield Query(PREFIX + CohortSums.name, {})).total)
+    plan = replace(plan, cells=replace_outcome(plan.cells))
+    columns = _withhold_pooled(layout, rule, pooled, plan, by_site._replace(rows=replace_outcome(by_site.rows)))
+    for index in _list_binary(layout, pooled):
+        present = pooled.rows[:, layout.parts[index].start]
+        ones = pooled.means[:, index, 0] * present
+        if rule.is_small(np.append(ones, present - ones)).any():
+            columns.means[1:, index] = np.nan
+    quartiles = yield from add_prefix(find_quartiles(layout, tuple(filter(None, overall)), rule.min_cell), PREFIX)
+    for index, each in quartiles.items():
+        each[0] = overall[index][0]
+
+    name = layout.schema.target.name
+    described = {each.name for each in layout.schema.predictors} - {name}
+    kept = np.flatnonzero(pooled.totals[:, 0] > 0)
+    rows = [
+        row.model_copy(update={"cells": tuple(row.cells[place] for place in kept)})
+        for row in _list_rows(layout, columns, pooled, quartiles)
+        if row.variable in described or (row.kind == "rows" and row.variable not in LEFT_OUT)
+    ]
+    heads = [CohortColumn(), *(CohortColumn(group=each) for each in layout.outcomes)]
+    return Cohort(
+        columns=tuple(heads[each] for each in kept), rows=tuple(rows), min_cell=rule.min_cell, grouped_by=name
+    )
 
 
 class _Columns(NamedTuple):
@@ -198,12 +276,22 @@ def _withhold_pooled(layout: Layout, rule: CellRule, pooled: _Pooled, plan: _Pla
     return _Columns(totals, rows, means)
 
 
-def _list_rows(layout: Layout, columns: _Columns, occurs: Mask) -> Iterator[CohortRow]:
-    """Yield the rows of the table.
+def _list_binary(layout: Layout, pooled: _Pooled) -> Iterator[int]:
+    """Yield the variables whose values are 0 and 1: their sum is whole, and equals the sum of their squares."""
+    for index in layout.numeric:
+        count = pooled.rows[0, layout.parts[index].start]
+        mean, std = pooled.means[0, index]
+        ones = np.round(mean * count)
+        if std > 0 and np.allclose([mean * count, std**2 * (count - 1) + mean**2 * count], ones, rtol=1e-9):
+            yield index
 
-    Args:
-        occurs: The cells (size,) that have rows at some site.
-    """
+
+def _list_rows(
+    layout: Layout, columns: _Columns, pooled: _Pooled, quartiles: Mapping[int, Floats]
+) -> Iterator[CohortRow]:
+    """Yield the rows of the table."""
+    occurs = pooled.rows[0] > 0
+    binary = set(_list_binary(layout, pooled))
 
     def build_counts(counts: Floats, with_shares: bool = True) -> tuple[Cell, ...]:
         """Return a table cell for each count, optionally with its share of the column's total."""
@@ -216,11 +304,18 @@ def _list_rows(layout: Layout, columns: _Columns, occurs: Mask) -> Iterator[Coho
     for index, (variable, part) in enumerate(zip(layout.variables, layout.parts, strict=False)):
         name, counts = variable.name, columns.rows[:, part].T
         if not variable.categories:
-            cells = tuple(
+            cells = [
                 Cell(count=_to_int(count), mean=_to_float(mean), std=_to_float(std))
                 for count, (mean, std) in zip(counts[0], columns.means[:, index], strict=True)
-            )
-            yield CohortRow(variable=name, kind="mean", cells=cells)
+            ]
+            for place, each in enumerate(() if index in binary else quartiles.get(index, ())):
+                if cells[place].mean is not None and np.isfinite(each).all():
+                    cells[place] = cells[place].model_copy(update={"quartiles": tuple(each.tolist())})
+            yield CohortRow(variable=name, kind="mean", cells=tuple(cells))
+        if index in binary:
+            is_exact = np.isfinite(counts).all(axis=0)
+            ones = np.where(is_exact, counts[0] * columns.means[:, index, 0], np.nan).round()
+            yield CohortRow(variable=name, kind="category", category="1", cells=build_counts(ones))
         categories = (*variable.categories, *[OTHER] * bool(variable.categories and occurs[part][-2]))
         for category, each in zip(categories, counts, strict=False):
             yield CohortRow(variable=name, kind="category", category=category, cells=build_counts(each))

@@ -55,8 +55,37 @@ class Coefficient(_Result):
         if self.category or not self.variable or not self.std_error or 1e-4 <= size <= 20:
             return 1.0, self
         step = 10.0 ** -math.ceil(math.log10(size))
+        return step, self._rescale(step)
+
+    def _rescale(self, step: float) -> Coefficient:
+        """Return the coefficient per step."""
         values = {name: getattr(self, name) for name in ("estimate", "std_error", "lower", "upper")}
-        return step, self.model_copy(update={name: each * step for name, each in values.items() if each is not None})
+        return self.model_copy(update={name: each * step for name, each in values.items() if each is not None})
+
+
+class HypothesisTest(_Result):
+    """A row of `tests.csv`. The statistic has a chi-squared distribution, except in the test "F"."""
+
+    test: Literal["Wald", "F", "proportional hazards", "log-rank"]
+    term: str
+    statistic: float
+    df: int
+    p_value: float
+
+
+class Risk(_Result):
+    """The risk of an event by some time, at one site or at all."""
+
+    time: float
+    site: int | None = None
+    risk: Estimate
+
+
+class Exclusion(_Result):
+    """The number of rows that fail a criterion, and pass the earlier ones."""
+
+    criterion: str
+    rows: int | None
 
 
 class Regression(_Result):
@@ -69,6 +98,8 @@ class Regression(_Result):
         iterations: The number of rounds of the fit.
         method: Sentences for a paper's section on methods.
         warnings: Separation, collinearity, missing values and other findings that a reader must know.
+        unadjusted: The coefficients of each predictor alone.
+        risks: The absolute risks of a person with the values in `risk_profile`.
     """
 
     family: Literal["linear", "logistic", "poisson", "cox"]
@@ -82,6 +113,10 @@ class Regression(_Result):
     converged: bool
     method: str = ""
     warnings: tuple[str, ...] = ()
+    unadjusted: tuple[Coefficient, ...] = ()
+    tests: tuple[HypothesisTest, ...] = ()
+    risks: tuple[Risk, ...] = ()
+    risk_profile: dict[str, float | str] = {}
 
 
 class CalibrationBin(_Result):
@@ -133,12 +168,13 @@ class Validation(_Result):
 
 
 class Cell(_Result):
-    """A cell of the cohort's table: a count with its fraction, or a mean with its standard deviation."""
+    """A cell of the cohort's table: a count with its fraction, or a mean with its standard deviation and quartiles."""
 
     count: int | None = None
     share: float | None = None
     mean: float | None = None
     std: float | None = None
+    quartiles: tuple[float, float, float] | None = None
 
 
 class CohortRow(_Result):
@@ -151,19 +187,27 @@ class CohortRow(_Result):
 
 
 class CohortColumn(_Result):
-    """A column of the cohort's table: all rows, those with one outcome, or those of one site."""
+    """A column of the cohort's table: all rows, those with one outcome, those of one site, or of one group."""
 
     outcome: str | None = None
     site: int | None = None
+    group: str | None = None
 
 
 class Cohort(_Result):
-    """The description of a study's rows ("Table 1")."""
+    """The description of a study's rows ("Table 1").
+
+    Args:
+        by_group: The table of the predictors by the categories of `describe_by`.
+        grouped_by: In that table, the name of this column.
+    """
 
     columns: tuple[CohortColumn, ...]
     rows: tuple[CohortRow, ...]
     min_cell: int
     notes: tuple[str, ...] = ()
+    by_group: Cohort | None = None
+    grouped_by: str = ""
 
 
 class SurvivalCurve(_Result):
@@ -182,6 +226,7 @@ class Study(_Result):
     Args:
         sites: The name of each site that took part, by its number.
         target: The outcome's column.
+        outcome: The function of it that is regressed, such as `log(cost)`; None: the column itself.
         event: The class that counts as the event.
         time: The column with times.
         units: The unit of some numeric columns, by name.
@@ -190,6 +235,7 @@ class Study(_Result):
     version: Literal[1] = 1
     sites: dict[int, str]
     target: str
+    outcome: str | None = None
     event: str | None = None
     time: str | None = None
     units: dict[str, str] = {}
@@ -197,6 +243,7 @@ class Study(_Result):
     survival: tuple[SurvivalCurve, ...] = ()
     regression: Regression | None = None
     validations: tuple[Validation, ...] = ()
+    exclusions: tuple[Exclusion, ...] = ()
     notes: tuple[str, ...] = ()
 
 

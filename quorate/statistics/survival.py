@@ -70,18 +70,23 @@ def find_group(schema: Schema, settings: StudySettings) -> int | None:
     """
     if not settings.curves_by:
         return None
+    return _find_categories(schema, settings.curves_by, "curves_by")
+
+
+def _find_categories(schema: Schema, column: str, setting: str) -> int:
+    """Return the index of the predictor that a setting names; raise `RecipeError` unless it has categories."""
     names = [each.name for each in schema.predictors]
-    alike = [name for name in names if normalize_name(name) == normalize_name(settings.curves_by)]
+    alike = [name for name in names if normalize_name(name) == normalize_name(column)]
     if not alike:
         raise RecipeError(
-            f"`curves_by` in [study] is `{settings.curves_by}`, which is none of the task's predictors",
-            suggestion(settings.curves_by, names),
+            f"`{setting}` in [study] is `{column}`, which is none of the task's predictors", suggestion(column, names)
         )
-    index = names.index(settings.curves_by if settings.curves_by in alike else alike[0])
+    index = names.index(column if column in alike else alike[0])
     if not schema.predictors[index].categories:
         raise RecipeError(
-            f"`curves_by` in [study] is `{settings.curves_by}`, which holds numbers instead of categories",
-            f'name another column, or write kind = "category" below [columns.{names[index]}] in site.toml',
+            f"`{setting}` in [study] is `{column}`, which holds numbers instead of categories",
+            f'if they are codes, write C({column}) in a formula, or kind = "category" below [columns.{names[index]}] in'
+            " site.toml",
         )
     return index
 
@@ -254,19 +259,25 @@ class _Released:
     has_untimed: bool
 
 
+def _choose_step(settings: StudySettings) -> Procedure[int]:
+    """Return the index of the smallest step whose grid covers all but a few people; 0 if the recipe has a grid."""
+    if settings.times:
+        return 0
+    beyond = (yield Query(_FollowUp.name, {})).total["beyond"].round()
+    return int(np.argmax(np.append(beyond[:-1] < settings.min_cell, True)))
+
+
 def estimate_curves(
-    schema: Schema, settings: StudySettings, shown: ShownCounts, *, has_rules: bool = False
+    schema: Schema, settings: StudySettings, shown: ShownCounts, *, has_rules: bool = False, _has_test: bool = False
 ) -> Procedure[tuple[SurvivalCurve, ...]]:
     """Return the curve of all rows, and then that of each category of `curves_by`.
 
     Args:
         has_rules: Whether a site has rules, and so coarsens its times and counts.
+        _has_test: Whether the study has an exact log-rank test, which replaces that on the grid.
     """
     rule = CellRule(settings.min_cell)
-    choice = 0
-    if not settings.times:
-        beyond = (yield Query(_FollowUp.name, {})).total["beyond"].round()
-        choice = int(np.argmax(np.append(beyond[:-1] < rule.min_cell, True)))
+    choice = yield from _choose_step(settings)
     grid = _build_grid(settings.times, choice)
     total, by_site = yield Query(_ExitCounts.name, {} if settings.times else {"step": np.array([float(choice)])})
     rows = total["rows"].round()
@@ -292,13 +303,13 @@ def estimate_curves(
     if is_coarse:
         notes.append(
             "Sites with rules rounded their events and censorings in each curve to groups of `min_cell` people with one"
-            " time each, and left out rows without a valid time. Numbers at risk and the log-rank test are therefore"
+            " time each, and left out rows without a valid time. Results on the grid are therefore"
             " approximate, and intervals don't include this error. It is large if a curve has only a few groups at each"
             " site."
         )
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
-    if len(drawn) > 1:
+    if len(drawn) > 1 and not _has_test:
         test = _describe_log_rank(rows[drawn, :, :-1], rule.min_cell * len(by_site) if is_coarse else 0)
         if test and settings.times:
             test.append(

@@ -11,6 +11,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
+    from quorate.tasks._formula.terms import Formula
+    from quorate.tasks._table_facts import TableFacts
     from quorate.tasks.data.stratified import Splitter
 
 Floats: TypeAlias = NDArray[np.float64]
@@ -47,6 +49,7 @@ class Schema:
         time: The column with the time until the event or censoring, or with the exposure of a count.
         has_groups: Whether several rows may belong to one person.
         threshold: The probability at or above which the event is predicted.
+        entry: The column with the time at which a row's follow-up begins.
     """
 
     predictors: tuple[Variable, ...]
@@ -55,6 +58,12 @@ class Schema:
     time: Variable | None = None
     has_groups: bool = False
     threshold: float = 0.5
+    entry: Variable | None = None
+    _formula: Formula | None = None
+    _criteria: tuple[tuple[str, str], ...] = ()
+    """The column and the description of each criterion by which rows are selected."""
+    _classes: tuple[str, ...] = ()
+    """The target's classes before `event` has merged some."""
 
 
 @dataclass(frozen=True)
@@ -67,6 +76,7 @@ class Records:
         time: The values (n,) of `Schema.time`; NaN where they are missing, or if there is no such column.
         person: The group id (n,) of each row; without groups, each row has its own.
         position: The position (n,) of each row in the task's training data or test data.
+        entry: The values (n,) of `Schema.entry`, or NaN. A row that lacks its entry, or is never at risk, has no time.
     """
 
     values: Floats
@@ -74,6 +84,12 @@ class Records:
     time: Floats
     person: Integers
     position: Integers
+    entry: Floats = field(default_factory=lambda: np.empty(0), kw_only=True)
+
+    def __post_init__(self) -> None:
+        """Give each row a missing entry time if none are given."""
+        if not len(self.entry):
+            object.__setattr__(self, "entry", np.broadcast_to(np.nan, len(self.target)))
 
     def __len__(self) -> int:
         return len(self.target)
@@ -98,11 +114,18 @@ class DeferredRecords(Records):
 
     @classmethod
     def create(
-        cls, read: Callable[[], Floats], target: Floats, time: Floats, person: Integers, position: Integers
+        cls,
+        read: Callable[[], Floats],
+        target: Floats,
+        time: Floats,
+        person: Integers,
+        position: Integers,
+        entry: Floats | None = None,
     ) -> Records:
         """Return records whose `values` are loaded by calling `read` on first access."""
         found = object.__new__(cls)
         vars(found).update(_read=read, target=target, time=time, person=person, position=position)
+        vars(found)["entry"] = np.broadcast_to(np.nan, len(target)) if entry is None else entry
         return found
 
     def __getattr__(self, name: str) -> Any:
@@ -116,7 +139,9 @@ class DeferredRecords(Records):
         if "values" in vars(self):
             return super().select(rows)
         read = partial(_select_values, self, rows)
-        return self.create(read, self.target[rows], self.time[rows], self.person[rows], self.position[rows])
+        return self.create(
+            read, self.target[rows], self.time[rows], self.person[rows], self.position[rows], self.entry[rows]
+        )
 
 
 def _select_values(records: Records, rows: Integers | NDArray[np.bool_]) -> Floats:
@@ -144,3 +169,4 @@ class TaskRecords:
     splitter: Splitter | None = None
     validation: Records | None = None
     owner_names: dict[int, str] = field(default_factory=dict)
+    _facts: TableFacts | None = None

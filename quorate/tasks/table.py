@@ -17,8 +17,10 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import MissingFile, RecipeError
+from quorate.core.log import Problem
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
+from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
@@ -31,6 +33,7 @@ from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers.old_reading import is_old_reading
 from quorate.tasks.records import TaskRecords
+from quorate.tasks.tabular._formula_inputs import choose_inputs, convert_ranges
 from quorate.tasks.tabular.conditions import parse_conditions
 from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
 from quorate.tasks.tabular.models import Scaled, build_model
@@ -77,12 +80,14 @@ def table(
     class_weights: Annotated[Literal["balanced"] | dict[str, float] | None, ADDED] = None,
     split_seed: Annotated[int | None, ADDED] = None,
     preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
+    formula: Annotated[str, ADDED] = "",
+    entry: Annotated[str, ADDED] = "",
 ) -> Task:
     """Predict a column of a table from the others.
 
     Args:
-        file: the table, below the data folder: `.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods` or `.parquet`; or several files
-            with the same columns, or a pattern such as "*.csv".
+        file: the table, below the data folder: `.csv`, `.tsv`, `.xlsx`, `.xls`, `.ods`, `.parquet`, or a file of
+            Stata, SPSS or SAS; or several files with the same columns, or a pattern such as "*.csv".
         target: the column to predict: categories, or numbers.
         recipe_folder: the folder in which a model of your own is looked up.
         test_file: the file or files with the test rows; (): they are held out from `file`.
@@ -107,7 +112,8 @@ def table(
         group: the column that identifies a person. No split separates the rows of one group.
         time: the column with the time until the event or censoring, or with the exposure of a count. It is never a
             predictor.
-        event: the one of two classes that counts as the event; None: one like "yes", or else the second one.
+        event: the class that counts as the event, while all others count as none; None: of two classes, one like
+            "yes", or else the second one.
         threshold: the probability at or above which `predict` and `serve` predict the event; None: 0.5.
         class_weights: the weights of classes in the loss, by name; or "balanced", which gives all classes the same
             total weight.
@@ -115,6 +121,9 @@ def table(
             recipe's.
         preprocessing: "0.3" reads cells, splits rows and limits the inputs of a linear model as that version did, for
             a federation with its sites.
+        formula: the model of a regression, such as "died ~ age + log(creatinine) + arm * sex". In a recipe, it
+            replaces `target` and `predictors`.
+        entry: for a regression, the column with the time after which a row is at risk, on the scale of `time`.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -124,7 +133,7 @@ def table(
         DataError: if a file can't be read, a cell can mean two things, or there is no such column.
     """
     given = tuple(map(Feature.model_validate, features))
-    roles = _build_roles(target, owner, group, time, predictors, rows, categories)
+    roles = _build_roles(target, owner, group, time, predictors, rows, categories, entry, event, formula)
     _require_settings(roles, given, test, threshold, class_weights)
     old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
     is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
@@ -136,7 +145,7 @@ def table(
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not given:
             raise
-        loaded, owners = build_absent(given, is_linear, error), dict[int, str]()
+        loaded, owners = build_absent(given, is_linear, error, roles), dict[int, str]()
         fitted = get_fitted() or _describe_absent_table(data, file, site)
     else:
         with source.reading():
@@ -154,10 +163,18 @@ def table(
         require_two_classes(answer, "threshold")
     index, notes = find_event(answer, event)
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
+    schema = replace(schema, _classes=loaded.stored_features[-1].categories)
+    if answer.merged:
+        text = f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event"
+        notes.append(Problem(text + ", so competing events are censored" * bool(time)))
+    inputs = choose_inputs(loaded.features, roles._formula)
+    ranges = fitted.get(RANGES, {})
+    if formula:
+        ranges = convert_ranges(loaded.features, ranges)
     is_released = is_old and event is None and threshold is None  # such a run predicts as it did
     decision = None if index is None or is_released else Decision(index, schema.threshold)
     l2 = WEIGHT_DECAY / loaded.rows if l2 is None else l2
-    width, outputs = sum(each.width for each in loaded.features[:-1]), len(answer.categories) or 1
+    width, outputs = sum(each.width for each in inputs[:-1]), len(answer.categories) or 1
     stored = [each.model_dump(mode="json", exclude_defaults=True) for each in loaded.stored_features]
     task = Task(
         model=lambda: build_model(model, width, outputs, hidden, recipe_folder),
@@ -172,12 +189,16 @@ def table(
         l2=l2,
         settled={"features": stored, "l2": l2},
         notes=[*loaded.notes[:-1], *([] if is_released else notes), *loaded.notes[-1:]],
-        read_rows=TableReader(
-            source, loaded.features, file, roles, decision, _trained=trained, _ranges=fitted.get(RANGES, {})
-        ),
+        read_rows=TableReader(source, inputs, file, roles, decision, _trained=trained, _ranges=ranges),
         _fitted=lambda: fitted,
         records=TaskRecords(
-            schema, *loaded.records, loaded.without_target, loaded.not_selected, loaded.splitter, owner_names=owners
+            schema,
+            *loaded.records,
+            loaded.without_target,
+            loaded.not_selected,
+            loaded.splitter,
+            owner_names=owners,
+            _facts=loaded._facts,
         ),
     )
     if class_weights is not None:
@@ -216,7 +237,7 @@ def shares(
 
     They hold the rows that meet the recipe's conditions and have a target, including those that become test rows.
     """
-    named = (others.get(key) for key in ("predictors", "rows", "categories"))
+    named = (others.get(key) for key in ("predictors", "rows", "categories", "entry", "event", "formula"))
     roles = _build_roles(target, owner, others.get("group", ""), others.get("time", ""), *named)
     is_old = is_old_reading() or others.get("preprocessing") == "0.3"
     source = Source(data, sheet, encoding, site, is_old_reading(), is_old)
@@ -237,11 +258,17 @@ def _build_roles(
     predictors: Sequence[str] | None = None,
     rows: Mapping[str, Any] | None = None,
     categories: Mapping[str, Sequence[str]] | None = None,
+    entry: str | None = None,
+    event: str | int | bool | None = None,
+    formula: str | None = None,
 ) -> Roles:
     """Combine a recipe's column names and row conditions into `Roles`, rejecting empty `predictors`."""
     if predictors is not None and not predictors:
         raise RecipeError("`predictors` is empty", "list at least one column, or leave it out to use all")
-    return Roles(target, owner, group, time, tuple(predictors or ()), parse_conditions(rows or {}), categories or {})
+    listed = tuple(predictors or ())
+    conditions = parse_conditions(rows or {})
+    parsed = parse_formula(formula) if formula else None
+    return Roles(target, owner, group, time, listed, conditions, categories or {}, entry or "", event, parsed)
 
 
 def _require_settings(

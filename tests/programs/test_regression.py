@@ -208,8 +208,8 @@ def test_a_missing_category_gets_the_average_of_the_finite_effects(monkeypatch, 
     assert min(a, b) < missing < max(a, b)
 
 
-def test_deaths_per_time_are_not_called_overdispersed_and_the_log_rank_test_names_its_end(monkeypatch):
+def test_deaths_per_time_are_not_called_overdispersed_and_the_log_rank_test_ignores_the_grid(monkeypatch):
     write("cox", program={"family": "poisson"}, study={"times": [5, 10], "curves_by": "ward"})
     assert "Overdispersion" not in str(fit(monkeypatch)["regression"]["warnings"])
     assert read_study(Path("run")).regression.dispersion > 1.5
-    assert "The test ends at 10," in Path("run/study.json").read_text()
+    assert "Log-rank test over all follow-up" in Path("run/study.json").read_text()

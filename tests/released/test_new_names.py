@@ -30,6 +30,9 @@ ADDED = {
     "quorate.runs.recipe.recipe.ProcessSettings",
     "quorate.runs.recipe.recipe.RecordSettings",
     "quorate.runs.recipe.recipe.SimulatorSettings",
+    "quorate.statistics.results.Exclusion",
+    "quorate.statistics.results.HypothesisTest",
+    "quorate.statistics.results.Risk",
     "quorate.tasks.TaskProperties",
     "quorate.tasks.partitions.divides",
 }

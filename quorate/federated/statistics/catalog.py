@@ -46,19 +46,18 @@ def _build_screened_statistics(
     schema: Schema, study: StudySettings, program: Mapping[str, Any], size: int
 ) -> list[Statistic]:
     """Return the statistics of a regression, of the cohort's description, and of their screening."""
-    from quorate.statistics import cohort
+    from quorate.statistics import _details, cohort
     from quorate.statistics._screening.scope import Scope
     from quorate.statistics._screening.screened import add_screening
     from quorate.statistics.regression.plan import plan_regression
 
-    scope = Scope(schema, size)
-    of_model = []
-    if not trains_model(program):
-        plan = plan_regression(schema, program, study, size)
-        scope = Scope(schema, size, plan.design, plan.models)
-        of_model = plan.build_statistics()
     of_cohort = [] if study.describe is False else cohort.build_statistics(schema, study, size)
-    return add_screening(scope, of_model, of_cohort)
+    if trains_model(program):
+        return add_screening(Scope(schema, size), [], of_cohort)
+    plan = plan_regression(schema, program, study, size)
+    scope = Scope(schema, size, plan.design, plan.models)
+    of_model, of_curves, unscreened = _details.build_statistics(plan.design, study)
+    return add_screening(scope, [*plan.build_statistics(), *of_model], [*of_cohort, *of_curves]) + unscreened
 
 
 def check_units(schema: Schema, study: StudySettings) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -15,7 +16,7 @@ from quorate.core.normalizer import unwrap_loss
 from quorate.core.prng import Rand
 from quorate.statistics import Disclosure, Site
 from quorate.tasks import Data, logits
-from quorate.tasks.records import Floats, Records, Schema, TaskRecords, Variable
+from quorate.tasks.records import Floats, Records, Schema, Variable
 from quorate.training.metrics.evaluation import compute_output, outputs_on
 from quorate.training.training import Training
 
@@ -126,10 +127,24 @@ def build_site(
         assert alone is not None
         return compute_outputs(training, alone, data, torch.from_numpy(rows.position))
 
-    counts = (0, 0) if known is None else _count_left_out(training, known, client, shard)
+    counts = (0, 0)
+    read_facts = None
+    if known is not None:
+        is_own = partial(_has_owner, training, client, shard)
+        counts = _count_own_rows(known.without_target, is_own), _count_own_rows(known.not_selected, is_own)
+        if known._facts is not None:
+            read_facts = partial(known._facts.select_owners, is_own)
     train, test = select(task.train, trained_on.sort().values), select(data, positions)
     return Site(
-        client, train, test, training.rand, disclosure, predict, *counts, None if alone is None else predict_alone
+        client,
+        train,
+        test,
+        training.rand,
+        disclosure,
+        predict,
+        *counts,
+        None if alone is None else predict_alone,
+        _read_facts=read_facts,
     )
 
 
@@ -161,21 +176,18 @@ def compute_outputs(training: Training, parameters: Tensor, data: Data, position
     return torch.cat([logits(output) for output, _ in pieces]).double().numpy()
 
 
-def _count_left_out(training: Training, records: TaskRecords, client: int, shard: Tensor) -> tuple[int, int]:
-    """Return a client's numbers of rows without a target, and of rows that the recipe has not selected.
+def _has_owner(training: Training, client: int, shard: Tensor, key: int) -> bool:
+    """Return whether the rows that the owner `key` has left out count for a client.
 
-    In a simulation, the rows of an owner count for the client that has the owner's first sample, and those without a
-    known owner for the first client.
+    In a simulation, they count for the client that has the owner's first sample, and those without a known owner for
+    the first client.
     """
-    keys, is_first = training.task.train.key, _find_shard_index(training, client, shard) == 0
+    keys = training.task.train.key
+    samples = torch.empty(0) if keys is None else (keys == key).nonzero()
+    if len(samples):
+        return bool((shard == samples[0]).any())
+    return _find_shard_index(training, client, shard) == 0
 
-    def is_own(key: int) -> bool:
-        """Return whether the left-out rows of the owner `key` count for this client."""
-        samples = torch.empty(0) if keys is None else (keys == key).nonzero()
-        return bool((shard == samples[0]).any()) if len(samples) else is_first
 
-    def count_own_rows(by_key: Mapping[int, int]) -> int:
-        """Sum the row counts of the keys that belong to this client."""
-        return sum(rows for key, rows in by_key.items() if is_own(key))
-
-    return count_own_rows(records.without_target), count_own_rows(records.not_selected)
+def _count_own_rows(by_key: Mapping[int, int], is_own: Callable[[int], bool]) -> int:
+    return sum(rows for key, rows in by_key.items() if is_own(key))

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.statistics._versions import WITH_SCREENING, read_version
+from quorate.federated.statistics._versions import WITH_DETAILS, WITH_SCREENING, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -84,6 +84,7 @@ class StatisticsRounds:
         """Sentences on the clients that are left out, and on results that are missing."""
         self._is_fixed, self._has_begun = bool(noted), bool(noted)
         self._screens: bool = noted.get("screens", False)
+        self._has_details: bool = noted.get("details", False)
         self._asked: dict[str, set[str]] = {name: set() for name in self._formats}
         self._failure: RunError | None = None
         self._restored = self._committed = 0
@@ -182,6 +183,7 @@ class StatisticsRounds:
             await server.arrivals(ready if ready is not None and len(able) >= self._least else until)
         self.sites, self._has_begun = able, True
         self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
+        self._has_details = all(read_version(server.facts(client)) >= WITH_DETAILS for client in able)
         self._note_left_out(sorted(set(range(server.size)).difference(present)), "not connected")
         self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")
 
@@ -247,7 +249,12 @@ class StatisticsRounds:
                 f"there are no pooled figures: a secure sum needs {self._sums.least} sites, and the statistics have"
                 f" {len(self.sites)}"
             )
-        self._server.note(_SITES, json.dumps({"sites": self.sites, "notes": self.notes, "screens": self._screens}))
+        self._server.note(
+            _SITES,
+            json.dumps(
+                {"sites": self.sites, "notes": self.notes, "screens": self._screens, "details": self._has_details}
+            ),
+        )
         self._is_fixed = True
 
     def _note_left_out(self, clients: Sequence[int], why: str) -> None:

@@ -85,6 +85,8 @@ def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Ten
     single = len(values[0]) == 1
     for place, column in enumerate(zip(*values, strict=True)):
         found["prediction" if single else f"prediction_{place + 1}"] = column
+    if rows.names:
+        found = dict(zip(rows.names, found.values(), strict=True))
     if rows.logits and outputs and outputs[0].dim() == 1:
         found = {"probability": torch.cat(list(outputs)).sigmoid().tolist()}
     elif rows.logits and outputs:

@@ -22,6 +22,7 @@ from quorate.engines.grpc.questions import Answer, Question, ask
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.agreement import _tables_to_compare
 from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks.data.split_options import get_split_options, use_split_options
 from quorate.tasks.readers.old_reading import use_old_reading
 
 if TYPE_CHECKING:
@@ -74,7 +75,8 @@ def read_columns(recipe: Recipe, data: Path | None) -> tuple[ByName[Column], str
     """Read this site's columns by the recipe's rules, and return them with the name of the target."""
     from quorate.tasks.columns.counting import own_columns
 
-    with use_old_reading(recipe.rules.old_reading):
+    options = get_split_options()._replace(overrides_test=recipe.rules.before_0_5)
+    with use_old_reading(recipe.rules.old_reading), use_split_options(options):
         return own_columns(recipe.tables["task"], recipe.folder, data)
 
 

@@ -131,6 +131,9 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
         if is_replaced_in_0_4 and not recipe.rules.before_0_5:
             task["test_beside_held_out"] = True
         task = fill_test_share(task)
+        classes = task["features"][-1].get("categories", ()) if task.get("features") else ()
+        if "unchecked" in map(str.lower, classes):  # earlier versions guess that this class is the event
+            task.setdefault("event", "checked")
     study = recipe.study.model_dump(mode="json", exclude_defaults=True)
     return tables | {"task": task} | ({"study": study} if study else {})
 

@@ -7,6 +7,7 @@ These are ordinary runs: with secure aggregation, the server sees only the sums.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 import time
 from collections import Counter
@@ -167,6 +168,8 @@ async def agree_as_server(
     charge_before(recipe, ledger_path(recipe, identity.folder), clients, count_privacy_charges(recipe, clients))
     log(f"{wanted} clients first agree on the columns of their tables")
 
+    attempts = itertools.count()  # by which a client tells two counts of the same columns apart
+
     def log_problem(text: str) -> None:
         """Pass on the problems of a counting run, such as a rejected client for which it waits."""
         if isinstance(text, Problem):
@@ -177,7 +180,7 @@ async def agree_as_server(
         short = make_counting_recipe(recipe, [each.model_dump(mode="json") for each in columns])
         with TemporaryDirectory(prefix="quorate-") as folder:
             where = Path(folder) / "run"
-            task = {"columns": short.tables["task"]["columns"], "attempt": sites.comparison}
+            task = {"columns": short.tables["task"]["columns"], "attempt": next(attempts)}
             count = Answer(state="count", task=task, why="; ".join(notes)[:2000])
             await run(where, short, identity, address, log=log_problem, answer=count)
             found: np.ndarray = load_file(where / "parameters.safetensors")["total"].astype(np.float64)
@@ -187,6 +190,8 @@ async def agree_as_server(
         """Return the standard deviation of the noise in the summed counts of these columns."""
         return count_noise_std(recipe, len(columns)) * math.sqrt(wanted)
 
+    # A study has its own checks, which are the same in a simulation.
+    compares = recipe.federation.compare_data and recipe.plan(recipe.workers).trains
     known = False
     while True:
         async with sites.listening(address) as port:
@@ -195,12 +200,12 @@ async def agree_as_server(
                 on_listening(port)
             columns, notes = await sites.merge_columns(wanted)
         known, counts = True, await sum_counts(columns)
-        if wanted < LEAST_SITES or not recipe.federation.compare_data or noise(columns):
+        if wanted < LEAST_SITES or not compares or noise(columns):
             break
         async with sites.listening(address):
             if await sites.run_data_comparison(columns, counts, wanted):
                 break
-    for warning in sites.differences:
+    for warning in (*sites.differences, *notes):
         _keep_warning(warning)
     for note in notes:
         log(Problem(note))
@@ -350,6 +355,7 @@ class _Sites:
         from quorate.tasks.columns import normalize_name
         from quorate.tasks.columns.encoding import format_value
         from quorate.tasks.columns.shared import merge_schemas
+        from quorate.tasks.tabular._events import name_censoring
 
         self._answer = Answer(state="wait")
         await self._wait_for_clients(self._columns, wanted)
@@ -358,7 +364,13 @@ class _Sites:
             has_classes = normalize_name(task.get("target", "")) in map(normalize_name, task.get("categories") or ())
             event = None if task.get("event") is None else format_value(task["event"])
             return merge_schemas(
-                owners, count_noise_std(self._recipe, 1) > 0, has_classes, task.get("predictors") or (), event
+                owners,
+                count_noise_std(self._recipe, 1) > 0,
+                has_classes,
+                task.get("predictors") or (),
+                event,
+                _is_quantity=event is None and self._recipe.tables["program"].get("family") in ("linear", "poisson"),
+                _name_second_class=lambda only: name_censoring(only, event) if task.get("time") else None,
             )
         except QuorateError as error:
             await self.refuse(error)

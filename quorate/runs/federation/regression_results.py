@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from torch import Tensor
@@ -15,11 +16,14 @@ from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
+from quorate.statistics._checks.findings import word_findings
+from quorate.statistics._details import NOT_CHECKED, Details
 from quorate.statistics.evaluation.alignment import align_with_cohort
-from quorate.statistics.regression.labels import list_names
+from quorate.statistics.regression._proportional_hazards import warn_of_trends
+from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.summary import summarize_fit
 from quorate.statistics.regression.weights import is_relative_to_medians
-from quorate.statistics.results import Study, write_study
+from quorate.statistics.results import Regression, Study, write_study
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
 
@@ -48,37 +52,67 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         warnings: separation, collinearity, missing values and other findings.
         validations: the pooled metrics with their 95 % intervals for each design, such as "cross_validation".
     """
-    recipe, schema = run.recipe, found.fit.model.problem.design.schema
+    recipe = run.recipe
+    design = found.fit.model.problem.design
+    schema = design.schema
     is_local = is_simulated(run.facts) or bool(run.facts.get("here"))
     names = name_local_sites(recipe, run.training.task) if is_local else names
     sites = {site: names.get(site, f"client {site}") for site in found.fit.sites}
-    regression = summarize_fit(found.fit, sites, found.min_cell or recipe.study.min_cell)
-    warnings = (*found.warnings, *regression.warnings, *_list_unused(recipe, schema))
+    details = found.details or Details(found.fit)
+    regression = _summarize(details, sites, found.min_cell or recipe.study.min_cell)
+    on_data, unchecked = _word_checks(recipe, found, sites)
+    warnings = (*on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
     regression = regression.model_copy(update={"warnings": warnings})
-    notes = [*found.notes, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
+    notes = [*found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
     if is_local:
         notes += describe_random_sites(recipe)
     study = Study(
         sites=sites,
         target=schema.target.name,
+        outcome=None if design._outcome is None else design._outcome.label,
         event=None if schema.event is None else schema.target.categories[schema.event],
         time=None if schema.time is None else schema.time.name,
         units=recipe.study.units,
         regression=regression,
         validations=tuple(found.validations),
+        exclusions=details.exclusions,
         notes=tuple(notes),
         **({} if found.description is None else found.description._asdict()),
     )
     write_study(run.where, align_with_cohort(study))
     if study.cohort is not None:
         write_cohort_files(run.where, study)
-    rows = [[getattr(each, name) for name in _COLUMNS] for each in regression.coefficients]
-    write_atomically(run.where / COEFFICIENTS, csv_text([_COLUMNS, *rows]).encode())
+    _write_tables(run.where, study, regression)
     kept = {"family", "rows", "events", "converged", "coefficients", "warnings"}
     measures = {each.design: each.pooled.model_dump(mode="json")["measures"] for each in study.validations}
     summary = regression.model_dump(mode="json", include=kept) | {"validations": measures}
     run_folder.update(run.where, {"regression": summary})
     return found.parameters
+
+
+def _summarize(details: Details, sites: Mapping[int, str], min_cell: int) -> Regression:
+    """Return the result of the fit, with its unadjusted estimates, tests and risks."""
+    regression = summarize_fit(details.fit, sites, min_cell)
+    unadjusted = []
+    for fit in details.unadjusted:
+        of_sites = Labels(fit.model.problem, sites).name_variable(-1)
+        terms = summarize_fit(fit, sites, min_cell).coefficients
+        unadjusted += [each for each in terms if each.variable not in ("", of_sites)]
+    tests = (*regression.tests, *details.trends, *filter(None, [details.log_rank]))
+    warnings = [*regression.warnings, *warn_of_trends(details.trends)]
+    if details.risks is not None:
+        warnings += details.risks.warnings
+        regression = regression.model_copy(update={"risks": details.risks.risks, "risk_profile": details.risks.profile})
+    return regression.model_copy(update={"unadjusted": tuple(unadjusted), "tests": tests, "warnings": tuple(warnings)})
+
+
+def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -> tuple[list[str], list[str]]:
+    """Return the warnings and the notes of the data checks."""
+    if not recipe.federation.compare_data:
+        return [], [NOT_CHECKED]
+    if found.details is None or found.details.findings is None:
+        return [NOT_CHECKED], []
+    return word_findings(found.details.findings, sites)
 
 
 def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:
@@ -98,3 +132,25 @@ def describe_random_sites(recipe: Recipe) -> list[str]:
         f"The {recipe.workers} sites are not real: [partition] `{name}` has distributed the rows. Results by site,"
         " site effects and the strata of Cox regression mean nothing."
     ]
+
+
+def _write_tables(run: Path, study: Study, regression: Regression) -> None:
+    """Write a CSV file for each table that the study has."""
+    risks = [
+        (each.time, None if each.site is None else study.sites[each.site], *each.risk.model_dump().values())
+        for each in regression.risks
+    ]
+    tables: dict[str, list[Sequence[object]]] = {
+        COEFFICIENTS: _list_fields(regression.coefficients, _COLUMNS),
+        "unadjusted.csv": _list_fields(regression.unadjusted, _COLUMNS),
+        "tests.csv": _list_fields(regression.tests, ("test", "term", "statistic", "df", "p_value")),
+        "exclusions.csv": _list_fields(study.exclusions, ("criterion", "rows")),
+        "risks.csv": [("time", "site", "risk", "lower", "upper"), *risks],
+    }
+    for name, rows in tables.items():
+        if len(rows) > 1 or name == COEFFICIENTS:
+            write_atomically(run / name, csv_text(rows).encode())
+
+
+def _list_fields(results: Sequence[object], names: Sequence[str]) -> list[Sequence[object]]:
+    return [names, *([getattr(each, name) for name in names] for each in results)]

@@ -117,6 +117,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     is_regression = isinstance(whole["program"], Mapping) and _declares_regression(whole["program"], folder)
     if is_regression:
         whole = regression_recipe.add_defaults(whole, folder)
+    else:
+        regression_recipe._refuse_in_other_programs(whole, folder)
     tables = _read_component_tables(whole)
     program = registry.find("program", tables["program"].get("name"), folder)
     epochs = None

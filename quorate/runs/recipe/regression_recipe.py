@@ -16,6 +16,7 @@ from quorate.tasks import Data
 from quorate.tasks._properties import find_properties
 from quorate.tasks.partitions import Partition
 
+_OF_REGRESSION = {"task": ("formula", "entry"), "study": ("describe_by", "medians", "unadjusted", "risk_at")}
 _TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}
 _TASK_WITHOUT_EFFECT = {
     "model": "leave it out: `family` in [program] chooses the model",
@@ -39,6 +40,8 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
     Raises:
         RecipeError: If the task is no table.
     """
+    from quorate.runs.recipe._study_columns import add_columns
+
     task = whole.get("task")
     if not isinstance(task, Mapping) or not find_properties(task.get("name"), folder).reads_table:
         raise RecipeError(
@@ -47,7 +50,9 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
         )
     record = whole.get("record", {})
     record = {"evaluate": 0, "metrics": 1, **record} if isinstance(record, Mapping) else record
-    return {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
+    return add_columns(
+        {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
+    )
 
 
 def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> None:
@@ -64,6 +69,18 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
     for key, hint in _TASK_WITHOUT_EFFECT.items():
         if tables["task"].get(key, usual.get(key)) != usual.get(key):
             raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)
+
+
+def _refuse_in_other_programs(whole: Mapping[str, Any], folder: Path) -> None:
+    """Raise `RecipeError` if the recipe of another program has a setting that only a regression reads."""
+    for name, keys in _OF_REGRESSION.items():
+        table = whole.get(name)
+        if not isinstance(table, Mapping):
+            continue
+        for key in filter(table.get, keys):
+            if name != "task" or find_properties(table.get("name"), folder).reads_table:
+                hint = 'name = "regression" in [program], or leave it out'
+                raise RecipeError(f"`{key}` in [{name}] is a setting of regressions", hint)
 
 
 def divide_into_sites(natural: Partition, owner: str, data: Data, size: int, rand: Rand) -> list[Tensor]:

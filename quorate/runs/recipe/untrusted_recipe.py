@@ -17,7 +17,7 @@ _HINT = "if you trust it, ask for the recipe and its files, and add --recipe FIL
 _TEXTS = (
     *("federation.purpose", "federation.hours", "task.features", "task.categories", "task.sheet", "task.separator"),
     *("task.target", "task.column", "task.columns", "task.path", "task.owner", "task.label", "task.key", "task.text"),
-    "task.prompt",
+    *("task.prompt", "task.formula", "program.formula", "task.predictors", "task.time", "task.entry", "study"),
 )
 """Settings whose strings, nested ones included, are only compared or displayed: they name neither code nor files."""
 _PATHS = tuple(f"task.{key}" for key in ("file", "folder", "test_file", "test_folder"))

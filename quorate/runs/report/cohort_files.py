@@ -19,13 +19,18 @@ def write_cohort_files(run: Path, study: Study) -> None:
     """Write `cohort.csv` and `survival.csv`, as far as the study has these results."""
     if study.cohort is not None:
         write_text_file(csv_text(_list_cells(study.cohort, study.sites)), run / COHORT)
+        if study.cohort.by_group is not None:
+            write_text_file(csv_text(_list_cells(study.cohort.by_group, study.sites)), run / "cohort_by_group.csv")
     if study.survival:
         write_text_file(csv_text(_list_points(study.survival)), run / SURVIVAL)
 
 
 def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[object]]:
     """Yield the CSV header, and one row per cell of the cohort table."""
-    yield "variable", "kind", "category", "outcome", "site", "count", "share", "mean", "std"
+    has_quartiles = any(cell.quartiles for row in cohort.rows for cell in row.cells)
+    more = ("lower_quartile", "median", "upper_quartile") if has_quartiles else ()
+    divided_by = "group" if cohort.grouped_by else "outcome"
+    yield "variable", "kind", "category", divided_by, "site", "count", "share", "mean", "std", *more
     for row in cohort.rows:
         for column, cell in zip(cohort.columns, row.cells, strict=True):
             site = None if column.site is None else sites.get(column.site, str(column.site))
@@ -33,12 +38,13 @@ def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[o
                 row.variable,
                 row.kind,
                 row.category,
-                column.outcome,
+                column.group or column.outcome,
                 site,
                 cell.count,
                 cell.share,
                 cell.mean,
                 cell.std,
+                *(cell.quartiles or [None] * len(more)),
             )
 
 

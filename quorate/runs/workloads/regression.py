@@ -14,7 +14,8 @@ from quorate.engines.trace import Trace
 from quorate.federated.client import make_client
 from quorate.federated.statistics.catalog import build_statistics
 from quorate.runs.federation.checks import description
-from quorate.runs.federation.regression_results import describe_random_sites
+from quorate.runs.federation.regression_results import _word_checks, describe_random_sites
+from quorate.runs.federation.site_names import name_local_sites
 from quorate.runs.progress import Write, write_line
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
@@ -32,6 +33,8 @@ from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
+_RISKS = "predictions are risks of the event by each time of `risk_at`, with the mean baseline hazard of the sites"
+
 
 class Regression(Federated):
     """The model of the program `regression`."""
@@ -41,6 +44,11 @@ class Regression(Federated):
         design = _build_design(recipe, task)
         if recipe.study.min_cell > 1:
             task = replace(task, notes=drop_counts(task.notes))
+        facts = task.records._facts
+        if facts is not None and not recipe.federation.compare_data:
+            task = replace(task, records=replace(task.records, _facts=replace(facts, is_compared=False)))
+        if recipe.study.risk_at and design.family == "cox":
+            return adapt_task(task, design.family, [_RISKS], recipe.study.risk_at)
         return adapt_task(task, design.family, describe_predictions(design))
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
@@ -106,7 +114,8 @@ class Regression(Federated):
         found = build_federation_simulator(recipe, clients, trace=trace).run(
             build_program(recipe, size, training, recipe.exchange)
         )
-        notes = (f"the fit takes {found.fit.rounds} rounds", *found.warnings)
+        on_data, _ = _word_checks(recipe, found, name_local_sites(recipe, training.task))
+        notes = (f"the fit takes {found.fit.rounds} rounds", *on_data, *found.warnings)
         return forecast_from_trace(recipe, trace.summary(), notes)
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:

@@ -58,7 +58,7 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
     if rules.limits_epsilon:  # the exit gate withholds all that has no noise
         return
     if recipe.federation.compare_data:
-        yield "which columns differ from those of others"
+        yield "which columns differ from those of others" if trains else "a coarse description of each column used"
     if not trains:
         yield "the regression's sums over the rows, in each iteration"
     yield "measures of the model's quality, with histograms of its predictions"

@@ -22,6 +22,8 @@ _TITLES = {
         "target": "Target",
         "event": "Class that is the event",
         "time": "Time until the event",
+        "entry": "Entry time",
+        "formula": "Formula",
         "predictors": "Predictors",
         "categories": "Listed categories",
         "group": "Rows are grouped by",
@@ -33,6 +35,7 @@ _TITLES = {
         "folds": "Folds",
         "times": "Grid of survival curves",
         "curves_by": "Survival curves by",
+        "describe_by": "Cohort by",
         "min_cell": "Recipe's min_cell",
     },
 }

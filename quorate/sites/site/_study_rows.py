@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,6 +22,7 @@ from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.encoding import Feature, original_values
 from quorate.tasks.records import Floats, Records
+from quorate.tasks.tabular._events import merge_other_classes
 from quorate.tasks.tabular.conditions import apply_conditions, parse_conditions
 
 
@@ -50,6 +52,12 @@ def _add_origins(records: Records, data: Data, first_id: int) -> Records:
     return identify_records(records, origins.amax(dim=1).numpy())
 
 
+def request_whole_columns(task: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    """Return a [task] that reads all rows of the target and the named columns; without names, of all columns."""
+    kept = {key: value for key, value in task.items() if key not in ("entry", "formula")}
+    return kept | {"rows": {}, "time": "", "predictors": list(dict.fromkeys(names)) or None}
+
+
 def read_whole_table(recipe: Recipe, data: Path) -> Records:
     """Return the records of the table without the recipe's filter.
 
@@ -57,9 +65,10 @@ def read_whole_table(recipe: Recipe, data: Path) -> Records:
     """
     task = recipe.tables["task"]
     *predictors, target = (Feature.model_validate(each) for each in task["features"])
-    time = [Feature(name=task["time"], kind="number")] if task.get("time") else []
+    target = merge_other_classes(target, task.get("event"))
+    time = [Feature(name=task[role], kind="number") for role in ("time", "entry") if task.get(role)]
     names = [each.name for each in (*predictors, *time)]
-    columns, _ = own_columns({**task, "rows": {}, "time": "", "predictors": names}, recipe.folder, data)
+    columns, _ = own_columns(request_whole_columns(task, names), recipe.folder, data)
     conditions = parse_conditions(task.get("rows") or {})
 
     def read(feature: Feature) -> Floats:
@@ -75,5 +84,7 @@ def read_whole_table(recipe: Recipe, data: Path) -> Records:
     rows = np.arange(len(outcome))
     times = read(time[0]) if time else np.full(len(rows), np.nan)
     records = Records(np.column_stack([read(each) for each in predictors]), outcome, times, rows, rows)
+    if len(time) > 1:
+        records = replace(records, entry=read(time[1]))
     origins = columns[target.name].origins
     return identify_records(records, rows if origins is None else origins.reshape(len(rows), -1).amax(dim=1).numpy())

@@ -26,7 +26,7 @@ from quorate.tasks.data_gate import DataRules, list_pretrained_models
 
 _FILES = ("file", "folder", "test_file", "test_folder")
 """Settings of a task that name files or folders of the data folder."""
-_COLUMNS = ("target", "column", "path", "owner", "label", "key", "time", "predictors")
+_COLUMNS = ("target", "column", "path", "owner", "label", "key", "time", "entry", "predictors")
 """Settings of a task that name columns."""
 _SCRIPT = "script"  # the task that runs its `file`
 UNPROTECTED = "`secure_aggregation`: without it, the server could read this site's updates"

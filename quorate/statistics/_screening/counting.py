@@ -18,7 +18,7 @@ from quorate.statistics._screening.cells import (
     mark_numbers,
     mark_unusual,
 )
-from quorate.statistics._screening.isolation import find_isolating_variables, has_enough_people
+from quorate.statistics._screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
 from quorate.statistics._screening.recoding import RecodedSite
 from quorate.statistics._screening.scope import CELLS, Scope
 from quorate.statistics._support import get_people
@@ -30,8 +30,8 @@ def count_for_tests(scope: Scope, site: RecodedSite, stage: int) -> dict[str, Co
     """Return a site's part of each test of `Scope.list_tests`."""
     census = _Census(scope, site)
     if stage == CELLS:
-        return census.count_cells()
-    counts = census.count_combinations()
+        return census.count_cells() | census.count_term_cells()
+    counts = census.count_combinations() | census.count_term_combinations()
     if scope.models.folds:
         counts |= census.count_folds(counts["pairs"], counts["leverage"])
     return counts
@@ -169,6 +169,56 @@ class _Census:
             "cell_classes": self._require(by_class, recoding.min_cell, self._is_used[:, None] & is_described),
         }
 
+    def count_term_cells(self) -> dict[str, Counts]:
+        """Count the people in each cell of the formula: all, and by outcome."""
+        terms = self._scope.terms
+        if terms is None:
+            return {}
+        recoding = self._recoding
+        cells = terms.mark(self._rows, self._rows, self._table, recoding)
+        is_used = terms.find_used(recoding) & (recoding.has_rules | ~terms.is_smooth)
+        counts = count_shared_people(self._people, cells, np.insert(self._outcomes, 0, True, axis=1))
+        is_crossed = np.outer(is_used, np.append(True, self._is_outcome_used))
+        contributes = counts[:, 0] > int(self._site.read_unfiltered is not None)
+        return {
+            "term_cells": self._require(counts, recoding.min_cell, is_crossed),
+            "term_sites": self._require(contributes.astype(np.int64), recoding.min_sites, is_used),
+        }
+
+    def count_term_combinations(self) -> dict[str, Counts]:
+        """Count the people who share a cell of the formula with any cell, and look for terms that single people out."""
+        scope = self._scope
+        if scope.terms is None:
+            return {}
+        recoding = self._recoding
+        own, of_table = (
+            scope.terms.mark(each, self._rows, self._table, recoding) for each in (self._rows, self._table)
+        )
+        partners = np.hstack([own, self._cells])
+        table_partners = np.hstack([of_table, mark_cells(scope.schema, self._table, self._rows, self._table)])
+        is_used = scope.terms.find_used(recoding)
+        is_paired = np.outer(is_used, np.append(is_used, self._is_used))
+        is_paired &= count_shared_people(np.arange(len(of_table)), of_table, table_partners) > 0
+
+        limits = self._site.disclosure
+        is_unsafe = any(has_isolating_terms(scope, recoding, each, limits) for each in (self._table, self._rows))
+        if scope.separates_sites or self._site.get_participant is None:
+            in_cells = count_people(self._people, own)
+            is_unsafe |= bool(((in_cells > 0) & (in_cells < limits.min_pair) & is_used).any())
+        counts = {
+            "term_pairs": self._require(count_shared_people(self._people, own, partners), recoding.min_pair, is_paired),
+            "term_leverage": _object(np.array([is_unsafe])),
+        }
+        if scope.models.folds:
+            fold = scope.models.assign_folds(self._site, self._rows, scope.schema)
+            in_fold = fold[:, None] == np.arange(scope.models.folds)
+            by_fold = count_shared_people(self._people, own, in_fold)
+            counts["fold_terms"] = self._require(by_fold, recoding.min_pair, is_used[:, None] & recoding.has_folds)
+            without = [count_shared_people(self._people[rows], own[rows], partners[rows]) for rows in ~in_fold.T]
+            least = min(2, recoding.min_pair)
+            counts["fold_term_pairs"] = self._require(np.min(without, axis=0), least, is_paired & recoding.has_folds)
+        return counts
+
     def _find_isolating(self) -> Mask:
         """Return which of the predictors, the target and the time (p + 2,) single out a few people."""
         limits = self._site.disclosure
@@ -219,5 +269,7 @@ class _Census:
             return False
         limits = replace(own, min_cell=2, max_leverage=ISOLATED)
         if not has_enough_people(self._recoding, records, limits):
+            return True
+        if has_isolating_terms(self._scope, self._recoding, records, limits):
             return True
         return bool(find_isolating_variables(self._scope, self._recoding, records, limits))

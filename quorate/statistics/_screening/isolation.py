@@ -39,6 +39,19 @@ def find_isolating_variables(scope: Scope, recoding: Recoding, records: Records,
     return found
 
 
+def has_isolating_terms(scope: Scope, recoding: Recoding, records: Records, limits: Disclosure) -> bool:
+    """Return whether a combination with the functions and interactions of a formula singles somebody out."""
+    if scope.terms is None or scope.design is None:
+        return False
+    added = scope.terms.build_columns(records)
+    if scope.design._outcome is not None:
+        added.append(scope.design.read_outcome(records)[:, None])
+    columns = _build_columns(scope, recoding, records)
+    time = len(scope.schema.predictors) + 1
+    columns.pop(time, None)
+    return bool(added and _find_combination(columns | dict(enumerate(added, time)), get_people(records), limits))
+
+
 def has_enough_people(recoding: Recoding, records: Records, limits: Disclosure) -> bool:
     """Return whether some rows have more people than a model's terms and a cell together."""
     return len(np.unique(get_people(records))) > recoding.count_terms() + limits.min_cell

@@ -71,6 +71,8 @@ def relabel_description(
         )
     notes = (first_note, *other_notes, *warnings)
     table = table.model_copy(update={"rows": tuple(filter(None, rows)), "notes": notes})
+    if table.by_group is not None:
+        table = table.model_copy(update={"by_group": _relabel_groups(table.by_group, schema, recoding)})
     if not recoding.has_outcome_columns:
         table = _remove_outcomes(table, schema)
 
@@ -80,6 +82,17 @@ def relabel_description(
         for curve in found.survival[1:]:
             curves.append(curve.model_copy(update={"label": _name_merged(schema, recoding, group, curve.label)}))
     return cohort.Description(table, tuple(curves))
+
+
+def _relabel_groups(table: Cohort, schema: Schema, recoding: Recoding) -> Cohort | None:
+    """Return the table by groups with the names after the recoding; None if its column is dropped."""
+    index = [each.name for each in schema.predictors].index(table.grouped_by)
+    if recoding.is_dropped(index):
+        return None
+    names = {each: _name_merged(schema, recoding, index, each) for each in schema.predictors[index].categories}
+    columns = [each.model_copy(update={"group": names.get(each.group or "", each.group)}) for each in table.columns]
+    rows = filter(None, (_relabel_row(row, schema, recoding) for row in table.rows))
+    return table.model_copy(update={"columns": tuple(columns), "rows": tuple(rows)})
 
 
 def _relabel_row(row: CohortRow, schema: Schema, recoding: Recoding) -> CohortRow | None:

@@ -13,6 +13,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
 from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
+from quorate.statistics._base import add_prefix
 from quorate.statistics._screening import notes, queries
 from quorate.statistics._screening.recoding import Recoding
 from quorate.statistics._screening.remedies import Remedies
@@ -46,13 +47,7 @@ class Screening:
         if self.recoding is None:
             return (yield from procedure)
         added = {f"{PREFIX}recoding": self.recoding.encode(), f"{PREFIX}proof": np.array(self.proof)}
-        try:
-            query = next(procedure)
-            while True:
-                query = procedure.send((yield Query(PREFIX + query.statistic, {**query.arguments, **added})))
-        except StopIteration as end:
-            result: T = end.value
-            return result
+        return (yield from add_prefix(procedure, PREFIX, added))
 
     def tighten(self, settings: StudySettings) -> StudySettings:
         """Return the settings with the strictest `min_cell` of the recipe and the sites."""
@@ -60,13 +55,13 @@ class Screening:
             return settings
         return settings.model_copy(update={"min_cell": self.recoding.min_cell})
 
-    def describe_cohort(self, settings: StudySettings) -> Procedure[cohort.Description]:
-        """Describe the recoded rows."""
+    def describe_cohort(self, settings: StudySettings, test: str = "") -> Procedure[cohort.Description]:
+        """Describe the recoded rows, with a sentence on the exact log-rank test if there is one."""
         schema = self.scope.schema
         if self.recoding is None:
-            return (yield from cohort.describe(schema, settings, self.scope.sites))
+            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test))
         describing = cohort.describe(
-            schema, self.tighten(settings), self.scope.sites, has_rules=self.recoding.has_rules
+            schema, self.tighten(settings), self.scope.sites, has_rules=self.recoding.has_rules, _test=test
         )
         found = yield from self.run(describing)
         return notes.relabel_description(found, schema, settings, self.recoding, self.warnings)
@@ -184,4 +179,8 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
             f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
             "include more rows or other `predictors`, or lower the limit that is named",
         )
+    matrix = None if scope.design is None else scope.design._matrix
+    if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):
+        problem = f"the offset of `formula` would reveal a small count. {' '.join(warnings[:3])}"
+        raise DataError(problem.removesuffix("."), "leave it out, or lower the limit that is named")
     return Screening(scope, recoding, tuple(verdicts.proof), warnings)

@@ -34,12 +34,32 @@ class Remedies:
         """Change the recoding, given which tests of a stage have failed.
 
         Raises:
-            DataError: If the target or the time rests on a few people.
+            DataError: If the target or the time rests on a few people, or a term of the formula does.
         """
-        if stage == CELLS:
+        causes = {name for name, each in failed.items() if each.any()}
+        if all(name.startswith("term_") for name in causes):
+            self._refuse_terms(min(causes), failed[min(causes)])
+        elif stage == CELLS:
             self._mend_cells(failed)
         else:
             self._mend_combinations(failed)
+
+    def _refuse_terms(self, test: str, has_failed: Mask) -> None:
+        assert self._scope.terms is not None
+        hint = "leave out the term, merge categories, move knots inwards, or lower the limit that is named"
+        if test == "term_leverage":
+            raise DataError(
+                "the functions or interactions of `formula` single out a few people at a site (its rules `max_leverage`"
+                " and `min_pair`)",
+                hint,
+            )
+        cause = {
+            "term_cells": f"has {self._few}, overall or with one outcome ({self._rule})",
+            "term_sites": f"occurs at fewer than {self.recoding.min_sites} sites (their rule `min_sites`)",
+            "term_pairs": f"shares fewer than {self.recoding.min_pair} people with another one (the rule `min_pair`)",
+        }[test]
+        term = self._scope.terms.names[int(np.argwhere(has_failed)[0, 0])]
+        raise DataError(f"`{term}` in `formula` would reveal a small count: one of its values or ranges {cause}", hint)
 
     def _mend_cells(self, failed: Mapping[str, Mask]) -> None:
         if failed["outcomes"].any():

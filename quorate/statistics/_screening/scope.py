@@ -9,6 +9,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics._screening.recoding import count_levels
+from quorate.statistics._screening.terms import TermCells
 from quorate.statistics.cohort_counts import Layout
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.models import Models
@@ -50,6 +51,13 @@ class Scope:
     models: Models = field(default_factory=Models)
 
     @cached_property
+    def terms(self) -> TermCells | None:
+        """The cells of the formula; None without one."""
+        if self.design is None or self.design._matrix is None:
+            return None
+        return TermCells(self.design._matrix)
+
+    @cached_property
     def cells(self) -> list[tuple[int, int]]:
         """The predictor and the level of each cell."""
         return [(index, level) for index, count in enumerate(count_levels(self.schema)) for level in range(count)]
@@ -88,6 +96,20 @@ class Scope:
 
     def list_tests(self, stage: int) -> dict[str, Tests]:
         """Return the tests of a stage by name; `counting` says what each one counts."""
+        tests = self._list_column_tests(stage)
+        if self.terms is None:
+            return tests
+        cells = len(self.terms.names)
+        if stage == CELLS:
+            return tests | {"term_cells": Tests((cells, 3), _CELL_STEPS), "term_sites": Tests((cells,), 1)}
+        tests["term_pairs"] = Tests((cells, cells + len(self.cells)), _PAIR_STEPS)
+        tests["term_leverage"] = Tests((1,), 0)
+        if self.models.folds:
+            tests["fold_terms"] = Tests((cells, self.models.folds), _PAIR_STEPS)
+            tests["fold_term_pairs"] = tests["term_pairs"]
+        return tests
+
+    def _list_column_tests(self, stage: int) -> dict[str, Tests]:
         cells = len(self.cells)
         predictors = len(self.schema.predictors)
         if stage == CELLS:

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
+from quorate.statistics._quartiles import CountsBelow
 from quorate.statistics._screening import queries
 from quorate.statistics._screening.counting import count_for_tests
 from quorate.statistics._screening.recoding import RecodedSite, Recoding, count_numbers
@@ -30,7 +31,9 @@ def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequen
     for stage in (CELLS, COMBINATIONS):
         found += [queries.SealedTests(scope, stage), queries.OpenTests(scope, stage)]
     parts: list[tuple[Statistic, Part]] = [(each, "model") for each in of_model]
-    parts += [(each, "counts" if isinstance(each, CohortSums | CohortCells) else "curves") for each in of_cohort]
+    parts += [
+        (each, "counts" if isinstance(each, CohortSums | CohortCells | CountsBelow) else "curves") for each in of_cohort
+    ]
     for statistic, part in parts:
         found += [Unscreened(statistic, scope, part), Screened(statistic, scope, part)]
     return found
@@ -88,7 +91,11 @@ class Unscreened:
         scope = self.scope
         rows = replace(recoded, train=scope.select_complete(recoded.train), test=scope.select_complete(recoded.test))
         folds = scope.models.assign_folds(recoded, rows.train, scope.schema)
-        terms = 0 if scope.design is None else recoded.recoding.count_terms()
+        design = scope.design
+        terms = 0
+        if design is not None:
+            derived = [each for each in range(design.width) if design._get_parts(each)]
+            terms = recoded.recoding.count_terms() + sum(not design._is_of_unlisted(each) for each in derived)
         return support._replace(screened=rows, folds=folds, terms=terms)
 
     def _select_rows(self, site: Site, arguments: Arrays) -> Site:

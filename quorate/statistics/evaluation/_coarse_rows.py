@@ -42,6 +42,8 @@ def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
     elif outcome == "survival":
         target, predicted = coarsen_by_class(rows.target, rows.predicted, people, size)
         rows = rows._replace(target=target, predicted=predicted, time=coarsen_values(rows.time, people, size))
+        if rows.entry is not None:
+            rows = rows._replace(entry=coarsen_values(rows.entry, people, size))
     else:
         rows = _coarsen_numbers(rows, size)
     if outcome == "survival" or rows.people == len(rows.person):

@@ -1,7 +1,7 @@
 """Harrell's concordance of risk scores, on pairs of rows within a site.
 
 A pair is comparable if one row has its event before the other one's time, or at the time at which the other one is
-censored. Equal scores count one half. The variance is that of a ratio of U-statistics.
+censored, and after the other one's entry. Equal scores count one half. The variance is that of a ratio of U-statistics.
 
 Sources: Harrell, Califf, Pryor, Lee and Rosati, "Evaluating the yield of medical tests", JAMA 1982; Newson, "Confidence
 intervals for rank statistics: Somers' D and extensions", Stata Journal 2006.
@@ -21,6 +21,7 @@ from quorate.statistics.evaluation.intervals import Moments
 from quorate.statistics.evaluation.predictions import Rows
 from quorate.statistics.evaluation.statistic import EvaluationStatistic, Screening
 from quorate.statistics.results import Estimate
+from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Integers
 
 
@@ -46,11 +47,23 @@ def _count_lower(keys: Integers, ranks: Integers, query_keys: Integers, query_ra
 def count_pairs(rows: Rows) -> tuple[Floats, Floats]:
     """Return the numbers (n,) of concordant pairs and of comparable pairs that each row belongs to."""
     is_event = rows.target == 1
-    keys = 2 * np.unique(rows.time, return_inverse=True)[1] + ~is_event
+    times, slots = np.unique(rows.time, return_inverse=True)
+    keys = 2 * slots + ~is_event
     ranks = np.unique(rows.predicted, return_inverse=True)[1]
-    lower, comparable = _count_lower(keys[is_event], ranks[is_event], keys, ranks)
+    concordant, comparable = _count_after_events(is_event, keys, keys, ranks)
+    if rows.entry is not None:
+        entries = np.minimum(2 * np.searchsorted(times, rows.entry, side="right") - 1, keys)
+        before_entry = _count_after_events(is_event, keys, entries, ranks)
+        concordant -= before_entry[0]
+        comparable -= before_entry[1]
+    return concordant, comparable
+
+
+def _count_after_events(is_event: Mask, keys: Integers, ends: Integers, ranks: Integers) -> tuple[Floats, Floats]:
+    """Count the concordant pairs and all pairs (n,) in which one row's event has a key below the other one's end."""
+    lower, comparable = _count_lower(keys[is_event], ranks[is_event], ends, ranks)
     concordant = comparable - lower  # earlier events with a higher score
-    lower, later = _count_lower(-keys, ranks, -keys[is_event], ranks[is_event])
+    lower, later = _count_lower(-ends, ranks, -keys[is_event], ranks[is_event])
     concordant[is_event] += lower
     comparable[is_event] += later
     return concordant, comparable

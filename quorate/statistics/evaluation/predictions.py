@@ -49,6 +49,7 @@ class Rows(NamedTuple):
         origin: The id (n,) of each row's person by the site's rules; None: `person`.
         cluster: The clusters (n,) for intervals, numbered like `person`; None: `person`.
         scores: For more than two classes, the coarsened correctness (n,) and squared errors (n,); None: the exact ones.
+        entry: The times (n,) after which rows are at risk; None: from the start.
     """
 
     target: Floats
@@ -59,6 +60,7 @@ class Rows(NamedTuple):
     origin: Integers | None = None
     cluster: Integers | None = None
     scores: tuple[Floats, Floats] | None = None
+    entry: Floats | None = None
 
     @property
     def people(self) -> int:
@@ -110,7 +112,16 @@ class Source:
         limits = (0.0, 1.0) if self.outcome in ("binary", "classes") else (-np.inf, np.inf)
         is_complete = bool(is_finite.all())
         origin = get_people(kept)
+        entry = None if self.schema.entry is None else kept.entry
         return [
-            Rows(target, each[is_kept].astype(np.float64).clip(*limits), person, kept.time, is_complete, origin)
+            Rows(
+                target,
+                each[is_kept].astype(np.float64).clip(*limits),
+                person,
+                kept.time,
+                is_complete,
+                origin,
+                entry=entry,
+            )
             for each in predictions
         ]

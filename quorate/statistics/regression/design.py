@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Literal, NamedTuple, TypeAlias
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.statistics._screening.recoding import Recoding
+from quorate.statistics.regression._formula_scales import estimate_product_scale, estimate_scale
+from quorate.tasks._formula.matrix import Matrix, Part
+from quorate.tasks._formula.terms import COMPARISONS, Atom, is_plain, name_term
+from quorate.tasks.columns.encoding import sort_classes
 from quorate.tasks.records import Floats, Records, Schema, Variable
 
 Family: TypeAlias = Literal["linear", "logistic", "poisson", "cox"]
@@ -53,11 +60,12 @@ class Term(NamedTuple):
     """A column of the design matrix: (value - center) / scale, or an indicator.
 
     Args:
-        predictor: The index of its column in `Records.values`; -1 for the intercept and for sites.
+        kind: "formula" stands for functions of columns, and for interactions.
+        predictor: The index of its first column in `Records.values`; -1 for the intercept and for sites.
         level: The index of its category, or the number of its site.
     """
 
-    kind: Literal["intercept", "number", "category", "site"]
+    kind: Literal["intercept", "number", "category", "site", "formula"]
     predictor: int = -1
     level: int = 0
     center: float = 0.0
@@ -96,6 +104,11 @@ class Design:
     terms: tuple[Term, ...]
     factors: tuple[Factor, ...]
     recoding: Recoding | None = None
+    _matrix: Matrix | None = None
+    _places: Mapping[int, int] = field(default_factory=dict)
+    """The index in the formula's `Matrix.products` of each term of predictors."""
+    _references: Mapping[int, int] = field(default_factory=dict)
+    """The reference of each predictor for which it is not the first category."""
 
     @property
     def width(self) -> int:
@@ -105,12 +118,49 @@ class Design:
     @property
     def target_center(self) -> float:
         """The number that is subtracted from the outcome."""
-        return self.schema.target.center if self.family == "linear" else 0.0
+        return self._outcome_scale[0] if self.family == "linear" else 0.0
 
     @property
     def target_scale(self) -> float:
         """The number by which the outcome is divided."""
-        return self.schema.target.scale if self.family == "linear" else 1.0
+        return self._outcome_scale[1] if self.family == "linear" else 1.0
+
+    @property
+    def _outcome(self) -> Atom | None:
+        """The function of the target that the formula has on its left side, if any."""
+        formula = self.schema._formula
+        return None if formula is None or formula.outcome.column else formula.outcome
+
+    @cached_property
+    def _outcome_scale(self) -> tuple[float, float]:
+        target = self.schema.target
+        if self._outcome is None:
+            return target.center, target.scale
+        return estimate_scale(self._outcome, dict.fromkeys(self._outcome.expression.columns, target))
+
+    def _get_parts(self, column: int) -> tuple[Part, ...]:
+        """Return the parts of a term of the kind "formula"; none for other terms."""
+        if self._matrix is None or self.terms[column].kind != "formula":
+            return ()
+        return self._matrix.products[self._places[column]]
+
+    def _list_predictors(self, column: int) -> list[int]:
+        """Return the indices of the predictors that a term reads."""
+        parts = self._get_parts(column)
+        if self._matrix is None or not parts:
+            return [self.terms[column].predictor]
+        return self._matrix.list_predictors([part.atom for part in parts])
+
+    def _is_term_dropped(self, column: int) -> bool:
+        return any(map(self.is_dropped, self._list_predictors(column)))
+
+    def _is_of_unlisted(self, column: int) -> bool:
+        """Return whether a term is about the categories that the schema does not list."""
+        term = self.terms[column]
+        levels = [(part.factor, part.place) for part in self._get_parts(column) if part.factor >= 0]
+        if term.kind == "category":
+            levels.append((term.predictor, term.level))
+        return any(level == len(self.schema.predictors[index].categories) for index, level in levels)
 
     def is_dropped(self, predictor: int) -> bool:
         """Return whether the screening has dropped a predictor; never for -1."""
@@ -137,8 +187,12 @@ class Design:
     def build_matrix(self, records: Records, site: int) -> Floats:
         """Return the design matrix (n, width) of complete rows of a site."""
         matrix = np.empty((len(records), self.width), order="F")
+        if self._matrix is not None:
+            products = self._matrix.compute(self._matrix.read_columns(records.values)).numpy()
         for column, term in enumerate(self.terms):
-            if term.kind == "number":
+            if term.kind == "formula":
+                matrix[:, column] = (products[:, self._places[column]] - term.center) / term.scale
+            elif term.kind == "number":
                 matrix[:, column] = (records.values[:, term.predictor] - term.center) / term.scale
             elif term.kind == "category":
                 matrix[:, column] = records.values[:, term.predictor] == term.level
@@ -148,25 +202,44 @@ class Design:
 
     def read_outcome(self, records: Records) -> Floats:
         """Return the outcome (n,) in its own unit; of two classes, whatever their codes, the event is 1."""
+        values = self._read_target(records)
+        if self._outcome is None:
+            return values
+        expression = self._outcome.expression
+        return expression.compute(dict.fromkeys(expression.columns, torch.tensor(values))).numpy()
+
+    def _read_target(self, records: Records) -> Floats:
         if not self.schema.target.categories:
             return records.target
-        if self.schema.event is None and (numbers := read_numbers(self.schema.target)) is not None:
+        is_number = self.schema.event is None or self._outcome is not None
+        if is_number and (numbers := read_numbers(self.schema.target)) is not None:
             return numbers[records.target.astype(np.int64)]
         return np.asarray(records.target == self.schema.event, dtype=np.float64)
 
     def read_offset(self, records: Records) -> Floats:
-        """Return the logarithm (n,) of the exposure in Poisson regression; otherwise zeros."""
-        has_exposure = self.family == "poisson" and self.schema.time is not None
-        return np.log(records.time) if has_exposure else np.zeros(len(records))
+        """Return the sum (n,) of the formula's offsets and, in Poisson regression, the logarithm of the exposure."""
+        offset = np.zeros(len(records))
+        if self.family == "poisson" and self.schema.time is not None:
+            offset += np.log(records.time - np.nan_to_num(records.entry))
+        if self._matrix is not None:
+            for atom in self._matrix.formula.offsets:
+                offset += atom.expression.compute(self._matrix.read_columns(records.values)).numpy()
+        return offset
 
 
-def build_design(schema: Schema, settings: RegressionSettings, sites: int) -> Design:
+def build_design(schema: Schema, settings: RegressionSettings, sites: int, _only: list[int] | None = None) -> Design:
     """Return the design of a regression.
+
+    Args:
+        _only: The predictors whose main effects are the only terms; None for all terms.
 
     Raises:
         RecipeError: If the settings don't fit the columns, or there are too many terms.
     """
+    matrix = None if schema._formula is None else Matrix(schema._formula, schema.predictors)
     family = choose_family(schema, settings.family)
+    if matrix is not None:
+        _require_fitting_family(matrix, schema, settings, family)
     if family == "cox" and settings.site_effects:
         raise RecipeError(
             "Cox regression gives each site a baseline hazard of its own, so `site_effects` can't be estimated",
@@ -175,7 +248,8 @@ def build_design(schema: Schema, settings: RegressionSettings, sites: int) -> De
     if family != "cox" and settings.ties != "efron":
         raise RecipeError(f"`ties` is a setting of Cox regression, but the family is {family}", "leave out `ties`")
     references = _find_references(schema, settings.reference)
-    _require_few_terms(schema, sites if settings.site_effects else 1)
+    if matrix is not None:
+        references = _add_formula_references(matrix, schema, references)
     terms, factors = [Term("intercept")], list[Factor]()
 
     def add_factor(predictor: int, levels: int, reference: int) -> None:
@@ -186,12 +260,72 @@ def build_design(schema: Schema, settings: RegressionSettings, sites: int) -> De
 
     if settings.site_effects:  # first, so that a column which only tells the site is the one that is left out
         add_factor(-1, sites, 0)
-    for index, variable in enumerate(schema.predictors):
+
+    def add_predictor(index: int) -> None:
+        """Append the terms of an unchanged column."""
+        variable = schema.predictors[index]
         if variable.categories:
             add_factor(index, len(variable.categories) + 1, references.get(index, 0))
         else:
             terms.append(Term("number", index, center=variable.center, scale=variable.scale))
-    return Design(schema, settings, family, sites, tuple(terms), tuple(factors))
+
+    places = dict[int, int]()
+    if matrix is None:
+        for index in _only or range(len(schema.predictors)):
+            add_predictor(index)
+    else:
+        for place, parts in enumerate(matrix.products):
+            atoms = tuple(part.atom for part in parts)
+            predictors = matrix.list_predictors(atoms)
+            if _only is not None and (len(atoms) > 1 or predictors != _only):
+                continue
+            first = len(terms)
+            is_reference = any(each.is_contrast and each.place == references.get(each.factor, 0) for each in parts)
+            if is_plain(atoms) and not parts[0].place:
+                add_predictor(predictors[0])
+            elif not is_plain(atoms) and not is_reference:
+                terms.append(Term("formula", predictors[0], 0, *estimate_product_scale(matrix, parts)))
+            places |= {column: place + terms[column].level for column in range(first, len(terms))}
+    design = Design(schema, settings, family, sites, tuple(terms), tuple(factors), None, matrix, places, references)
+    _require_few_terms(design)
+    return design
+
+
+def _require_fitting_family(matrix: Matrix, schema: Schema, settings: RegressionSettings, family: Family) -> None:
+    """Raise `RecipeError` if a formula suggests another family than the one that would be fitted."""
+    formula = matrix.formula
+    if not formula.outcome.column and family != "linear":
+        hint = 'family = "linear" in [program]; or write the column alone, and name the `event` in [task]'
+        raise RecipeError(f"the outcome `{formula.outcome.label}` is possible only in linear regression", hint)
+    is_doubtful = formula.offsets or formula.outcome.expression.operation in COMPARISONS
+    if settings.family == "auto" and family != "cox" and (is_doubtful or formula.time):
+        hint = 'family = "poisson", "logistic" or "linear" in [program]'
+        raise RecipeError(f"the family of this formula does not follow from `{schema.target.name}`", hint)
+    if family == "poisson" and schema.time is not None and formula.offsets:
+        raise RecipeError("with `time` and an offset, the exposure would count twice", "leave out one of them")
+
+
+def _add_formula_references(matrix: Matrix, schema: Schema, chosen: dict[int, int]) -> dict[int, int]:
+    """Return the references with those of `C()`, whose default is the lowest code."""
+    wanted = {
+        schema.predictors[matrix.indices[name]].name: each
+        for name, each in matrix.formula.references
+        if name in matrix.indices
+    }
+    named = _find_references(schema, wanted)
+    if named | chosen != chosen | named:
+        raise RecipeError("`reference` in [program] contradicts C() in the formula", "leave out one of them")
+    lowest = {}
+    for atom in matrix.formula.atoms:
+        if atom.role == "category":
+            index = matrix.indices[atom.column]
+            categories = schema.predictors[index].categories
+            if not categories:
+                raise RecipeError(
+                    f"C() needs codes or categories, which `{atom.column}` does not hold", "leave out C()"
+                )
+            lowest[index] = categories.index(sort_classes(categories)[0])
+    return lowest | named | chosen
 
 
 def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
@@ -206,7 +340,7 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
         wanted = (("linear", "poisson"), ("logistic", "cox"))[classes > 0][time is not None]
     if classes > 2 and (wanted not in ("linear", "poisson") or read_numbers(target) is None):
         listed = ", ".join(f"`{each}`" for each in target.categories[:6]) + ", ..." * (classes > 6)
-        merge = f"to merge them into two, write values = {{...}} below [columns.{target.name}] in site.toml"
+        merge = f"name the `event` in [task], or write values = {{...}} below [columns.{target.name}] in site.toml"
         families = '"linear" or "poisson"' if time is None else '"poisson"'
         as_numbers = f"family = {families} in [program] takes them as numbers; "
         raise RecipeError(
@@ -275,10 +409,16 @@ def _find_name(name: str, names: list[str]) -> int | None:
     return found[0] if len(found) == 1 else None
 
 
-def _require_few_terms(schema: Schema, sites: int) -> None:
+def _require_few_terms(design: Design) -> None:
     """Raise `RecipeError` if the regression would have more than `MAX_TERMS` terms."""
-    sizes = {each.name: max(1, len(each.categories) - 1) for each in schema.predictors}
-    if (total := sites + sum(sizes.values())) > MAX_TERMS:
+    listed = [column for column in range(design.width) if not design._is_of_unlisted(column)]
+    sizes = Counter[str]()
+    for column in listed:
+        predictor = design.terms[column].predictor
+        atoms = tuple(part.atom for part in design._get_parts(column))
+        if predictor >= 0:
+            sizes[name_term(atoms) or design.schema.predictors[predictor].name] += 1
+    if (total := len(listed)) > MAX_TERMS:
         largest = sorted(sizes, key=lambda name: -sizes[name])[:3]
         named = ", ".join(f"`{name}` has {sizes[name]}" for name in largest if sizes[name] > 1)
         raise RecipeError(

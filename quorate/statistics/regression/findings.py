@@ -96,10 +96,10 @@ def _check_repeated_people(fit: Fit) -> Iterator[str]:
     problem = fit.model.problem
     if fit.count("people") >= problem.rows:
         return
-    if problem.design.family == "cox":
+    if problem.design.family == "cox" and problem.design.schema.entry is None:
         yield (
             "Some people have several rows, and each row is at risk from time 0. If the rows are successive periods"
-            " of one follow-up, with a start and a stop, the hazard ratios are wrong: entry times are not supported."
+            ' of one follow-up, the hazard ratios are wrong: name their start as entry = "..." in [task].'
         )
     if not problem.design.schema.has_groups:
         yield (
@@ -114,12 +114,15 @@ def _check_rows(fit: Fit, labels: Labels, min_cell: int) -> Iterator[str]:
     if missing := describe_missing(design, fit.moments, min_cell):
         lost = format_count(fit.count("rows") - fit.model.problem.rows, min_cell)
         heading = "Missing values"
+        never_at_risk = ""
+        if design.schema.entry is not None and fit.moments["missing"][-1]:
+            never_at_risk = f" The time counts as missing if `{design.schema.entry.name}` is missing or equals it."
         if design.recoding is not None and design.recoding.has_rules:  # these sites round down
             lost = f"at least {lost}"
             heading = "Missing values, at least"
         yield (
             f"Only complete rows are used, which leaves out {lost} rows and can bias the estimates. {heading}:"
-            f" {missing} rows."
+            f" {missing} rows.{never_at_risk}"
         )
     if design.family == "poisson" and design.schema.time is not None and (zeros := fit.count("zero_times")):
         yield f"`{design.schema.time.name}` is 0 in {format_count(zeros, min_cell)} rows, which are left out."
@@ -138,7 +141,7 @@ def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
     problem = fit.model.problem
     for reason, where in (("constant", "in all complete rows"), ("constant within sites", "within each site")):
         columns = [column for column, each in problem.left_out.items() if each.reason == reason]
-        columns = [each for each in columns if not problem.design.is_dropped(problem.design.terms[each].predictor)]
+        columns = [each for each in columns if not problem.design._is_term_dropped(each)]
         if columns:
             yield f"Left out because of having one value {where}: {labels.list_terms(columns)}."
     for column, each in problem.collinear.items():
@@ -146,7 +149,13 @@ def _check_terms(fit: Fit, labels: Labels) -> Iterator[str]:
         effect = "is left out, and the others include its effect"
         effect = effect if column in problem.left_out else "shares their effect as the penalty decides"
         yield f"Collinearity: {labels.list_terms([column])} is a linear combination of {others}. It {effect}."
-    is_number = np.array([problem.design.terms[column].kind == "number" for column in problem.columns], dtype=bool)
+    # A column is bound to correlate with its own square and its interactions.
+    design = problem.design
+    reused = {
+        each for column in problem.columns if design._get_parts(column) for each in design._list_predictors(column)
+    }
+    terms = [design.terms[column] for column in problem.columns]
+    is_number = np.array([each.kind == "number" and each.predictor not in reused for each in terms], dtype=bool)
     if len(inflated := problem.columns[(problem.inflation > _HIGH_INFLATION) & is_number]) and not problem.collinear:
         yield (
             f"Near collinearity: the variance inflation factors of {labels.list_terms(inflated)} exceed"

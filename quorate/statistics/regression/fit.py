@@ -134,7 +134,7 @@ def fit_regression(
                 rounds, last = rounds + 1, total if states[0].derivatives is found else last
         on_round(FittedModel(problems[0], states[0]))
     fitted = {model: FittedModel(problem, states[model]) for model, problem in problems.items()}
-    sites = {site: bool(own["has_rows"][0] != 0) for site, own in sorted(first.by_site.items())}
+    sites = {site: bool(own["has_rows"][0] != 0) for site, own in sorted(first.by_site.items()) if own}
     return Fit(fitted[0], [fitted.get(model) for model in range(1, len(models))], first.total, last, sites, rounds)
 
 

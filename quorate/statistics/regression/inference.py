@@ -45,6 +45,8 @@ class Inference:
     uses_t: bool
     log_likelihood: float
     dispersion: float | None
+    _covariance: Floats | None = None
+    """The covariance (k, k) of the coefficients of the standardised terms."""
 
     def wald_test(self, place: int) -> dict[str, Any]:
         """Return the estimate of a term with its 95 % Wald interval and two-sided p-value, as far as they are known."""
@@ -94,7 +96,9 @@ def infer(fit: Fit) -> Inference:
     is_infinite = ((units @ flat) ** 2).sum(axis=1) > _INVOLVED * ((units @ problem.whitening.T) ** 2).sum(axis=1)
     is_infinite |= state.status == "separated"
     uses_t = design.family == "linear" and not design.schema.has_groups
-    return Inference(estimates, std_errors, is_infinite, residual_df, uses_t, objective, dispersion)
+    return Inference(
+        estimates, std_errors, is_infinite, residual_df, uses_t, objective, dispersion, covariance if is_known else None
+    )
 
 
 def _convert_units(problem: Problem) -> Floats:

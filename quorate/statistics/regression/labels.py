@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from quorate.statistics.regression.design import OTHER, Factor
 from quorate.statistics.regression.problem import Problem, count_levels
+from quorate.tasks._formula.matrix import Part
 
 INTERCEPT = "(intercept)"
 _LISTED = 12
@@ -39,12 +40,33 @@ class Labels:
         levels = count_levels(self.problem.products, factor)
         return factor.reference if factor.reference in levels else min(levels)
 
+    def _find_reference_level(self, predictor: int) -> int:
+        """Return the reference of a predictor, which may have no main effect."""
+        design = self.problem.design
+        factor = next((each for each in design.factors if each.predictor == predictor), None)
+        return design._references.get(predictor, 0) if factor is None else self.find_reference(factor)
+
+    def _describe_parts(self, parts: Sequence[Part]) -> dict[str, str]:
+        """Name a function of columns, or an interaction."""
+        names = []
+        levels = []
+        for part in parts:
+            if part.factor < 0 and part.atom.spline is None:
+                names.append(part.atom.label)
+                continue
+            levels.append(str(part.place + 1) if part.factor < 0 else self.name_level(part.factor, part.place))
+            names.append(f"{part.atom.label}[{levels[-1]}]")
+        variable = ":".join(part.atom.label for part in parts)
+        return {"term": ":".join(names), "variable": variable, "category": ":".join(levels)}
+
     def describe(self, column: int) -> dict[str, str]:
         """Return the fields of a `Coefficient` that name a term."""
         design = self.problem.design
         term = design.terms[column]
         if term.kind == "intercept":
             return {"term": INTERCEPT}
+        if term.kind == "formula":
+            return self._describe_parts(design._get_parts(column))
         variable = self.name_variable(term.predictor)
         if term.kind == "number":
             return {"term": variable, "variable": variable}

@@ -12,12 +12,12 @@ from typing import NamedTuple
 import numpy as np
 from scipy.special import expit, xlogy
 
+from quorate.statistics._risk_sets import MAX_LOG_RISK, RiskSets
 from quorate.statistics.regression.design import Family, Ties
 from quorate.tasks.records import Floats
 
 MAX_LOG_MEAN = 35.0
 """The limit of the logarithm of an expected count, so that sums stay finite whatever the coefficients are."""
-_MAX_LOG_RISK = 300.0
 
 
 class Derivatives(NamedTuple):
@@ -56,7 +56,7 @@ def differentiate_glm(family: Family, x: Floats, y: Floats, eta: Floats, with_sc
         residual, weight = sign * expit(-sign * eta), expit(eta) * expit(-eta)
         objective = -np.logaddexp(0.0, -sign * eta).sum()
     else:
-        eta = np.clip(eta, -_MAX_LOG_RISK, MAX_LOG_MEAN)
+        eta = np.clip(eta, -MAX_LOG_RISK, MAX_LOG_MEAN)
         weight = np.exp(eta)
         residual = y - weight
         objective = (residual - xlogy(y, y / weight)).sum()
@@ -66,7 +66,13 @@ def differentiate_glm(family: Family, x: Floats, y: Floats, eta: Floats, with_sc
 
 
 def differentiate_cox(
-    x: Floats, event: Floats, time: Floats, eta: Floats, ties: Ties, with_scores: bool = False
+    x: Floats,
+    event: Floats,
+    time: Floats,
+    eta: Floats,
+    ties: Ties,
+    with_scores: bool = False,
+    entry: Floats | None = None,
 ) -> Derivatives:
     """Return the derivatives of the partial likelihood of one stratum, in O(n d^2).
 
@@ -75,41 +81,12 @@ def differentiate_cox(
         event: 1 for an event, and 0 for censoring (n,).
         time: The time (n,) of either.
         eta: The linear predictor (n,).
+        entry: The time (n,) after which each row is at risk; None or NaN: from the start.
     """
     width, events = x.shape[1], np.flatnonzero(event)
     if not len(events):
         return Derivatives(0.0, np.zeros(width), np.zeros((width, width)), np.zeros_like(x) if with_scores else None)
-    # The partial likelihood ignores shifts, and differences of large sums would lose digits.
-    x, eta = x - x.mean(axis=0), np.clip(eta - np.median(eta), -_MAX_LOG_RISK, _MAX_LOG_RISK)
-    risk = np.exp(eta)
-    times, slot = np.unique(time, return_inverse=True)
-    events = events[np.argsort(slot[events], kind="stable")]
-    at = slot[events]
-
-    def sum_by_time(values: Floats, slots: np.ndarray) -> Floats:
-        """Sum the rows of `values` by their index in `slots`, giving one row for each distinct time."""
-        total = np.zeros((len(times), values.shape[1]))
-        np.add.at(total, slots, values)
-        return total
-
-    tied = np.bincount(at, minlength=len(times))
-    # Efron's method removes this share of the tied events from the risk set of each of them.
-    removed = ((np.arange(len(at)) - np.searchsorted(at, at)) / tied[at] * (ties == "efron"))[:, None]
-    weighted = risk[:, None] * np.column_stack([np.ones(len(x)), x])
-    at_risk = np.cumsum(sum_by_time(weighted, slot)[::-1], axis=0)[::-1][at]
-    at_risk -= removed * sum_by_time(weighted[events], at)[at]
-    total, means = at_risk[:, :1], at_risk[:, 1:] / at_risk[:, :1]
-
-    def integrate(values: Floats) -> Floats:
-        """Sum values (events, k) over the hazard to which each row was exposed."""
-        exposed = np.cumsum(sum_by_time(values / total, at), axis=0)[slot]
-        exposed[events] -= sum_by_time(removed * values / total, at)[at]
-        return risk[:, None] * exposed
-
-    expected = integrate(np.ones_like(total))[:, 0]
-    scores = None
-    if with_scores:
-        scores = (event - expected)[:, None] * x + integrate(means)
-        scores[events] -= sum_by_time(means, at)[at] / tied[at, None]
-    objective = float((eta[events] - np.log(total[:, 0])).sum())
-    return Derivatives(objective, (x[events] - means).sum(axis=0), (x.T * expected) @ x - means.T @ means, scores)
+    sets = RiskSets(x, event, time, np.full(len(x), np.nan) if entry is None else entry, eta, ties == "efron")
+    gradient = sets.compute_residuals().sum(axis=0)
+    scores = sets.compute_scores() if with_scores else None
+    return Derivatives(sets.compute_log_likelihood(), gradient, sets.sum_variances(np.ones(len(events))), scores)

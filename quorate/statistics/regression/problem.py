@@ -96,7 +96,7 @@ def pose_problem(design: Design, products: Floats, start_products: Floats) -> Pr
     weight = {"linear": 1.0, "logistic": mean * (1 - mean)}.get(family, mean)
     squares = np.diag(products)[:-1]
     variances = np.maximum(squares / rows - (products[0, :-1] / rows) ** 2, 0.0)
-    is_penalised = np.array([term.kind in ("number", "category") for term in design.terms])
+    is_penalised = np.array([term.kind in ("number", "category", "formula") for term in design.terms])
     penalty = design.settings.ridge * variances * is_penalised
     gram = (start_products if family == "cox" else products)[:-1, :-1]
 
@@ -125,14 +125,23 @@ def pose_problem(design: Design, products: Floats, start_products: Floats) -> Pr
 def _find_constant_terms(design: Design, products: Floats, gram: Floats) -> dict[int, Redundancy]:
     """Return the terms that have one value, and those that replace a reference category without rows."""
     found, rows = dict[int, Redundancy](), products[0, 0]
+    replacements = set[tuple[int, int]]()
     for factor in design.factors:
         levels = count_levels(products, factor)
         found |= {column: Redundancy("empty") for level, column in factor.columns.items() if level not in levels}
         if factor.reference not in levels:
             found[factor.columns[min(levels)]] = Redundancy("reference")
+            replacements.add((factor.predictor, min(levels)))
     for column in range(1, design.width):
         squares = products[column, column]
-        if squares - products[0, column] ** 2 / rows <= _REDUNDANT * squares:
+        parts = design._get_parts(column)
+        if any(part.is_contrast and (part.factor, part.place) in replacements for part in parts):
+            found[column] = Redundancy("reference")
+        elif not squares and any(part.factor >= 0 for part in parts):
+            found[column] = Redundancy("empty")
+        elif parts and design._is_term_dropped(column):
+            found[column] = Redundancy("constant")
+        elif squares - products[0, column] ** 2 / rows <= _REDUNDANT * squares:
             found.setdefault(column, Redundancy("constant"))
         elif gram[column, column] <= _REDUNDANT * squares:
             found.setdefault(column, Redundancy("constant within sites"))

@@ -62,7 +62,10 @@ class _PerModelStatistic:
 
     def _scale_outcome(self, records: Records) -> Floats:
         """Return the records' outcomes, centered and scaled as the design specifies."""
-        return (self.design.read_outcome(records) - self.design.target_center) / self.design.target_scale
+        outcome = self.design.read_outcome(records)
+        if self.design.family == "linear":
+            outcome = outcome - self.design.read_offset(records)
+        return (outcome - self.design.target_center) / self.design.target_scale
 
 
 @dataclass(frozen=True)
@@ -241,9 +244,11 @@ class NewtonSums(_PerModelStatistic):
     def _differentiate(self, x: Floats, records: Records, coefficients: Floats, with_scores: bool) -> Derivatives:
         """Return the Cox or GLM log-likelihood of the rows and its derivatives at the given coefficients."""
         design, y = self.design, self._scale_outcome(records)
-        eta = x @ coefficients + design.read_offset(records)
+        eta = x @ coefficients
+        if design.family != "linear":  # whose offset is taken from the outcome
+            eta += design.read_offset(records)
         if design.family == "cox":
-            return differentiate_cox(x, y, records.time, eta, design.settings.ties, with_scores)
+            return differentiate_cox(x, y, records.time, eta, design.settings.ties, with_scores, records.entry)
         y = np.maximum(y, 0.0) if design.family == "poisson" else y
         return differentiate_glm(design.family, x, y, eta, with_scores)
 

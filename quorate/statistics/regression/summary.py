@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from quorate.statistics.regression._joint_tests import list_joint_tests
 from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.findings import collect_warnings, count_events
@@ -47,6 +48,7 @@ def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regr
         converged=fit.model.state.status == "converged",
         method=_describe_method(problem.design, inference),
         warnings=tuple(collect_warnings(fit, inference, labels, min_cell)),
+        tests=tuple(list_joint_tests(fit, inference)),
     )
 
 
@@ -54,13 +56,16 @@ def describe_model(design: Design) -> str:
     """Return what is regressed, such as "logistic regression of `sick` = `yes`"."""
     schema, family = design.schema, design.family
     outcome = f"`{schema.target.name}`"
-    if schema.event is not None:
+    if design._outcome is not None:
+        outcome = f"`{design._outcome.label}`"
+    elif schema.event is not None:
         outcome += f" = `{schema.target.categories[schema.event]}`"
     if schema.time is None:
         return f"{NAMES[family]} regression of {outcome}"
+    entry = "" if schema.entry is None else f", at risk after `{schema.entry.name}`"
     if family == "cox":
-        return f"Cox regression of the time `{schema.time.name}` until {outcome}"
-    return f"Poisson regression of {outcome} with the exposure `{schema.time.name}`"
+        return f"Cox regression of the time `{schema.time.name}` until {outcome}{entry}"
+    return f"Poisson regression of {outcome} with the exposure `{schema.time.name}`{entry}"
 
 
 def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell: int) -> Iterator[Coefficient]:
@@ -72,9 +77,7 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell:
     for column in sorted(columns, key=lambda each: design.terms[each].kind == "site"):
         term, values = design.terms[column], dict[str, object](estimate=None)
         if (left_out := problem.left_out.get(column)) is not None:
-            is_other = term.kind == "category" and term.level == len(
-                design.schema.predictors[term.predictor].categories
-            )
+            is_other = design._is_of_unlisted(column)
             is_absent = term.kind == "site" and term.level not in fit.sites
             if left_out.reason == "reference" or (left_out.reason == "empty" and (is_other or is_absent)):
                 continue
@@ -100,8 +103,10 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell:
 def _describe_recoding(design: Design, column: int, labels: Labels) -> str:
     """Return a note on how the screening has changed a term; "" if it has not."""
     term = design.terms[column]
-    if design.is_dropped(term.predictor):
+    if design._is_term_dropped(column):
         return "left out to protect a few people"
+    if any(design.find_merged_level(each.factor, each.place) != each.place for each in design._get_parts(column)):
+        return "merged with another category"
     if term.kind != "category":
         return ""
     into = design.find_merged_level(term.predictor, term.level)
@@ -116,6 +121,8 @@ def _describe_method(design: Design, inference: Inference) -> str:
     """Return sentences on the model, the fitting and the intervals, for a paper's methods section."""
     settings, model = design.settings, describe_model(design)
     sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
+    if design.schema._formula is not None:
+        sentences.append(f"The formula is `{' '.join(design.schema._formula.text.replace('`', '').split())}`.")
     if design.family == "cox":
         ties = settings.ties.capitalize()
         sentences.append(f"The model is stratified by site, and tied times are handled by {ties}'s method.")
@@ -157,6 +164,8 @@ def describe_predictions(design: Design) -> list[str]:
         )
     elif design.family == "poisson":
         notes.append(f"predictions are expected counts{'' if time is None else f' per unit of `{time.name}`'}")
+    elif design._outcome is not None:
+        notes.append(f"predictions are means of `{design._outcome.label}`")
     if design.settings.site_effects:
         notes.append("predictions are for the average site: they have the mean of the site effects, weighted by rows")
     return notes

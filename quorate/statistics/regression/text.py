@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from quorate.statistics.regression._proportional_hazards import ALL_TERMS
 from quorate.statistics.regression.summary import NAMES
 from quorate.statistics.results import Coefficient, Regression
 
@@ -29,6 +30,10 @@ def describe(regression: Regression) -> list[str]:
         lines.append(f"  and {len(terms) - MAX_LINES} more terms in coefficients.csv")
     if any(each.lower is not None and each.p_value is None for each in terms):
         lines.append("  with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals")
+    for test in regression.tests:
+        if test.test == "log-rank" or test.term == ALL_TERMS:
+            p_value = "< 0.001" if test.p_value < 0.001 else f"= {test.p_value:.3f}"
+            lines.append(f"  {test.test} test, {test.term.strip('()')[:_LONGEST_TERM]}: p {p_value}")
     return lines + [f"warning: {each}" for each in regression.warnings]
 
 

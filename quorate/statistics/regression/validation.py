@@ -46,6 +46,10 @@ class Scheme:
     def schema(self) -> Schema:
         """The schema of the evaluated rows, whose target is a number in linear and Poisson regression."""
         schema = self.design.schema
+        design = self.design
+        if design._outcome is not None:
+            target = Variable(design._outcome.label, center=design.target_center, scale=design.target_scale)
+            return replace(schema, target=target, event=None)
         if self.design.family in ("logistic", "cox") or not schema.target.categories:
             return schema
         return replace(schema, target=Variable(schema.target.name), event=None)
@@ -115,12 +119,13 @@ class OwnModel:
 
 def predict_rows(design: Design, records: Records, site: int, coefficients: Floats) -> Floats:
     """Return the probabilities, means or logarithms of relative hazards (n,) of a site's complete rows."""
-    eta: Floats = design.build_matrix(records, site) @ coefficients + design.read_offset(records)
+    eta: Floats = design.build_matrix(records, site) @ coefficients
+    eta = design.target_center + design.target_scale * eta + design.read_offset(records)
     if design.family == "logistic":
         return np.asarray(expit(eta))
     if design.family == "poisson":
         return np.exp(np.minimum(eta, MAX_LOG_MEAN))
-    return design.target_center + design.target_scale * eta
+    return eta
 
 
 def list_schemes(design: Design, models: Models, has_test_rows: bool = True) -> list[Scheme]:

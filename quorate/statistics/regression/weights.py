@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from quorate.statistics.regression._formula_weights import compute_formula_parameters
 from quorate.statistics.regression.fit import FittedModel, is_one_sided
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.records import Floats
@@ -23,6 +24,8 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
         widths: The number of inputs of each predictor. A number is the first of its inputs.
     """
     design, coefficients = model.problem.design, model.average_sites()
+    if design._matrix is not None:
+        return compute_formula_parameters(model, _compute_shift(model))
     starts, weights, bias = np.cumsum([0, *widths]), np.zeros(sum(widths)), coefficients[0]
     for term, coefficient in zip(design.terms, coefficients, strict=True):
         if term.kind == "number":
@@ -41,8 +44,7 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
             own = weights[starts[factor.predictor] :]
             for level in range(len(design.schema.predictors[factor.predictor].categories)):
                 own[level] = own[design.find_merged_level(factor.predictor, level)]
-    if design.family == "cox" and not is_relative_to_medians(model):
-        bias += _compute_typical_log_hazard(model)
+    bias += _compute_shift(model)
     if design.family == "logistic":  # a logit for each class
         is_event = np.arange(2) == design.schema.event
         return np.concatenate([np.outer(is_event, weights).ravel(), is_event * bias])
@@ -52,6 +54,13 @@ def compute_parameters(model: FittedModel, widths: Sequence[int]) -> Floats:
 def is_relative_to_medians(model: FittedModel) -> bool:
     """Return whether Cox hazards are relative to the predictors' centers, since relative to 0 they would overflow."""
     return model.problem.design.family == "cox" and abs(_compute_typical_log_hazard(model)) > _MAX_LOG_HAZARD
+
+
+def _compute_shift(model: FittedModel) -> float:
+    """Return by how much the linear predictor of predictions exceeds that of the design."""
+    if model.problem.design.family != "cox" or is_relative_to_medians(model):
+        return 0.0
+    return _compute_typical_log_hazard(model)
 
 
 def _compute_typical_log_hazard(model: FittedModel) -> float:

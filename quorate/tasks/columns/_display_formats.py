@@ -75,7 +75,7 @@ def convert_times(numbers: pl.Series, program: str, form: str) -> tuple[Cells, s
 
 def _find_first_days(periods: pl.Series, per_year: int) -> pl.Series:
     """Convert periods since 1960 to days since 1970. Stata's first week of each year begins on 1 January."""
-    whole = periods.floor().clip(-1959 * per_year, 8039 * per_year).cast(pl.Int64)
+    whole = pl.lit(periods).floor().clip(-1959 * per_year, 8039 * per_year).cast(pl.Int64)
     year = 1960 + whole // per_year
     within = whole % per_year
     if per_year == _PERIODS["w"]:

@@ -59,7 +59,7 @@ class TrainedColumns(BaseModel):
         for name in names:
             before = trained[name] if trained.has(name) else ColumnSettings()
             now = given[name] if given.has(name) else ColumnSettings()
-            for key in ("factor", "values", "missing"):
+            for key in ("factor", "values", "missing", "bounds"):
                 was, found_value = (json.dumps(getattr(each, key), ensure_ascii=False) for each in (before, now))
                 if getattr(before, key) != getattr(now, key):
                     yield (
@@ -111,6 +111,14 @@ def warn_of_mixed_units(
     return []
 
 
+def list_written_units(columns: Mapping[str, Column], settings: Mapping[str, ColumnSettings]) -> dict[str, str]:
+    """Return the unit that each column's cells name, unless a `factor` converts it."""
+    converted = ByName({name: each for name, each in settings.items() if each.factor != 1})
+    return {
+        name: each._written_unit for name, each in columns.items() if each._written_unit and not converted.has(name)
+    }
+
+
 def _find_unit(written: str, own: ColumnSettings, other: ColumnSettings) -> str:
     """Return a column's unit before a factor that both tables have, and else after its own; "" if it is unknown."""
     if own.factor == 1:
@@ -128,8 +136,11 @@ def measure_ranges(columns: ByName[Column], features: Iterable[Feature]) -> dict
     """Return bounds of the numeric columns, at a power of two of scales from the center, so that none is a row's."""
     ranges = {}
     for feature in features:
-        values = columns[feature.name].values.drop_nulls()
-        if feature.kind != "category" and len(values):
+        if feature.kind == "category":
+            continue
+        values = columns[feature.name].values.cast(pl.Float64)
+        values = values.filter(values.is_finite())
+        if len(values):
             scaled = (values.to_numpy() - feature.center) / feature.scale
             below, above = (2 ** math.ceil(math.log2(max(each, 1.0))) for each in (-scaled.min(), scaled.max()))
             ranges[feature.name] = (feature.center - below * feature.scale, feature.center + above * feature.scale)

@@ -59,6 +59,7 @@ class Feature(BaseModel):
         categories: the categories that have their own one-hot input or, for a target, the classes.
         missing: whether an extra input indicates missing numbers.
         limited: whether scaled numbers are limited smoothly to the range from -3 to 3.
+        merged: further names that count as the first category.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -70,6 +71,7 @@ class Feature(BaseModel):
     categories: tuple[str, ...] = ()
     missing: bool = False
     limited: bool = True
+    merged: tuple[str, ...] = ()
 
     @property
     def width(self) -> int:
@@ -327,7 +329,7 @@ def _column_for_feature(columns: ByName[Column], feature: Feature) -> Column:
     """Return the column that a feature describes; raise `DataError` if its kind does not match the feature's."""
     column = columns[feature.name]
     if feature.kind == "category":
-        column = column.with_categories(feature.categories)
+        column = column.with_categories(feature.categories + feature.merged)
     if not column.values.null_count() < len(column.values):  # an empty column is of every kind
         dtype = pl.String if feature.kind == "category" else pl.Float64
         return replace(column, values=pl.Series([None] * len(column.values), dtype=dtype))
@@ -342,7 +344,7 @@ def _column_for_feature(columns: ByName[Column], feature: Feature) -> Column:
 def _category_indices(column: Column, feature: Feature) -> pl.Series:
     """Return each row's category index: `len(categories)` for unknown categories, and -1 for a missing value."""
     places = {name: place for place, name in enumerate(feature.categories)}
-    return lookup_indices(as_text(column), places, len(places)).fill_null(-1)
+    return lookup_indices(as_text(column), dict.fromkeys(feature.merged, 0) | places, len(places)).fill_null(-1)
 
 
 def lookup_indices(texts: pl.Series, places: Mapping[str, int], others: int | None) -> pl.Series:

@@ -125,12 +125,12 @@ def _find_target_kind(column: Column, is_listed: bool) -> Literal["number", "dat
     return "category"
 
 
-def _has_quantities(targets: Sequence[SharedColumn]) -> bool:
+def _has_quantities(targets: Sequence[SharedColumn], is_declared: bool) -> bool:
     """Return whether the owners' targets are numeric overall, although some owners see only a few integer classes."""
     names = {name for each in targets for name in each.categories}
     if not all(re.fullmatch(r"-?\d+", name) for name in names):
         return False
-    return len(names) > FEW or any(each.kind == "number" for each in targets)
+    return len(names) > (2 if is_declared else FEW) or any(each.kind == "number" for each in targets)
 
 
 def merge_schemas(
@@ -139,6 +139,8 @@ def merge_schemas(
     has_classes: bool = False,
     predictors: Sequence[str] = (),
     event: str | None = None,
+    _is_quantity: bool = False,
+    _name_second_class: Callable[[str], str | None] = lambda only: None,
 ) -> tuple[list[SharedColumn], list[str]]:
     """Return the columns that all owners have with the same kind, and a note on each column that is left out.
 
@@ -148,6 +150,8 @@ def merge_schemas(
         has_classes: whether the recipe lists the target's classes, so that it is never treated as numeric.
         predictors: the columns that the recipe names, none of which may be left out.
         event: the class that the recipe names as the event; it may be too rare for any owner to name it.
+        _is_quantity: whether the recipe takes a target with more than two whole numbers as numeric.
+        _name_second_class: returns a class that no row has, given the target's only one; or None.
 
     Raises:
         DataError: if the target or one of `predictors` differs between owners, or the target has fewer than two
@@ -160,7 +164,11 @@ def merge_schemas(
     for name in names.values():
         own = [each for owner in owners for each in owner if normalize_name(each.name) == normalize_name(name)]
         kinds = {each.kind for each in own if each.edges != _NO_VALUES}
-        if normalize_name(name) == normalize_name(owners[0][-1].name) and not has_classes and _has_quantities(own):
+        if (
+            normalize_name(name) == normalize_name(owners[0][-1].name)
+            and not has_classes
+            and _has_quantities(own, _is_quantity)
+        ):
             kinds = {"number"}
         is_required = normalize_name(name) in map(normalize_name, predictors)
         if not kinds and (len(own) == len(owners) or not is_required):
@@ -188,6 +196,9 @@ def merge_schemas(
         target = target.model_copy(
             update={"categories": _unite_categories([target.categories, target.categories, [event]])}
         )
+    second = _name_second_class(target.categories[0]) if len(target.categories) == 1 else None
+    if second is not None:
+        target = target.model_copy(update={"categories": (second, *target.categories)})
     if target.kind == "category" and len(target.categories) < 2:
         raise DataError(
             f"column `{target.name}` can't be predicted: fewer than two of its classes have enough rows at any site to"

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
 from quorate.tasks.columns._notes import FileNote, HeaderNote
-from quorate.tasks.columns._trained import TrainedColumns, warn_of_mixed_units
+from quorate.tasks.columns._trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
 from quorate.tasks.columns.kinds import Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
@@ -79,6 +79,7 @@ def find_files(data: Path | None, names: str | Sequence[str]) -> list[Path]:
     folder, found = require_folder(data), list[Path]()
     for name in [names] if isinstance(names, str) else names:
         matching = [each for each in sorted(folder.glob(name)) if each.is_file()] if set(name) & set("*?[") else []
+        matching = [each for each in matching if each.suffix.lower() != ".sas7bcat"]  # labels, and no table
         if (gate := get_gate()) is not None:
             for each in matching:
                 gate.require_file(each, name)
@@ -99,6 +100,8 @@ class Rows:
     columns: ByName[Column]
     files: pl.Series
     notes: list[str]
+    _units: Sequence[Mapping[str, str]] = ()
+    """For each file, the units that its cells name and no `factor` converts, by column."""
 
     def __len__(self) -> int:
         return len(self.files)
@@ -181,7 +184,8 @@ def read_rows(
     if len(parts) > 1:
         for name in first:
             notes += warn_of_mixed_units([part[name] for part in parts], [each.settings for each in mappings], site)
-    return Rows(whole, files, notes)
+    units = [list_written_units(part, each.settings) for part, each in zip(parts, mappings, strict=True)]
+    return Rows(whole, files, notes, units)
 
 
 def _describe_reading(

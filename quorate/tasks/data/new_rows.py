@@ -62,6 +62,7 @@ class NewRows(NamedTuple):
             (n,).
         notes: what was assumed or left out.
         decision: the event and its threshold, if the model has two classes.
+        names: the headings of the model's outputs, if they have some.
     """
 
     x: Tensor
@@ -73,6 +74,7 @@ class NewRows(NamedTuple):
     logits: bool = False
     notes: Sequence[str] = ()
     decision: Decision | None = None
+    names: Sequence[str] = ()
 
     def decide(self, logits: Tensor) -> dict[str, list[Any]]:
         """Return the columns of `Decision.apply` for the model's outputs (n, ...); none if there is no event."""

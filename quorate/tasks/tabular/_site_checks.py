@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 import numpy as np
+import polars as pl
 import torch
 
 from quorate.core.errors import DataError
@@ -71,15 +72,27 @@ def withhold_keys(gate: DataGate, columns: ByName[Column], named: Iterable[str],
 
 def apply_own_conditions(column: Column, conditions: Sequence[Condition]) -> Column:
     """Return the rows of a column that meet the conditions on this column."""
+    return column.take(_test_own_conditions(column, conditions).arg_true())
+
+
+def blank_excluded(column: Column, conditions: Sequence[Condition]) -> Column:
+    """Return a numeric column in which the values that fail the conditions on this column are missing."""
+    if column.kind != "number":
+        return column
+    return replace(column, values=column.values.set(~_test_own_conditions(column, conditions), None))
+
+
+def _test_own_conditions(column: Column, conditions: Sequence[Condition]) -> pl.Series:
     alone = ByName({column.name: column})
-    mask, _ = apply_conditions(alone, tuple(each for each in conditions if alone.has(each.column)))
-    return column.take(mask.arg_true())
+    return apply_conditions(alone, tuple(each for each in conditions if alone.has(each.column)))[0]
 
 
 def require_features(gate: DataGate, table: ByName[Column], features: Sequence[Feature]) -> None:
     """Raise if the rules forbid one of a recipe's features, or it does not fit the whole table."""
     for feature in features:
         require_no_key(gate, feature.name)
+        if feature.merged:
+            raise DataRefused(f"`features` merges categories of `{feature.name}`, which no rule can allow")
         if feature.kind == "category":
             require_few_levels(gate, table[feature.name])
         else:

@@ -11,6 +11,7 @@ import numpy as np
 from quorate.tasks.columns import histograms
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.shared import SharedColumn, split_counts_by_column
+from quorate.tasks.tabular._events import merge_other_classes
 from quorate.tasks.tabular.outcome import balance_classes
 
 
@@ -38,5 +39,9 @@ def complete_settings(
         target = Feature.model_validate(features[-1])
         column, own = counts[target.name]
         rows = [own[column.categories.index(name)] for name in target.categories]
-        more["class_weights"] = balance_classes(target, rows)
+        merged = merge_other_classes(target, task.get("event"))
+        if merged.merged:
+            events = rows[target.categories.index(merged.categories[1])]
+            rows = [sum(rows) - events, events]
+        more["class_weights"] = balance_classes(merged, rows)
     return {**found, "features": features, **more}

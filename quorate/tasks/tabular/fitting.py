@@ -24,6 +24,7 @@ from quorate.tasks.columns.encoding import (
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint
 from quorate.tasks.records import Integers
+from quorate.tasks.tabular._events import name_censoring
 from quorate.tasks.tabular.selection import Roles, Selection
 
 
@@ -31,9 +32,14 @@ def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
     """Return the target's `Feature`: the classes that the recipe lists, or else classes or scale fitted on all rows."""
     given = {columns.resolve_name(name): each for name, each in roles.categories.items()}
     column = columns[roles.target]
-    return (
-        build_classes(column.name, sorted(given[column.name])) if column.name in given else fit_target_feature(column)
-    )
+    if column.name in given:
+        return build_classes(column.name, sorted(given[column.name]))
+    if roles.time and column.values.drop_nulls().n_unique() == 1:
+        only = as_text(column).drop_nulls()[0]
+        censored = name_censoring(only, roles.event)
+        if censored is not None:
+            return build_classes(column.name, [censored, only])
+    return fit_target_feature(column)
 
 
 def fit_features(
@@ -92,7 +98,7 @@ def summarize(rows: Selection, roles: Roles, features: Sequence[Feature], withou
     kinds = Counter(each.kind for each in features[:-1])
     counts = ", ".join(f"{count} {kind if count == 1 else HOLDS[kind]}" for kind, count in kinds.items())
     columns = rows.columns
-    used = {columns.resolve_name(name) for name in (*(each.name for each in features), roles.time) if name}
+    used = {columns.resolve_name(name) for name in (*(each.name for each in features), roles.time, roles.entry) if name}
     used |= {columns.resolve_name(roles.group)} if columns.has(roles.group) else set()
     out = [f"`{name}`" for name in columns if name not in used]
     more = f"; left out: {', '.join(out[:8])}{' ...' * (len(out) > 8)}" if out else ""

@@ -10,6 +10,7 @@ import torch
 
 from quorate.core.errors import DataError
 from quorate.tasks import Data
+from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, list_assumptions
@@ -19,6 +20,9 @@ from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
 from quorate.tasks.records import Records
 from quorate.tasks.tabular import _site_checks
+from quorate.tasks.tabular._events import merge_other_classes
+from quorate.tasks.tabular._facts import collect_facts
+from quorate.tasks.tabular._formula_inputs import choose_inputs
 from quorate.tasks.tabular.fitting import describe_target, fit_features, fit_target, summarize
 from quorate.tasks.tabular.leaks import warn_of_leaks
 from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
@@ -53,13 +57,16 @@ class Loaded:
     not_selected: dict[int, int] = field(default_factory=dict)
     splitter: Splitter | None = None
     notes: Sequence[str] = ()
+    _facts: TableFacts | None = None
 
 
-def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError) -> Loaded:
+def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError, _roles: Roles | None = None) -> Loaded:
     """Return placeholder data with the right shapes, for a machine that does not have the table."""
-    width, dtype = sum(each.width for each in features[:-1]), torch.int64 if features[-1].categories else torch.float32
+    roles = _roles or Roles(features[-1].name)
+    width = sum(each.width for each in choose_inputs(features, roles._formula)[:-1])
+    dtype = torch.int64 if features[-1].categories else torch.float32
     (train, test), empty = absent(width, dtype, error), build_empty_records(len(features) - 1)
-    return Loaded(features, _adapt_to_model(features, is_linear), train, test, (empty, empty), len(train))
+    return Loaded(features, _adapt_to_model(features, roles, is_linear), train, test, (empty, empty), len(train))
 
 
 def load_table(
@@ -91,7 +98,8 @@ def load_table(
     if tested is not None:
         _judge_features(tested, roles, judged, is_linear)
     target = judged[-1] if judged else fit_target(rows.columns, roles)
-    whole, test, warnings = find_parts(rows, tested, roles, target, options.separate_owners, source.is_old)
+    merged = merge_other_classes(target, roles.event)
+    whole, test, warnings = find_parts(rows, tested, roles, merged, options.separate_owners, source.is_old)
     notes, splitter = [*rows.notes, *(tested.notes if tested is not None and not source.is_old else ())], None
     if not source.is_old or roles.group:
         replaces_held_out = test is None and share > 0 and options.held_out > 0
@@ -103,10 +111,11 @@ def load_table(
     train, test = split_part(whole, share, splitter) if test is None else (whole, test)
     _require_complete_rows(train, roles, given)
     stored = judged or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
-    features = _adapt_to_model(stored, is_linear)
-    notes += list_assumptions(rows.columns, features)
+    features = _adapt_to_model(stored, roles, is_linear)
+    inputs = choose_inputs(features, roles._formula)
+    notes += list_assumptions(rows.columns, stored)
     if not source.is_old:
-        notes += [*describe_target(rows.columns[target.name], target), *warnings, *warn_of_leaks(train, features)]
+        notes += [*describe_target(rows.columns[target.name], merged), *warnings, *warn_of_leaks(train, features)]
     if roles.group and train.person is not None and test.person is not None:
         counts = len(np.unique(train.person)), len(np.unique(test.person))
         notes.append(
@@ -117,15 +126,16 @@ def load_table(
     return Loaded(
         stored,
         features,
-        build_data(train, features),
-        build_data(test, features),
+        build_data(train, inputs),
+        build_data(test, inputs),
         (builder.build(train), test_builder.build(test)),
         len(train.rows if source.is_old else whole.rows),
-        whole.y.bincount(minlength=len(target.categories)).tolist() if target.categories else (),
+        whole.y.bincount(minlength=len(merged.categories)).tolist() if target.categories else (),
         count_by_owner(np.delete(rows.owner, whole.rows)),
         rows.not_selected,
         splitter,
         [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
+        collect_facts(rows, roles, target, whole.person is not None) if is_linear else None,
     )
 
 
@@ -167,8 +177,9 @@ def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) 
     _site_checks.require_people(gate, needed, gate.rules.min_people, train.rows)
 
 
-def _adapt_to_model(features: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:
-    """Return the features with the clipping of numbers turned off if the model is linear."""
+def _adapt_to_model(features: Sequence[Feature], roles: Roles, is_linear: bool) -> Sequence[Feature]:
+    """Return the features with two classes if the recipe names an event, and without clipping in a linear model."""
+    features = *features[:-1], merge_other_classes(features[-1], roles.event)
     if not is_linear:
         return features
     unlimited = (

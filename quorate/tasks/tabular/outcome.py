@@ -15,7 +15,7 @@ from quorate.tasks.columns.encoding import Feature, format_value, lookup_indices
 _ABSENT = re.compile(
     r"0|-|n|f|false|nein|nee|nie|n\u00e3o|\u043d\u0435\u0442|none|neg|negativ|negative|absent|healthy|gesund|benign"
     r"|normal|controls?|alive|living|survived|survivor|censored|ok|good|ham|legit|legitimate|(no|not|non|without)(\W.*)?"
-    r"|(no|not|non)_.*"
+    r"|(no|not|non)_.*|unchecked"
 )
 _PRESENT = re.compile(
     r"1|\+|y|yes|true|ja|j|oui|s[i\u00ed]|sim|tak|\u0434\u0430|pos|positiv|positive|present|event|cases?|sick|ill"
@@ -60,7 +60,7 @@ def require_two_classes(target: Feature, setting: str) -> None:
         found = f"has {len(target.categories)}" if target.categories else "holds numbers"
         raise RecipeError(
             f"`{setting}` is for a target with two classes, but `{target.name}` {found}",
-            'leave it out, or map the values to two classes in site.toml: values = {0 = "no", 1 = "yes", 2 = "yes"}',
+            "leave it out; or name the `event`, and list all classes below [task.categories] if they are numbers",
         )
 
 

@@ -88,12 +88,9 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
     Args:
         tested: The rows of the test files, in which the ids must not occur again either.
     """
-    found, named = list[str](), {normalize_name(name) for name in (roles.target, roles.owner, roles.time)}
-    for name, column in rows.columns.items():
-        if normalize_name(name) in named or not (
-            least := _repeat_warning_threshold(column, rows.columns[roles.target])
-        ):
-            continue
+    found = list[str]()
+    for column, least in _list_id_columns(rows, roles):
+        name = column.name
         cells = pl.DataFrame({"owner": rows.owner, "id": column.values}).drop_nulls()
         distinct = cells.n_unique() if rows.owner.min() < rows.owner.max() else cells["id"].n_unique()
         advice = f"if it identifies people, write group = {json.dumps(name, ensure_ascii=False)} in [task]"
@@ -108,6 +105,14 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
             if shared := int(ids.is_in(as_text(column).implode()).sum()):
                 found.append(Problem(f"`{name}` repeats: {shared:,} test rows have a value that `file` has; {advice}"))
     return [*_warn_of_people_as_owners(rows, tested, roles), *found[:3]]
+
+
+def _list_id_columns(rows: Selection, roles: Roles) -> list[tuple[Column, int]]:
+    """Return the columns that seem to identify people, each with the number of repetitions that deserve a warning."""
+    named = {normalize_name(name) for name in (roles.target, roles.owner, roles.time, roles.entry)}
+    others = [column for name, column in rows.columns.items() if normalize_name(name) not in named]
+    found = [(column, _repeat_warning_threshold(column, rows.columns[roles.target])) for column in others]
+    return [(column, least) for column, least in found if least]
 
 
 def _warn_of_people_as_owners(rows: Selection, tested: Selection | None, roles: Roles) -> list[str]:

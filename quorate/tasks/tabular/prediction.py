@@ -148,5 +148,5 @@ def encode_new_rows(
 
 def _find_keys(columns: ByName[Column], used: list[str], roles: Roles) -> tuple[str, list[str]]:
     """Return the name and values of the column that identifies new rows, preferring the recipe's `group`."""
-    others = [roles.time] if roles.time else []
+    others = filter(None, (roles.time, roles.entry))
     return find_key_column(columns, [*used, *others, *(each.column for each in roles.conditions)], roles.group)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import copy
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
 from functools import partial
 from pathlib import Path
@@ -12,7 +13,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.tasks import Task
+from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.tabular._formula_inputs import require_finite
+from quorate.tasks.tabular._regression_models import FormulaModel, Risks, restore_columns
 from quorate.tasks.tabular.prediction import TableReader
 
 
@@ -49,10 +53,15 @@ class RegressionReader(TableReader):
 
     notes: Sequence[str] = ()
     has_classes: bool = True
+    _matrix: Matrix | None = None
+    _outputs: Sequence[str] = ()
 
     def __call__(self, path: Path) -> NewRows:
         """Read new rows for prediction, and add the regression's notes."""
         found = super().__call__(path)
+        if self._matrix is not None:
+            columns = restore_columns(self._matrix, self.features[:-1], found.x)
+            require_finite(self._matrix.formula.atoms, columns, "correct these rows, or leave their cells empty")
         return found._replace(notes=[*found.notes, *self._describe_missing(found.x), *self.notes])
 
     def describe_inputs(self) -> list[str]:
@@ -63,7 +72,7 @@ class RegressionReader(TableReader):
         """Add the classes only if the regression predicts them."""
         if self.has_classes:
             return super().describe_outputs(rows)
-        return rows._replace(classes=None, logits=False, decision=None)
+        return rows._replace(classes=None, logits=False, decision=None, names=self._outputs)
 
     def _describe_missing(self, x: Tensor) -> list[str]:
         """Return a note on each predictor whose missing values were imputed, unless `TableReader` already notes it."""
@@ -78,7 +87,7 @@ class RegressionReader(TableReader):
         return notes
 
 
-def adapt_task(task: Task, family: str, notes: Sequence[str]) -> Task:
+def adapt_task(task: Task, family: str, notes: Sequence[str], _risk_at: Sequence[float] = ()) -> Task:
     """Return a table's task with the model for a regression family; most linear and logistic ones keep the table's own.
 
     Args:
@@ -88,9 +97,29 @@ def adapt_task(task: Task, family: str, notes: Sequence[str]) -> Task:
     reader = task.read_rows
     assert isinstance(reader, TableReader)
     settings = {each.name: getattr(reader, each.name) for each in fields(TableReader)}
-    task = replace(task, read_rows=RegressionReader(**settings, notes=notes, has_classes=family == "logistic"))
-    if family == "logistic" or (family == "linear" and not reader.features[-1].categories):
-        return task
-    model = partial(MeanModel, sum(each.width for each in reader.features[:-1]), family != "linear")
+    assert task.records is not None
+    schema = task.records.schema
+    matrix = None if schema._formula is None else Matrix(schema._formula, schema.predictors)
+    settings |= {"notes": notes, "_matrix": matrix, "_outputs": [f"risk_{each:g}" for each in _risk_at]}
+    task = replace(task, read_rows=RegressionReader(**settings, has_classes=family == "logistic"))
+    predicts_target = family == "logistic" or (family == "linear" and not reader.features[-1].categories)
+    model: Callable[[], nn.Module]
+    if matrix is None:
+        if predicts_target:
+            return task
+        model = partial(MeanModel, sum(each.width for each in reader.features[:-1]), family != "linear")
+    else:
+        model = partial(FormulaModel, matrix, reader.features[:-1], family, schema.event)
+        if predicts_target and matrix.formula.outcome.column:
+            return replace(task, model=model)
+    if _risk_at:
+        model = partial(_add_risks, model, len(_risk_at))
+        test = copy.copy(task.test)
+        object.__setattr__(test, "y", test.y.double())  # with whole numbers, the outputs would be taken for logits
+        task = replace(task, test=test)
     task = replace(task, model=model, loss=lambda output, y: functional.mse_loss(output, y.double()), metrics={})
     return _UnscoredTask(**{each.name: getattr(task, each.name) for each in fields(Task)})
+
+
+def _add_risks(build: Callable[[], nn.Module], times: int) -> nn.Module:
+    return nn.Sequential(build(), Risks(times))

@@ -18,6 +18,7 @@ from quorate.tasks.columns.encoding import Feature, inputs, original_values
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.records import DeferredRecords, Floats, Integers, Records, Schema, Variable
+from quorate.tasks.tabular._facts import describe_criteria
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 from quorate.tasks.tabular.splitting import Part
 
@@ -34,7 +35,9 @@ def build_schema(features: Sequence[Feature], roles: Roles, event: int | None, t
         for each in features
     )
     time = Variable(roles.time) if roles.time else None
-    return Schema(tuple(predictors), target, event, time, bool(roles.group), threshold)
+    entry = Variable(roles.entry) if roles.entry else None
+    criteria = describe_criteria(roles.conditions)
+    return Schema(tuple(predictors), target, event, time, bool(roles.group), threshold, entry, roles._formula, criteria)
 
 
 def build_data(part: Part, features: Sequence[Feature]) -> Data:
@@ -69,6 +72,10 @@ class RecordBuilder:
         columns, rows = part.selection.columns, part.rows
         target = self._read_target(columns, rows) if part.y.is_floating_point() else part.y.double().numpy()
         time = columns[self.roles.time].values.to_numpy()[rows] if self.roles.time else None
+        entry: Floats = np.broadcast_to(np.nan, len(rows))
+        if time is not None and self.roles.entry:
+            entry = columns[self.roles.entry].values.to_numpy()[rows]
+            time = np.where(entry < time, time, np.nan)
         others = (
             target,
             np.broadcast_to(np.nan, len(rows)) if time is None else time,
@@ -77,8 +84,8 @@ class RecordBuilder:
         )
         # A site's gate may be closed by the time that the values are needed.
         if len(part.selection) * len(self.features) <= KEPT_CELLS or get_table_gate() is not None:
-            return Records(self._read_values(columns, rows), *others)
-        return DeferredRecords.create(partial(self._read_again, rows, target, len(part.selection)), *others)
+            return Records(self._read_values(columns, rows), *others, entry=entry)
+        return DeferredRecords.create(partial(self._read_again, rows, target, len(part.selection)), *others, entry)
 
     def _read_target(self, columns: ByName[Column], rows: Integers) -> Floats:
         """Return the target column's original values for the given rows."""
@@ -92,6 +99,8 @@ class RecordBuilder:
         values = np.empty((len(predictors), len(rows)))
         for row, feature in zip(values, predictors, strict=True):
             row[:] = original_values(columns[feature.name].take(positions), feature)
+            if self.roles._is_grouping(feature.name):  # which must not make a row incomplete
+                row[np.isnan(row)] = len(feature.categories)
         return values.T
 
     def _read_again(self, rows: Integers, target: Floats, length: int) -> Floats:

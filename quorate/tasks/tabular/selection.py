@@ -12,6 +12,7 @@ import numpy as np
 import polars as pl
 
 from quorate.core.errors import DataError, RecipeError
+from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
@@ -24,6 +25,7 @@ from quorate.tasks.data_gate._uses import is_key, require_countable
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.records import Integers
 from quorate.tasks.tabular import _site_checks
+from quorate.tasks.tabular._formula_inputs import require_defined
 from quorate.tasks.tabular.conditions import Condition, apply_conditions
 
 
@@ -42,10 +44,17 @@ class Roles:
     predictors: tuple[str, ...] = ()
     conditions: tuple[Condition, ...] = ()
     categories: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    entry: str = ""
+    event: str | int | bool | None = None
+    _formula: Formula | None = None
 
     def __post_init__(self) -> None:
         """Check that no column has conflicting roles or is listed twice as a predictor."""
-        for role, other in (("time", "target"), ("group", "target"), ("group", "time"), ("owner", "time")):
+        if self.entry and not self.time:
+            raise RecipeError("`entry` needs the time at which a row's follow-up ends", 'time = "stop" in [task]')
+        pairs = [("time", "target"), ("group", "target"), ("group", "time"), ("owner", "time")]
+        pairs += [("entry", other) for other in ("target", "time", "group", "owner")]
+        for role, other in pairs:
             if (name := getattr(self, role)) and normalize_name(name) == normalize_name(getattr(self, other)):
                 raise RecipeError(f"`{name}` can't be both `{other}` and `{role}`", f"name another column as `{role}`")
         if len(set(self.predictors)) < len(self.predictors):
@@ -61,16 +70,30 @@ class Roles:
         """
         for role in ("target", "owner", "group", "time") if setting == "predictors" else ("group", "time"):
             if (name := getattr(self, role)) and normalize_name(name) in map(normalize_name, names):
-                raise RecipeError(
-                    f"`{name}` is the `{role}`, so it can't be a predictor", f"remove it from `{setting}`"
-                )
+                where = setting if self._formula is None else "formula"
+                raise RecipeError(f"`{name}` is the `{role}`, so it can't be a predictor", f"remove it from `{where}`")
+
+    def _is_grouping(self, name: str) -> bool:
+        """Return whether a predictor only divides the cohort, and has no term."""
+        return self._formula is not None and normalize_name(name) not in map(normalize_name, self._formula.columns)
+
+    def _convert_codes(self, column: Column) -> Column:
+        """Return a predictor as categories if `C()` or a setting of [study] takes its numbers as codes."""
+        if self._formula is None or column.kind != "number":
+            return column
+        coded = [normalize_name(atom.column) for atom in self._formula.atoms if atom.role == "category"]
+        if normalize_name(column.name) in coded or self._is_grouping(column.name):
+            return replace(column, kind="category", values=as_text(column))
+        return column
 
     def list_predictors(self, columns: ByName[Column]) -> list[Column]:
         """Return the columns that may become inputs: the listed ones, or else all without another role."""
         if self.predictors:
-            return [columns[name] for name in self.predictors]
+            return [self._convert_codes(columns[name]) for name in self.predictors]
         group = self.group if columns.has(self.group) else ""  # a site's rules may withhold its column of people
-        others = {columns.resolve_name(name) for name in (self.target, self.owner, self.time, group) if name}
+        others = {
+            columns.resolve_name(name) for name in (self.target, self.owner, self.time, self.entry, group) if name
+        }
         return [column for name, column in columns.items() if name not in others]
 
 
@@ -122,6 +145,9 @@ class Selection:
     not_selected: dict[int, int]
     notes: list[str]
     unfiltered: ByName[Column] | None = None
+    _before_filter: Selection | None = None
+    """All rows of the target and the columns with conditions, if there are some."""
+    _units: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         """Return the number of selected rows."""
@@ -147,7 +173,7 @@ def select_rows(
     rows = _read_table_rows(source, files, roles)
     columns = ByName(rows.columns)
     notes = list(rows.notes)
-    for name in filter(None, (*roles.predictors, roles.time)):
+    for name in filter(None, (*roles.predictors, roles.time, roles.entry)):
         columns[columns.resolve_name(name)] = keys_as_numbers(columns[name])
     gate = _site_checks.get_site_gate()
     unfiltered = None
@@ -159,8 +185,15 @@ def select_rows(
     else:
         owner, names = rows.files.cast(pl.Int64).to_numpy(), ()
     not_selected = dict[int, int]()
+    units = {}
+    if any(rows._units):
+        keys, first_rows = np.unique(owner, return_index=True)
+        units = {int(key): rows._units[rows.files[int(row)]] for key, row in zip(keys, first_rows, strict=True)}
+    whole = None
     if roles.conditions:
         mask, unmatched = _find_selected(columns, roles)
+        named = map(columns.resolve_name, (roles.target, *(each.column for each in roles.conditions)))
+        whole = Selection(ByName({name: columns[name] for name in named}), owner, names, {}, [])
         kept = mask.arg_true()
         not_selected = count_by_owner(owner[~mask.to_numpy()])
         columns = ByName({name: each.take(kept) for name, each in (unfiltered or columns).items()})
@@ -169,7 +202,7 @@ def select_rows(
         notes += [*unmatched, CountNote(f"{len(kept):,} of {len(mask):,} {of_what} meet the conditions of `rows`")]
     elif unfiltered is not None:
         columns = unfiltered
-    selection = Selection(columns, owner, names, not_selected, notes, unfiltered)
+    selection = Selection(columns, owner, names, not_selected, notes, unfiltered, whole, units)
     if gate is None:
         _require_kinds(columns, roles)
     elif training is None:
@@ -183,7 +216,7 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     """Check the named columns against a site's rules before rows are selected, and return the usable columns."""
     counted = [each.column for each in roles.conditions]
     optional = [name for name in (roles.owner, *roles.categories) if columns.has(name)]
-    named = filter(None, (roles.target, roles.time, *roles.predictors, *counted, *optional))
+    named = filter(None, (roles.target, roles.time, roles.entry, *roles.predictors, *counted, *optional))
     columns = _site_checks.withhold_keys(gate, columns, named, notes)
     for name in optional:
         _site_checks.require_few_levels(gate, columns[name])
@@ -191,9 +224,11 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
         if not is_key(gate, name):
             require_countable(gate, name)
     judged = ByName(columns)
-    if roles.time:
-        time = columns.resolve_name(roles.time)
-        judged[time] = _site_checks.apply_own_conditions(columns[time], roles.conditions)
+    for name in map(columns.resolve_name, counted):
+        judged[name] = _site_checks.blank_excluded(columns[name], roles.conditions)
+    for column in roles.list_predictors(columns):
+        if column.kind != columns[column.name].kind:
+            _site_checks.require_few_levels(gate, column)
     _require_kinds(judged, roles)
     return columns
 
@@ -214,7 +249,7 @@ def _require_enough_people(gate: DataGate, rows: Selection, roles: Roles) -> Non
     """Refuse a selection of few people, before anything else can fail for their values."""
     needed = [roles.target]
     if gate.rules.needs_complete_rows:
-        needed += filter(None, (roles.time, *roles.predictors))
+        needed += filter(None, (roles.time, roles.entry, *roles.predictors))
     _site_checks.require_people(gate, [rows.columns[name] for name in needed], gate.rules.min_people)
     _site_checks.require_groups(gate, rows.unfiltered or rows.columns, rows.columns, roles.group)
 
@@ -237,7 +272,7 @@ def _read_table_rows(source: Source, files: str | Sequence[str], roles: Roles) -
     except DataError as error:
         if not roles.predictors:
             raise
-        named = (roles.target, roles.owner, roles.time, *group, *roles.predictors)
+        named = (roles.target, roles.owner, roles.time, roles.entry, *group, *roles.predictors)
         needed = dict.fromkeys(filter(None, (*named, *(each.column for each in roles.conditions))))
         rows = read(needed=needed, only_needed=True)
         return replace(rows, notes=[*rows.notes, f"read only the columns that the recipe names: {error.problem}"])
@@ -276,27 +311,37 @@ def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, li
 
 
 def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
-    """Raise `DataError` if a listed predictor has an unusable kind, or `time` is invalid.
-
-    `time` must be a column of non-negative numbers.
-    """
+    """Raise `DataError` if a listed predictor has an unusable kind, or the formula or the times don't fit the rows."""
     for column in (columns[name] for name in roles.predictors):
         if column.kind in ("text", "key", "ignore") and not column.is_empty:
             raise DataError(
                 f"`predictors` lists `{column.name}`, which holds {HOLDS[column.kind]}",
                 "remove it, or " + setting_hint('kind = "category" or kind = "number"', column.name, "site.toml"),
             )
-    if not roles.time:
-        return
-    time = columns[roles.time]
+    if roles._formula is not None:
+        require_defined(roles._formula, columns)
+    if roles.time:
+        _require_durations(columns[roles.time], "time")
+    if roles.entry:
+        _require_durations(columns[roles.entry], "entry")
+        late = int((columns[roles.entry].values > columns[roles.time].values).sum())
+        if late:
+            raise DataError(
+                f"`{roles.entry}` is after `{roles.time}` in {late:,} rows",
+                "correct them: both count from the same origin, in the same unit",
+            )
+
+
+def _require_durations(time: Column, role: str) -> None:
+    """Raise `DataError` unless a column holds numbers that are not negative."""
     if time.kind != "number":
         raise DataError(
-            f"`time` must be a column of numbers, but `{time.name}` holds {HOLDS[time.kind]}",
+            f"`{role}` must be a column of numbers, but `{time.name}` holds {HOLDS[time.kind]}",
             "name a column with durations, such as the days until the event or the end of follow-up",
         )
     if negative := int((time.values < 0).sum()):
         raise DataError(
-            f"`time` can't be negative, but `{time.name}` is negative in {negative:,} rows",
+            f"`{role}` can't be negative, but `{time.name}` is negative in {negative:,} rows",
             "correct them; if they stand for missing values, "
             + setting_hint('missing = ["..."]', time.name, "site.toml"),
         )

@@ -37,7 +37,7 @@ def build_forest(study: Study, regression: Regression) -> Forest:
 
 def describe_effects(study: Study, regression: Regression) -> str:
     """Return a sentence that explains what the coefficients or ratios in the forest plot mean."""
-    outcome = f"`{study.target}`" if study.event is None else f"`{study.target}` = `{study.event}`"
+    outcome = f"`{study.outcome or study.target}`" if study.event is None else f"`{study.target}` = `{study.event}`"
     mean = "mean" if study.event is None else "probability"
     meaning = {
         "linear": f"A coefficient is the difference in the {mean} of {outcome}",
@@ -45,9 +45,15 @@ def describe_effects(study: Study, regression: Regression) -> str:
         "poisson": f"A rate ratio is the factor on the {'rate' if study.time else 'expected count'} of {outcome}",
         "cox": f"A hazard ratio is the factor on the hazard of {outcome}",
     }[regression.family]
+    variables = [each.variable for each in regression.coefficients]
+    remarks = ""
+    if any(":" in each for each in variables):
+        remarks += " For a column in an interaction, it holds where its partners have their reference, or are 0."
+    if any(each.startswith(("bs(", "rcs(")) for each in variables):
+        remarks += " A spline's coefficients have a meaning only together; see its test."
     return (
         f"{meaning} for the stated increase of a number, or for a category against its reference, with all other"
-        " predictors held equal."
+        f" predictors held equal.{remarks}"
     )
 
 

@@ -22,6 +22,10 @@ def build_tables(study: Study, cohort: Cohort) -> list[Table]:
         _build_table(study, cohort, caption, others),
         _build_table(study, cohort, "Characteristics by site", of_sites),
     ]
+    groups = cohort.by_group
+    if groups is not None:
+        caption = f"Characteristics by {groups.grouped_by}"
+        tables.insert(0, _build_table(study, groups, caption, range(len(groups.columns))))
     return [part for table in tables for part in table.split(_COLUMNS)]
 
 
@@ -54,9 +58,17 @@ def _build_table(study: Study, cohort: Cohort, caption: str, chosen: Sequence[in
         lines = [row for row in group if row.kind != "missing" or any(cell.count != 0 for cell in row.cells)]
         if variable == study.target and any(cohort.columns[i].outcome is not None for i in chosen):
             continue  # the headings say the same
+        is_binary = [line.kind for line in lines[:2]] == ["mean", "category"]
+        if is_binary and all(lines[0].cells[i].mean is None or lines[1].cells[i].count is not None for i in chosen):
+            del lines[0]  # the counts say the same
         if lines and lines[0].kind in ("category", "missing"):
             rows.append(Row((variable, "n (%)"), kind="heading"))
-        rows += [_build_row(line, chosen, study.units.get(variable, "")) for line in lines]
+        for line in lines:
+            rows.append(_build_row(line, chosen, study.units.get(variable, "")))
+            if any(line.cells[i].quartiles for i in chosen):
+                rows.append(
+                    Row(("median (quartiles)", ""), [_format_quartiles(line.cells[i]) for i in chosen], "member")
+                )
     return Table(caption, "Characteristic", heads, rows)
 
 
@@ -64,7 +76,7 @@ def _name_column(study: Study, column: CohortColumn) -> str:
     """Return the heading of a cohort table's column from its site and outcome, or "All"."""
     names = [] if column.site is None else [name_site(study, column.site)]
     names += [] if column.outcome is None else [f"{study.target}: {column.outcome}"]
-    return ", ".join(names) or "All"
+    return ", ".join(names) or column.group or "All"
 
 
 def _build_row(row: CohortRow, chosen: Sequence[int], unit: str) -> Row:
@@ -87,6 +99,15 @@ def _format_count(cell: Cell, with_share: bool = True) -> str:
     return (
         f"{cell.count:,} ({format_percent(cell.share)})" if with_share and cell.share is not None else f"{cell.count:,}"
     )
+
+
+def _format_quartiles(cell: Cell) -> Text:
+    """Format a cell as its median, with the other quartiles below."""
+    if cell.quartiles is None:
+        return WITHHELD, ""
+    decimals = count_decimals(cell.quartiles[2] - cell.quartiles[0] or abs(cell.quartiles[1]), 2)
+    lower, median, upper = (format_number(each, max(1, decimals)) for each in cell.quartiles)
+    return median, f"{lower} to {upper}"
 
 
 def _format_mean(cell: Cell, decimals: int) -> Text:

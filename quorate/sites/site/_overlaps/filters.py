@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,8 +13,11 @@ from pydantic import BaseModel
 from quorate.core.errors import RecipeError
 from quorate.core.files import parse_toml
 from quorate.sites.site.site import Site
+from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks.data_gate.rules import resolve_path
 from quorate.tasks.tabular.conditions import parse_conditions
+
+FUNCTIONS = " with functions "
 
 
 class Filter(BaseModel):
@@ -21,7 +25,7 @@ class Filter(BaseModel):
 
     Args:
         name: The name of the study.
-        rows: The result of `normalize_filter`.
+        rows: The result of `normalize_filter`, followed by that of `normalize_transformations`.
         tables: The real path and the SHA-256 of each file, either of which identifies it.
     """
 
@@ -41,6 +45,18 @@ def normalize_filter(task: Mapping[str, Any]) -> str:
     except RecipeError:  # a user's task may have other conditions
         return json.dumps(rows, sort_keys=True, default=str)
     return json.dumps(sorted((each.column, each.test, sorted(set(map(repr, each.values)))) for each in conditions))
+
+
+def normalize_transformations(task: Mapping[str, Any]) -> str:
+    """Return a text of a task's functions of columns and its entry time; "" without any.
+
+    Like a filter, they can divide people anywhere: `I(age > 90)` and `I(age > 91)` may differ by one person.
+    """
+    found = [f"entry {task['entry']}"] if task.get("entry") else []
+    if task.get("formula"):
+        formula = parse_formula(task["formula"])
+        found += [repr((each.expression, each.spline)) for each in (formula.outcome, *formula.atoms) if not each.column]
+    return f"{FUNCTIONS}{hashlib.sha256(repr(sorted(found)).encode()).hexdigest()}" if found else ""
 
 
 def find_other_filters(rows: str, files: Mapping[str, str], known: Sequence[Filter]) -> list[Filter]:

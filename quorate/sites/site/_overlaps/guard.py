@@ -21,7 +21,13 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._approval import Overlap
 from quorate.sites.site._overlaps import sets
 from quorate.sites.site._overlaps.differences import Sets, count_isolated, find_near_pairs
-from quorate.sites.site._overlaps.filters import Filter, find_other_filters, normalize_filter
+from quorate.sites.site._overlaps.filters import (
+    FUNCTIONS,
+    Filter,
+    find_other_filters,
+    normalize_filter,
+    normalize_transformations,
+)
 from quorate.sites.site._overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
 from quorate.sites.site._overlaps.sets import RowSet
 from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
@@ -84,6 +90,9 @@ class OverlapGuard(OverlapChecks):
         self._data = data
         self._min_cell = max(rules.min_cell, recipe.study.min_cell)
         self._rows = normalize_filter(recipe.tables["task"])
+        self._question = self._rows
+        if recipe.task_properties.reads_table:
+            self._question += normalize_transformations(recipe.tables["task"])
         self._admitted = set[str]()  # hashes of origins, which spare most queries the memory
         self._answers = dict[str, Answer]()  # of this process, by id
         self._is_split = False
@@ -98,7 +107,7 @@ class OverlapGuard(OverlapChecks):
             yield
         except QuorateError as error:
             is_refused = conceal(error, self._data).problem == FIXED_TEXT
-            if not (is_refused or self._data.has_filtered):
+            if not (is_refused or self._data.has_filtered or self._question != self._rows):
                 raise
             with self._open() as memory:
                 if not self._select_unapproved(memory, self._compare_filter(memory)):
@@ -264,11 +273,13 @@ class OverlapGuard(OverlapChecks):
 
     def _compare_filter(self, memory: Memory) -> Iterator[Finding]:
         """Yield a finding if the recipe's tables have been asked about only with other filters."""
-        others = find_other_filters(self._rows, self._data.files, memory.index.filters)
+        others = find_other_filters(self._question, self._data.files, memory.index.filters)
         if self._rules.limits_epsilon:  # only refusals have no noise
             others = [each for each in others if each.is_refused and self._rows]
         if others and self._min_cell > 1:
-            text = f"its `rows` differ from those of `{others[-1].name}`, which has asked about the same table"
+            has_functions = self._question != self._rows or FUNCTIONS in others[-1].rows
+            what = "`rows`, `entry` or the functions in its `formula`" if has_functions else "`rows`"
+            text = f"its {what} differ from those of `{others[-1].name}`, which has asked about the same table"
             yield Finding(text, frozenset(["rows"]))
 
     def _record_filter(self, memory: Memory, is_refused: bool = False) -> None:
@@ -277,8 +288,8 @@ class OverlapGuard(OverlapChecks):
             return
         tables = {*self._data.files, *self._data.files.values()}
         known = memory.index.filters
-        if tables and not any(each.rows == self._rows and tables <= each.tables for each in known):
-            known.append(Filter(name=self._training.name, rows=self._rows, tables=tables, is_refused=is_refused))
+        if tables and not any(each.rows == self._question and tables <= each.tables for each in known):
+            known.append(Filter(name=self._training.name, rows=self._question, tables=tables, is_refused=is_refused))
             memory.save()
 
     def _compare_sets(self, memory: Memory, answer: Answer, members: Members) -> Iterator[Finding]:

@@ -14,7 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.federated.client import Client
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site._study_rows import identify_people
+from quorate.sites.site._study_rows import identify_people, request_whole_columns
 from quorate.statistics._support import get_people
 from quorate.tasks import Data
 from quorate.tasks.columns.counting import own_columns
@@ -68,12 +68,10 @@ def list_unfiltered(recipe: Recipe, data: Path, rows: str) -> list[RowSet]:
         return []
     task = recipe.tables["task"]
     names = [each["name"] for each in task.get("features", ())[:-1]] or list(task.get("predictors") or ())
-    if names and task.get("time"):
-        names.append(task["time"])
+    if names:
+        names += [task[role] for role in ("time", "entry") if task.get(role)]
     try:
-        columns, target = own_columns(
-            {**task, "rows": {}, "time": "", "predictors": names or None}, recipe.folder, data
-        )
+        columns, target = own_columns(request_whole_columns(task, names), recipe.folder, data)
     except QuorateError:  # such as a user's task without these settings
         return []
     origins = columns[target].origins
@@ -212,6 +210,8 @@ def _list_columns(records: Records, schema: Schema) -> Iterator[tuple[Variable, 
     yield schema.target, records.target
     if schema.time is not None:
         yield schema.time, records.time
+    if schema.entry is not None:
+        yield schema.entry, records.entry
 
 
 def _select_complete(records: Records, schema: Schema) -> Records:

@@ -1,0 +1,93 @@
+"""Defaults for statistics, and a way to ask for the same statistic in several roles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TypeVar
+
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
+from quorate.statistics._support import Support, Supported
+
+T = TypeVar("T")
+
+
+class SingleQuery:
+    """A statistic that is asked once, and has no arrays but those that a subclass declares."""
+
+    max_queries = 1
+    separates_sites = False
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
+
+
+@dataclass(frozen=True)
+class Renamed:
+    """The sums of a statistic under a longer name, without its numbers about single sites.
+
+    Args:
+        view: Returns the rows from which it is computed; None: the site's.
+    """
+
+    statistic: Statistic
+    prefix: str
+    view: Callable[[Site], Site] | None = None
+
+    @property
+    def name(self) -> str:
+        return self.prefix + self.statistic.name
+
+    @property
+    def description(self) -> str:
+        return self.statistic.description
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return self.statistic.argument_shapes
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return self.statistic.summed_shapes
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
+
+    @property
+    def max_queries(self) -> int:
+        return self.statistic.max_queries
+
+    @property
+    def separates_sites(self) -> bool:
+        return self.statistic.separates_sites
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        return self.statistic.compute(self._select_rows(site), arguments)._replace(own={})
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        assert isinstance(self.statistic, Supported)
+        return self.statistic.find_support(self._select_rows(site), arguments)
+
+    def _select_rows(self, site: Site) -> Site:
+        return site if self.view is None else self.view(site)
+
+
+def add_prefix(procedure: Procedure[T], prefix: str, added: Arrays | None = None) -> Procedure[T]:
+    """Run a procedure on statistics whose names have a prefix, and which may take further arguments."""
+    try:
+        query = next(procedure)
+        while True:
+            query = procedure.send((yield Query(prefix + query.statistic, {**query.arguments, **(added or {})})))
+    except StopIteration as end:
+        result: T = end.value
+        return result

@@ -1,0 +1,96 @@
+"""The results of a regression beyond its fit, its cohort and its validation. Each one may fail without the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from quorate.core.errors import RecipeError
+from quorate.core.settings import StudySettings
+from quorate.statistics import Procedure, Statistic, cohort, survival
+from quorate.statistics._checks.findings import Finding, check_data
+from quorate.statistics._checks.query import Profiles
+from quorate.statistics._log_rank import LogRankSums, compare_curves
+from quorate.statistics._screening.procedure import Screening
+from quorate.statistics._screening.ungrouped import Ungrouped
+from quorate.statistics._selection import Removed
+from quorate.statistics.regression._absolute_risk import BaselineHazards, Risks, estimate_risks
+from quorate.statistics.regression._proportional_hazards import TimeTrends, check_proportional_hazards
+from quorate.statistics.regression._refits import build_refit_statistics, cluster_by_person, fit_unadjusted
+from quorate.statistics.regression.design import Design
+from quorate.statistics.regression.fit import Fit
+from quorate.statistics.regression.validation import _has_maximum
+from quorate.statistics.results import Exclusion, HypothesisTest
+
+NOT_CHECKED = "The sites' data were not checked for other units and codes."
+OLD_SITES = "A site has an earlier version of quorate, or the run began with one. Some tests are therefore missing."
+
+
+def build_statistics(design: Design, study: StudySettings) -> tuple[list[Statistic], list[Statistic], list[Statistic]]:
+    """Return the statistics of the model's rows, those of the cohort's rows, and those that need no screening.
+
+    Raises:
+        RecipeError: If a setting does not fit the family.
+    """
+    schema = design.schema
+    of_model = build_refit_statistics(design, bool(study.unadjusted))
+    if design.family == "cox":
+        of_model.append(TimeTrends(design))
+    if study.risk_at:
+        if design.family != "cox":
+            problem = f"`risk_at` in [study] is a setting of Cox regression, but the family is {design.family}"
+            raise RecipeError(problem, "leave it out")
+        of_model.append(BaselineHazards(design, study.risk_at))
+    group = survival.find_group(schema, study)
+    of_cohort: list[Statistic] = [] if group is None else [LogRankSums(schema, group)]
+    return (
+        of_model,
+        of_cohort,
+        [Profiles(schema), Removed(schema), Ungrouped(schema, cohort._list_groups(schema, study))],
+    )
+
+
+@dataclass
+class Details:
+    """The further results, which the procedures of `list_steps` fill in.
+
+    Args:
+        findings: The findings of the data checks; None if there were no checks.
+    """
+
+    fit: Fit
+    findings: list[Finding] | None = None
+    unadjusted: list[Fit] = field(default_factory=list)
+    trends: list[HypothesisTest] = field(default_factory=list)
+    log_rank: HypothesisTest | None = None
+    risks: Risks | None = None
+    exclusions: tuple[Exclusion, ...] = ()
+    notes: list[str] = field(default_factory=list)
+
+    def list_steps(self, screening: Screening, study: StudySettings) -> Iterator[Procedure[None]]:
+        """Yield the procedures, each of which must have run before the next one is taken."""
+        design = self.fit.model.problem.design
+        min_cell = screening.tighten(study).min_cell
+        yield self._store("findings", check_data(design.schema, min_cell))
+        yield self._store("fit", screening.run(cluster_by_person(self.fit)))
+        if study.unadjusted:
+            yield self._store("unadjusted", screening.run(fit_unadjusted(design, min_cell)))
+        group = survival.find_group(design.schema, study)
+        if group is not None:
+            yield self._store("log_rank", screening.run(compare_curves(design.schema, group)))
+        if design.family != "cox" or not len(self.fit.model.problem.columns):
+            return
+        if not _has_maximum(self.fit.model):
+            self.notes.append("Without a maximum of the likelihood, hazards are not tested, and there are no risks.")
+            return
+        if not design.settings.ridge:
+            yield self._store("trends", screening.run(check_proportional_hazards(self.fit)))
+        if study.risk_at:
+            yield self._store("risks", screening.run(estimate_risks(self.fit, study.risk_at, min_cell)))
+            if design.recoding is not None and design.recoding.has_rules and min_cell > 1:
+                self.notes.append(
+                    f"Absolute risks are approximate: sites with rules count events in groups of {min_cell}."
+                )
+
+    def _store(self, name: str, procedure: Procedure[object]) -> Procedure[None]:
+        setattr(self, name, (yield from procedure))

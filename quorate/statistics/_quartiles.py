@@ -1,0 +1,119 @@
+"""Pooled medians and quartiles, by a search on summed counts.
+
+Values are ordered by the 32 bits of their float32, and each query finds four more. Quartiles are interpolated as in R
+and NumPy. A site with rules counts the values of groups of people.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+
+from quorate.core.errors import RecipeError, suggestion
+from quorate.core.settings import StudySettings
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate.statistics._base import SingleQuery
+from quorate.statistics._coarsening import coarsen_by_class, count_distinct, count_sharing, list_group_sizes
+from quorate.statistics._support import Support, get_people
+from quorate.statistics.cohort_counts import Layout, join_records
+from quorate.tasks.columns import ByName
+from quorate.tasks.records import Floats, Integers
+
+_BINS = 16
+_QUERIES = 8
+_SHARES = np.array([0.25, 0.5, 0.75])
+_SIGN = 1 << 31
+_MAX_GROUPS = 200
+
+
+def choose_variables(layout: Layout, settings: StudySettings) -> tuple[int, ...]:
+    """Return the indices of the variables that `medians` names; raise `RecipeError` for other names."""
+    if not isinstance(settings.medians, tuple):
+        return tuple(layout.numeric) if settings.medians else ()
+    known = ByName({layout.variables[index].name: index for index in layout.numeric})
+    for name in settings.medians:
+        if not known.has(name):
+            problem = f"`medians` in [study] names `{name}`, which is no numeric column of the study"
+            raise RecipeError(problem, suggestion(name, known))
+    return tuple(sorted({known[name] for name in settings.medians}))
+
+
+@dataclass(frozen=True)
+class CountsBelow(SingleQuery):
+    """For each pooled column, variable and searched value, the rows below the end of each bin."""
+
+    layout: Layout
+    variables: tuple[int, ...]
+    name = "cohort.quartiles"
+    description = "sums of the numbers of values below some bounds, for medians and quartiles"
+    max_queries = _QUERIES
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {"start": (1 + len(self.layout.outcomes), len(self.variables), len(_SHARES), 2), "width": ()}
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return {"below": (*self.argument_shapes["start"], _BINS)}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        ends = arguments["start"][..., None] + arguments["width"] * np.arange(1, _BINS + 1)
+        below = np.zeros(ends.shape)
+        for place, (_, classes, values) in enumerate(self._list_values(site)):
+            keys = _encode(values)
+            for column in range(len(below)):
+                chosen = keys[classes == column - 1] if column else keys
+                below[column, place] = np.searchsorted(np.sort(chosen), ends[column, place])
+        return Contribution({"below": below}, {}, join_records(site, self.layout.schema).count_people())
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        return Support([count for each in self._list_values(site) for count in count_sharing(*each)])
+
+    def _list_values(self, site: Site) -> Iterator[tuple[Integers, Floats, Floats]]:
+        """Yield the people, classes and values (n,) that are counted for each variable."""
+        records = join_records(site, self.layout.schema)
+        sizes = list_group_sizes(site.disclosure)
+        for index in self.variables:
+            values = self.layout.list_values(records)[index]
+            is_counted = np.isfinite(values)
+            count = count_distinct(get_people(records)[is_counted])
+            is_counted &= count >= max(sizes, default=0)
+            people = get_people(records)[is_counted]
+            values = values[is_counted]
+            classes = records.target[is_counted] if self.layout.outcomes else np.zeros(len(values))
+            for size in sizes if len(values) else ():
+                classes, values = coarsen_by_class(classes, values, people, max(size, count // _MAX_GROUPS))
+            yield people, classes, values
+
+
+def find_quartiles(layout: Layout, variables: tuple[int, ...], min_cell: int) -> Procedure[dict[int, Floats]]:
+    """Return the quartiles (pooled columns, 3) by variable; NaN unless each quarter has `min_cell` rows."""
+    if not variables:
+        return {}
+    start = np.zeros(CountsBelow(layout, variables).argument_shapes["start"])
+    rows = None
+    for power in reversed(range(_QUERIES)):
+        width = float(_BINS**power)
+        below = (yield Query(CountsBelow.name, {"start": start, "width": np.array(width)})).total["below"].round()
+        if rows is None:
+            rows = below[..., 0, -1]
+        position = (rows - 1) * _SHARES
+        ranks = np.stack([np.floor(position), np.ceil(position)], axis=-1)
+        start = start + width * (below <= ranks[..., None]).sum(axis=-1)
+    assert rows is not None
+    low, high = np.moveaxis(_decode(start), -1, 0)
+    quartiles = np.where(rows >= 4 * min_cell, low + (high - low) * (position % 1), np.nan)
+    return {index: quartiles[:, place] for place, index in enumerate(variables)}
+
+
+def _encode(values: Floats) -> Floats:
+    """Return whole numbers below 2**32 that are ordered like the values."""
+    return np.asarray(_SIGN + np.sign(values) * np.abs(values).astype(np.float32).view(np.uint32))
+
+
+def _decode(keys: Floats) -> Floats:
+    """Return the shortest decimal numbers with these keys."""
+    sizes = np.abs(keys - _SIGN).astype(np.uint32).view(np.float32)
+    return np.asarray(np.sign(keys - _SIGN) * sizes.astype(str).astype(np.float64))

@@ -1,0 +1,107 @@
+"""Score tests that the coefficients of a Cox regression change linearly with time.
+
+They equal R's `cox.zph(fit, transform = "identity")`. Source: Grambsch and Therneau, "Proportional hazards tests and
+diagnostics based on weighted residuals", Biometrika 81(3), 1994.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from scipy.special import chdtrc
+
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate.statistics._base import SingleQuery
+from quorate.statistics._risk_sets import RiskSets
+from quorate.statistics._support import Support
+from quorate.statistics.regression._joint_tests import compute_chi_square, group_by_term
+from quorate.statistics.regression.design import Design
+from quorate.statistics.regression.fit import Fit
+from quorate.statistics.regression.labels import list_names
+from quorate.statistics.regression.models import Models
+from quorate.statistics.regression.site_sums import NewtonSums, count_triangle, limit_coefficients, pack, unpack
+from quorate.statistics.results import HypothesisTest
+from quorate.tasks.records import Records
+
+ALL_TERMS = "(all terms)"
+_LEVEL = 0.01
+
+
+@dataclass(frozen=True)
+class CoxStatistic(SingleQuery):
+    """A statistic of a site's risk sets at the fitted coefficients."""
+
+    design: Design
+
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {"coefficients": (self.design.width,)}
+
+    def find_support(self, site: Site, arguments: Arrays) -> Support:
+        of_fit = {"coefficients": arguments["coefficients"][None], "is_wanted": np.ones(1)}
+        return NewtonSums(self.design, Models()).find_support(site, of_fit)
+
+    def build_risk_sets(self, site: Site, arguments: Arrays) -> tuple[Records, RiskSets | None]:
+        """Return a site's complete rows, and their risk sets if they have an event."""
+        design = self.design
+        records = design.select_complete(site.train)
+        event = design.read_outcome(records)
+        if not event.any():
+            return records, None
+        x = design.build_matrix(records, site.number)
+        eta = x @ limit_coefficients(arguments["coefficients"]) + design.read_offset(records)
+        return records, RiskSets(x, event, records.time, records.entry, eta, design.settings.ties == "efron")
+
+
+class TimeTrends(CoxStatistic):
+    """The gradient with the events' times as weights, and the information with their powers 0, 1 and 2."""
+
+    name = "regression.time_trends"
+    description = "the Cox regression's gradient and Hessian, weighted by time"
+
+    @property
+    def summed_shapes(self) -> Shapes:
+        return {"gradient": (self.design.width,), "information": (3, count_triangle(self.design.width))}
+
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
+        records, sets = self.build_risk_sets(site, arguments)
+        if sets is not None:
+            times = records.time[sets.events]
+            summed["gradient"] = times @ sets.compute_residuals()
+            summed["information"] = np.stack([pack(sets.sum_variances(times**power)) for power in range(3)])
+        return Contribution(summed, {}, records.count_people())
+
+
+def check_proportional_hazards(fit: Fit) -> Procedure[list[HypothesisTest]]:
+    """Return a test of each term, and one of all. The fit must have a maximum."""
+    problem = fit.model.problem
+    total = (yield Query(TimeTrends.name, {"coefficients": fit.model.coefficients})).total
+    block = np.ix_(problem.columns, problem.columns)
+    constant, linear, square = (unpack(each, problem.design.width)[block] for each in total["information"])
+    covariance = square - linear @ np.linalg.solve(constant, linear)
+    varies = np.diag(covariance) > 1e-10 * np.diag(square)  # unless all events have one time
+    tests = []
+    for term, places in (group_by_term(problem) | {ALL_TERMS: list(range(len(problem.columns)))}).items():
+        value = compute_chi_square(total["gradient"][problem.columns], covariance, places)
+        if value is not None and varies[places].all():
+            df = len(places)
+            p_value = float(chdtrc(df, value))
+            tests.append(
+                HypothesisTest(test="proportional hazards", term=term, statistic=value, df=df, p_value=p_value)
+            )
+    return tests
+
+
+def warn_of_trends(tests: Sequence[HypothesisTest]) -> list[str]:
+    """Return a warning if the test of a term fails at the level of 1 % for all terms together."""
+    single = [each for each in tests if each.term != ALL_TERMS]
+    failed = [each.term for each in single if each.p_value < _LEVEL / len(single)]
+    if not failed:
+        return []
+    return [
+        f"The hazards may not be proportional for {list_names(failed)} (p < {_LEVEL:g}). A hazard ratio is then an"
+        " average over the follow-up."
+    ]

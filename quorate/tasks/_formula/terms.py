@@ -1,0 +1,148 @@
+"""A parsed formula as plain data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+FUNCTIONS: dict[str, Callable[..., Tensor]] = {
+    "log": torch.log,
+    "log2": torch.log2,
+    "log10": torch.log10,
+    "log1p": torch.log1p,
+    "sqrt": torch.sqrt,
+    "exp": torch.exp,
+    "abs": torch.abs,
+}
+COMPARISONS: dict[str, Callable[..., Tensor]] = {
+    "Lt": torch.lt,
+    "LtE": torch.le,
+    "Gt": torch.gt,
+    "GtE": torch.ge,
+    "Eq": torch.eq,
+    "NotEq": torch.ne,
+}
+ARITHMETIC: dict[str, Callable[..., Tensor]] = {
+    "Add": torch.add,
+    "Sub": torch.sub,
+    "Mult": torch.mul,
+    "Div": torch.div,
+    "Pow": torch.pow,
+    "USub": torch.neg,
+}
+
+
+@dataclass(frozen=True)
+class Expression:
+    """A column, a constant, or an operation on other expressions.
+
+    Args:
+        operation: "column", "constant", or a key of `FUNCTIONS`, `COMPARISONS` or `ARITHMETIC`.
+    """
+
+    operation: str
+    operands: tuple[Expression, ...] = ()
+    column: str = ""
+    constant: float = 0.0
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns that the expression reads."""
+        if self.column:
+            return [self.column]
+        return list(dict.fromkeys(name for each in self.operands for name in each.columns))
+
+    def compute(self, columns: Mapping[str, Tensor]) -> Tensor:
+        """Return the float64 values (n,); they are not finite where an operand is missing or out of range."""
+        if self.column:
+            return columns[self.column]
+        if not self.operands:
+            return torch.tensor([self.constant], dtype=torch.float64)
+        operands = [each.compute(columns) for each in self.operands]
+        if self.operation in COMPARISONS:
+            left, right = operands
+            # New rows arrive in float32, in which 6.1 must still equal 6.1.
+            return COMPARISONS[self.operation](left.float(), right.float()).double() + 0 * (left + right)
+        return (FUNCTIONS | ARITHMETIC)[self.operation](*operands)
+
+
+@dataclass(frozen=True)
+class Spline:
+    """B-splines, or a restricted cubic spline. `knots` ascend, and include the bounds of B-splines."""
+
+    kind: Literal["bs", "rcs"]
+    knots: tuple[float, ...]
+    degree: int = 3
+
+    @property
+    def width(self) -> int:
+        """The number of columns."""
+        if self.kind == "rcs":
+            return len(self.knots) - 1
+        return len(self.knots) - 2 + self.degree
+
+
+@dataclass(frozen=True)
+class Atom:
+    """An operand of a formula's operators, such as `age`, `log(dose)` or `C(stage)`.
+
+    Args:
+        label: Its name in results.
+        reference: The category that `C()` names as the reference.
+    """
+
+    label: str = field(compare=False)
+    expression: Expression
+    role: Literal["plain", "category", "offset"] = "plain"
+    reference: str | None = field(default=None, compare=False)
+    spline: Spline | None = None
+
+    @property
+    def column(self) -> str:
+        """The column, if the atom is nothing else; otherwise ""."""
+        return self.expression.column if self.spline is None else ""
+
+
+@dataclass(frozen=True)
+class Formula:
+    """A model with an intercept.
+
+    Args:
+        outcome: The left side, which reads one column.
+        terms: The atoms of each term; main effects come first.
+        references: The columns and reference categories that `C()` names.
+        time: The time of `Surv()`.
+        entry: The entry time of `Surv()`.
+    """
+
+    text: str
+    outcome: Atom
+    terms: tuple[tuple[Atom, ...], ...]
+    offsets: tuple[Atom, ...] = ()
+    references: tuple[tuple[str, str], ...] = ()
+    time: str = ""
+    entry: str = ""
+
+    @property
+    def atoms(self) -> list[Atom]:
+        """The distinct atoms of the right side."""
+        return list(dict.fromkeys(atom for term in (*self.terms, self.offsets) for atom in term))
+
+    @property
+    def columns(self) -> list[str]:
+        """The columns of the right side."""
+        return list(dict.fromkeys(name for atom in self.atoms for name in atom.expression.columns))
+
+
+def name_term(term: tuple[Atom, ...]) -> str:
+    """Return a term's name, such as `arm:sex`."""
+    return ":".join(atom.label for atom in term)
+
+
+def is_plain(term: tuple[Atom, ...]) -> bool:
+    """Return whether a term is one unchanged column."""
+    return len(term) == 1 and bool(term[0].column)

@@ -1,0 +1,44 @@
+"""What a study's checks must know about a table beyond its records: the rows that were left out, and why."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+
+@dataclass(frozen=True)
+class TableFacts:
+    """Facts about all n rows of a table, selected or not.
+
+    Args:
+        owner: The key (n,) of each row's owner.
+        person: The person (n,) of each row by a site's rules; without them, each row has its own.
+        removed_by: The first criterion (n,) that each row fails, or -1. A criterion is all conditions on one column.
+        criteria: The values (n, c) of the criteria's columns; for texts, 1 if they pass and else 0. NaN if missing.
+        outcome: The number or class (n,) of selected rows, before `event` merges classes; NaN if missing.
+        lacks_group: Whether the recipe's `group` (n,) is blank.
+        repeats_id: Whether a selected row (n,) repeats a value that seems to identify people, without a `group`.
+        units: The units that cells name, by owner and column.
+        is_compared: Whether the site lets its columns be compared with other sites'.
+    """
+
+    owner: NDArray[np.int64]
+    person: NDArray[np.int64]
+    removed_by: NDArray[np.int64]
+    criteria: NDArray[np.float64]
+    outcome: NDArray[np.float64]
+    lacks_group: NDArray[np.bool_]
+    repeats_id: NDArray[np.bool_]
+    units: Mapping[int, Mapping[str, str]]
+    is_compared: bool = True
+
+    def select_owners(self, is_own: Callable[[int], bool]) -> TableFacts:
+        """Return the facts about the rows of some owners."""
+        owners = list(filter(is_own, np.unique(self.owner).tolist()))
+        rows = np.isin(self.owner, owners)
+        arrays: dict[str, Any] = {name: each[rows] for name, each in vars(self).items() if isinstance(each, np.ndarray)}
+        return replace(self, **arrays, units={owner: self.units.get(owner, {}) for owner in owners})

@@ -1,0 +1,73 @@
+"""The tables of a paper, against pandas, statsmodels and R."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from statsmodels.duration.survfunc import SurvfuncRight
+
+import quorate
+from tests.conformance.studies import ways
+from tests.conformance.studies.generated import make_rows
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
+SIZES = [300, 250, 280]
+
+
+def test_the_cohort_by_a_column_outside_the_model_has_counts_quartiles_and_exclusions(tmp_path):
+    rows = make_rows(0, "logistic", SIZES, missing=0.08)
+    task = {"target": "y", "predictors": ["creatinine", "smoker"], "rows": {"age": {"min": 45}, "stage": [2, 3]}}
+    tables = {"task": task, "study": {"describe_by": "arm", "medians": True, "unadjusted": True}}
+    study = ways.simulate(tmp_path, rows, tables, has_report=True)
+    assert [each.term for each in study.regression.coefficients] == ["(intercept)", "creatinine", "smoker"]
+    assert [each.rows for each in study.exclusions] == [sum(rows.age < 45), sum((rows.age >= 45) & (rows.stage > 3))]
+    table = pd.read_csv(tmp_path / "run" / "cohort_by_group.csv")
+    for arm, own in rows.query("age >= 45 and stage <= 3").groupby("arm"):
+        cells = table[table.group == arm].set_index(["variable", "kind"])
+        assert cells["count"]["smoker", "category"] == own.smoker.sum()
+        assert cells["mean"]["creatinine", "mean"] == pytest.approx(own.creatinine.mean())
+        quartiles = cells.loc["creatinine", "mean"][["lower_quartile", "median", "upper_quartile"]]
+        assert list(quartiles) == pytest.approx(list(own.creatinine.quantile([0.25, 0.5, 0.75])))
+    page = (tmp_path / "run" / "report.html").read_text()
+    for text in ("Characteristics by arm", "median (quartiles)", "age at least 45", "Unadjusted and adjusted"):
+        assert text in page
+
+
+def test_small_counts_of_groups_and_criteria_are_withheld(tmp_path):
+    rows = make_rows(0, "logistic", SIZES)
+    rows.loc[rows.index[rows.arm == "drug"], ["smoker", "sex"]] = 0, "male"
+    rows.loc[rows.query("arm == 'drug' and stage == 2").index[-3:], ["smoker", "sex"]] = 1, "female"
+    rows.loc[0, "age"] = 10
+    task = {"formula": "y ~ smoker + sex", "rows": {"age": {"min": 18}, "stage": [2, 3]}}
+    study = ways.simulate(tmp_path, rows, {"task": task, "study": {"describe_by": "arm"}})
+    assert [each.rows for each in study.exclusions] == [None, None]
+    for row in study.cohort.by_group.rows[1:]:
+        assert [cell.mean if row.kind == "mean" else cell.count for cell in row.cells[1:]] == [None, None], row
+
+
+def test_one_missing_arm_removes_no_curve(tmp_path):
+    rows = make_rows(0, "cox", SIZES, missing=0.08)
+    rows.loc[0, "arm"] = None
+    tables = {"task": {"formula": "Surv(stop, y) ~ arm + creatinine"}, "study": {"curves_by": "arm"}}
+    assert [len(each.times) > 5 for each in ways.simulate(tmp_path, rows, tables).survival] == [True] * 3
+
+
+def test_start_stop_rows_have_the_tests_risks_and_curves_of_the_pooled_rows(tmp_path):
+    rows = make_rows(0, "cox", [400], repeats=2, has_entry=True)
+    task = {"formula": "Surv(start, stop, y) ~ age + C(stage)", "group": "patient"}
+    tables = {"task": task, "study": {"risk_at": [365, 5000], "times": [200, 400, 600]}}
+    study = ways.simulate(tmp_path, rows, tables, has_report=True)
+    # R's survival 3.5: coxph(..., cluster = patient), cox.zph(transform = "identity"), survfit(conf.type = "log-log")
+    trends = [each.statistic for each in study.regression.tests if each.test == "proportional hazards"]
+    assert trends == pytest.approx([2.82637514, 0.190837425, 2.91996246])
+    assert study.validations[0].pooled.measures["concordance"].value == pytest.approx(0.602458986)
+    assert study.regression.risk_profile == {"age": 57, "stage": "2"}
+    (risk,) = study.regression.risks
+    assert [risk.risk.value, risk.risk.lower, risk.risk.upper] == pytest.approx([0.519607964, 0.451808391, 0.591053257])
+    assert "There is no risk at 5000" in study.regression.warnings[-1]
+    predicted = quorate.load(tmp_path / "run").predict([{"age": 57, "stage": 2}])
+    assert predicted["risk_365"][0] == pytest.approx(risk.risk.value)
+    assert np.isnan(predicted["risk_5000"][0])
+
+    expected = SurvfuncRight(rows.stop, rows.y, entry=rows.start + 0.5)
+    places = np.searchsorted(expected.surv_times, [200, 400, 600], side="right") - 1
+    assert [each.value for each in study.survival[0].survival[1:]] == pytest.approx(expected.surv_prob[places])
