@@ -140,6 +140,8 @@ def predict(
     if as_json:
         keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
         decided = {} if rows is None else rows.decide(found.outputs[0])
+        if rows is not None and table is not None:
+            decided |= {name: list(table[name]) for name in rows.names}
         predicted = [sample.tolist() for sample in each]
         print(to_json({"measures": found.measures, **keys, "prediction": predicted, **decided}))
     elif out is None and table is not None:

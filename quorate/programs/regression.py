@@ -185,7 +185,7 @@ async def regression(
     description = None
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
-        description = await run_unless_withheld(screening.describe_cohort(study, test))
+        description = await run_unless_withheld(screening.describe_cohort(study, test, rounds._has_details))
     if description is not None and schema._criteria and rounds._has_details:
         details.exclusions = await run_unless_withheld(count_exclusions(schema, description.cohort)) or ()
 

@@ -7,7 +7,6 @@ counts on a fine grid, which sites with rules don't send. It publishes the curve
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import pairwise
 
 import numpy as np
 
@@ -50,8 +49,7 @@ class EntryCounts(SingleQuery):
 
     def _build_fine_grid(self, choice: float) -> Floats:
         grid = survival._build_grid(self.settings.times, choice)
-        parts = [np.linspace(low, high, _FINE // len(grid) + 1)[1:] for low, high in pairwise([0.0, *grid])]
-        return np.concatenate([[0.0], *parts])
+        return np.append(0.0, survival._divide_grid(grid.tolist(), _FINE))
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         records = join_records(site, self.schema)

@@ -66,4 +66,7 @@ def describe_test(test: HypothesisTest, sites: int) -> str:
     """Return a sentence with the result."""
     p = "< 0.001" if test.p_value < 0.001 else f"= {test.p_value:.2g}"
     strata = ", stratified by site" if sites > 1 else ""
-    return f"Log-rank test over all follow-up{strata}: chi-square {test.statistic:.2f} ({test.df} df), p {p}."
+    return (
+        f"Log-rank test over all follow-up{strata}: chi-square {test.statistic:.2f} ({test.df} df), p {p}. It omits"
+        " rows that belong to no group's curve."
+    )

@@ -19,7 +19,7 @@ from quorate.tasks.records import Schema
 
 def name_for_criteria(name: str, schema: Schema) -> str:
     """Return a statistic's name with the order of the criteria, which the comparison of recipes ignores."""
-    return f"{name}.{zlib.crc32(repr([column for column, _ in schema._criteria]).encode()):x}"
+    return f"{name}.{zlib.crc32(repr(schema._criteria).encode()):x}"
 
 
 @dataclass(frozen=True)

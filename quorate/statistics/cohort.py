@@ -20,6 +20,7 @@ from quorate.statistics._quartiles import CountsBelow, choose_variables, find_qu
 from quorate.statistics.cohort_counts import LEFT_OUT, MOST_OUTCOMES, CohortCells, CohortSums, Layout
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask, reveals_small_count, round_coarsely, withhold_means
+from quorate.tasks.columns import ByName
 from quorate.tasks.records import Floats, Schema
 
 OTHER = "(other)"
@@ -64,13 +65,20 @@ def _list_groups(schema: Schema, settings: StudySettings) -> tuple[int, ...]:
 
 
 def describe(
-    schema: Schema, settings: StudySettings, sites: int, *, has_rules: bool = False, _test: str = ""
+    schema: Schema,
+    settings: StudySettings,
+    sites: int,
+    *,
+    has_rules: bool = False,
+    _test: str = "",
+    _is_fine: bool = False,
 ) -> Procedure[Description]:
     """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
 
     Args:
         has_rules: Whether a site has rules, and so coarsens its part of the curves.
         _test: A sentence on the exact log-rank test, if the study has one.
+        _is_fine: Whether all sites can count on a finer grid than `times`.
     """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
@@ -111,7 +119,9 @@ def describe(
         group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
     if schema.entry is None:
-        estimating = survival.estimate_curves(schema, settings, shown, has_rules=has_rules, _has_test=bool(_test))
+        estimating = survival.estimate_curves(
+            schema, settings, shown, has_rules=has_rules, _has_test=bool(_test), _is_fine=_is_fine
+        )
     else:
         estimating = _late_entry.estimate_curves(schema, settings, shown, has_rules)
     whole, *others = yield from estimating
@@ -346,7 +356,11 @@ def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) 
     for variable, part in zip(layout.variables, layout.parts, strict=False):
         if variable.is_date:
             yield f"`{variable.name}` is in days since 1970."
-        if variable.categories and occurs[part][-2]:
+        formula = layout.schema._formula
+        has_no_term = formula is not None and not ByName(dict.fromkeys(formula.columns)).has(variable.name)
+        if variable.categories and occurs[part][-2] and has_no_term:
+            yield f"{OTHER} of `{variable.name}` holds missing values and rare categories."
+        elif variable.categories and occurs[part][-2]:
             yield (
                 f"{OTHER} of `{variable.name}` holds rare categories. List them below [task.categories] to tell them"
                 " apart."

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +22,7 @@ import numpy as np
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
+from quorate.statistics._base import Renamed
 from quorate.statistics._coarse_exits import Exits, coarsen_exits
 from quorate.statistics._coarsening import find_group_size, list_group_sizes
 from quorate.statistics._support import Support, get_people
@@ -33,6 +35,7 @@ from quorate.tasks.records import Floats, Integers, Schema
 ALL = "all"
 """The label of the curve of all rows."""
 _INTERVALS = 60  # of a grid that is chosen from the data
+_FINE = "fine."  # the prefix of the counts between the recipe's times
 _ROUND_TIMES = 8  # at most so many times of that grid are preferred as the ends of collections
 _STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
 _INFLATION = 1.5  # a log-rank score's added relative variance with one group of events per site; fitted to simulations
@@ -117,7 +120,15 @@ def build_statistics(schema: Schema, settings: StudySettings) -> list[Statistic]
     if not has_curves(schema):
         return []
     counts = _ExitCounts(schema, find_group(schema, settings), tuple(each for each in settings.times if each > 0))
-    return [counts] if settings.times else [_FollowUp(schema), counts]
+    if not settings.times:
+        return [_FollowUp(schema), counts]
+    return [counts, Renamed(replace(counts, times=tuple(_divide_grid(counts.times, 2 * _INTERVALS))), _FINE)]
+
+
+def _divide_grid(times: Sequence[float], intervals: int) -> Floats:
+    """Divide each interval of a grid into the same number of parts, to have about so many in all."""
+    parts = max(1, intervals // len(times))
+    return np.concatenate([np.linspace(low, high, parts + 1)[1:] for low, high in pairwise([0.0, *times])])
 
 
 def _build_grid(times: Sequence[float], choice: float) -> Floats:
@@ -268,18 +279,30 @@ def _choose_step(settings: StudySettings) -> Procedure[int]:
 
 
 def estimate_curves(
-    schema: Schema, settings: StudySettings, shown: ShownCounts, *, has_rules: bool = False, _has_test: bool = False
+    schema: Schema,
+    settings: StudySettings,
+    shown: ShownCounts,
+    *,
+    has_rules: bool = False,
+    _has_test: bool = False,
+    _is_fine: bool = False,
 ) -> Procedure[tuple[SurvivalCurve, ...]]:
     """Return the curve of all rows, and then that of each category of `curves_by`.
 
     Args:
         has_rules: Whether a site has rules, and so coarsens its times and counts.
         _has_test: Whether the study has an exact log-rank test, which replaces that on the grid.
+        _is_fine: Whether to count between the recipe's times, too. A few long intervals would bias the curve.
     """
     rule = CellRule(settings.min_cell)
     choice = yield from _choose_step(settings)
     grid = _build_grid(settings.times, choice)
-    total, by_site = yield Query(_ExitCounts.name, {} if settings.times else {"step": np.array([float(choice)])})
+    name = _ExitCounts.name
+    if _is_fine and settings.times:
+        name = _FINE + name
+        grid = _divide_grid(grid.tolist(), 2 * _INTERVALS)
+    is_listed = np.isin(grid, settings.times or grid)
+    total, by_site = yield Query(name, {} if settings.times else {"step": np.array([float(choice)])})
     rows = total["rows"].round()
     people, group = total.get("people", rows), find_group(schema, settings)
     if not shown.total:
@@ -287,11 +310,13 @@ def estimate_curves(
     names = () if group is None else schema.predictors[group].categories
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
-    is_round = np.zeros(len(grid), dtype=bool) if settings.times else _find_round_times(grid, people, rule)
+    is_round = is_listed & _is_fine if settings.times else _find_round_times(grid, people, rule)
     parts = [
         _coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn
     ]
-    curves = {index: _build_curve(names[index], grid, [part]) for index, part in zip(drawn, parts, strict=True)}
+    curves = {
+        index: _build_curve(names[index], grid, is_listed, [part]) for index, part in zip(drawn, parts, strict=True)
+    }
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
     if rest or not parts:
         is_open = not shown.events or not shown.group_events[drawn].all()
@@ -321,7 +346,7 @@ def estimate_curves(
         "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
         " another or no category, leave them out with `rows` in [task]."
     )
-    return _build_curve(ALL, grid, parts, notes), *(
+    return _build_curve(ALL, grid, is_listed, parts, notes), *(
         curves.get(index) or SurvivalCurve(label=names[index], times=(), survival=(), at_risk=(), note=withheld)
         for index in present
     )
@@ -406,12 +431,16 @@ def _tabulate(rows: Floats) -> tuple[Floats, Floats, Floats]:
     return events, after[..., :-1:2] - rows[..., _CENSORED, :-1:2] / 2, after[..., 2::2]
 
 
-def _build_curve(label: str, grid: Floats, parts: Sequence[_Released], notes: Sequence[str] = ()) -> SurvivalCurve:
+def _build_curve(
+    label: str, grid: Floats, is_listed: Mask, parts: Sequence[_Released], notes: Sequence[str] = ()
+) -> SurvivalCurve:
     """Return the curve of some groups together, from time 0 on."""
     rows = np.sum([each.rows for each in parts], axis=0)
     has_at_risk = np.all([each.has_at_risk for each in parts], axis=0)
     events, at_risk, remaining = _tabulate(rows)
-    chosen = np.flatnonzero(np.all([each.has_survival for each in parts], axis=0) & (at_risk > 0))
+    chosen = np.flatnonzero(
+        np.all([each.has_survival for each in parts], axis=0) & is_listed & _is_followed(at_risk, is_listed)
+    )
     survival = np.cumprod(1 - events / np.maximum(at_risk, 0.5))
     variance = np.cumsum(events / np.maximum(at_risk * (at_risk - events), 0.25))
     return SurvivalCurve(
@@ -421,6 +450,12 @@ def _build_curve(label: str, grid: Floats, parts: Sequence[_Released], notes: Se
         at_risk=(int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)),
         note=" ".join([*notes, *_list_limits(parts)]),
     )
+
+
+def _is_followed(at_risk: Floats, is_listed: Mask) -> Mask:
+    """Return for each time (k,) whether rows were at risk after the listed time before it."""
+    starts = np.append(0, np.flatnonzero(is_listed) + 1)
+    return np.asarray(at_risk[starts[np.cumsum(is_listed) - is_listed]] > 0)
 
 
 def _add_interval(survival: float, variance: float) -> Estimate:

@@ -19,6 +19,7 @@ class TableFacts:
         person: The person (n,) of each row by a site's rules; without them, each row has its own.
         removed_by: The first criterion (n,) that each row fails, or -1. A criterion is all conditions on one column.
         criteria: The values (n, c) of the criteria's columns; for texts, 1 if they pass and else 0. NaN if missing.
+        has_listed: Whether each row has each value (n, v) that criteria list; always for excluded numbers.
         outcome: The number or class (n,) of selected rows, before `event` merges classes; NaN if missing.
         lacks_group: Whether the recipe's `group` (n,) is blank.
         repeats_id: Whether a selected row (n,) repeats a value that seems to identify people, without a `group`.
@@ -30,6 +31,7 @@ class TableFacts:
     person: NDArray[np.int64]
     removed_by: NDArray[np.int64]
     criteria: NDArray[np.float64]
+    has_listed: NDArray[np.bool_]
     outcome: NDArray[np.float64]
     lacks_group: NDArray[np.bool_]
     repeats_id: NDArray[np.bool_]

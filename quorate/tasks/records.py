@@ -62,6 +62,8 @@ class Schema:
     _formula: Formula | None = None
     _criteria: tuple[tuple[str, str], ...] = ()
     """The column and the description of each criterion by which rows are selected."""
+    _listed: tuple[tuple[str, str], ...] = ()
+    """The columns and values that criteria list."""
     _classes: tuple[str, ...] = ()
     """The target's classes before `event` has merged some."""
 

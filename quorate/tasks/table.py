@@ -17,7 +17,6 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import MissingFile, RecipeError
-from quorate.core.log import Problem
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks._formula.parsing import parse_formula
@@ -165,8 +164,7 @@ def table(
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
     schema = replace(schema, _classes=loaded.stored_features[-1].categories)
     if answer.merged:
-        text = f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event"
-        notes.append(Problem(text + ", so competing events are censored" * bool(time)))
+        notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)
     ranges = fitted.get(RANGES, {})
     if formula:
@@ -243,7 +241,7 @@ def shares(
     source = Source(data, sheet, encoding, site, is_old_reading(), is_old)
     with source.reading():
         columns = select_rows(source, file, roles).columns
-    used, listed = [*roles.list_predictors(columns), columns[target]], ByName(roles.categories)
+    used, listed = [*roles.list_predictors(columns), roles._get_target(columns)], ByName(roles.categories)
     known = columns[target].with_categories(listed[target]) if listed.has(target) else columns[target]
     if 0 < known.values.null_count() < len(known.values):
         used = [each.take(known.values.is_not_null().arg_true()) for each in used]

@@ -26,6 +26,7 @@ from quorate.statistics.regression.weights import is_relative_to_medians
 from quorate.statistics.results import Regression, Study, write_study
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Schema
+from quorate.tasks.tabular._events import warn_of_event
 
 if TYPE_CHECKING:
     from quorate.programs.regression import FittedStudy
@@ -61,7 +62,8 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
     details = found.details or Details(found.fit)
     regression = _summarize(details, sites, found.min_cell or recipe.study.min_cell)
     on_data, unchecked = _word_checks(recipe, found, sites)
-    warnings = (*on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
+    on_event = warn_of_event(schema, recipe.tables["task"].get("event") is not None)
+    warnings = (*on_event, *on_data, *found.warnings, *regression.warnings, *_list_unused(recipe, schema))
     regression = regression.model_copy(update={"warnings": warnings})
     notes = [*found.notes, *unchecked, *[_RELATIVE_TO_MEDIANS] * is_relative_to_medians(found.fit.model)]
     if is_local:

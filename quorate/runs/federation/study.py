@@ -94,7 +94,7 @@ async def conduct_study(
 
     if _describes_cohort(recipe, clients):
         if await rounds.can_screen():
-            describing = screen_and_describe(Scope(schema, clients.size), recipe.study)
+            describing = screen_and_describe(Scope(schema, clients.size), recipe.study, rounds._has_details)
         else:
             describing = cohort.describe(schema, recipe.study, clients.size)
         description = await attempt("the cohort's description", describing)

@@ -33,7 +33,7 @@ from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
-_RISKS = "predictions are risks of the event by each time of `risk_at`, with the mean baseline hazard of the sites"
+_RISKS = "predictions are risks of the event by the times {}, with the mean baseline hazard of the sites"
 
 
 class Regression(Federated):
@@ -48,7 +48,8 @@ class Regression(Federated):
         if facts is not None and not recipe.federation.compare_data:
             task = replace(task, records=replace(task.records, _facts=replace(facts, is_compared=False)))
         if recipe.study.risk_at and design.family == "cox":
-            return adapt_task(task, design.family, [_RISKS], recipe.study.risk_at)
+            note = _RISKS.format(", ".join(f"{each:g}" for each in recipe.study.risk_at))
+            return adapt_task(task, design.family, [note], recipe.study.risk_at)
         return adapt_task(task, design.family, describe_predictions(design))
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:

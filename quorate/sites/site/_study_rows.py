@@ -23,6 +23,7 @@ from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.encoding import Feature, original_values
 from quorate.tasks.records import Floats, Records
 from quorate.tasks.tabular._events import merge_other_classes
+from quorate.tasks.tabular._formula_inputs import sort_codes
 from quorate.tasks.tabular.conditions import apply_conditions, parse_conditions
 
 
@@ -66,6 +67,8 @@ def read_whole_table(recipe: Recipe, data: Path) -> Records:
     task = recipe.tables["task"]
     *predictors, target = (Feature.model_validate(each) for each in task["features"])
     target = merge_other_classes(target, task.get("event"))
+    if task.get("formula"):
+        predictors = sort_codes(predictors)
     time = [Feature(name=task[role], kind="number") for role in ("time", "entry") if task.get(role)]
     names = [each.name for each in (*predictors, *time)]
     columns, _ = own_columns(request_whole_columns(task, names), recipe.folder, data)

@@ -53,6 +53,10 @@ _TEXTS = {
     "duplicates": "Many rows equal another one {where}. If they were exported twice, intervals are too narrow.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, that time at risk counts twice.",
 }
+_OF_ALL_SITES = {
+    "unmatched": "`rows` lists `{column}`, which no or very few rows have {where}. Check its spelling, or its label.",
+    "coded": "`{column}` has few values {where}, and counts as a number. If they are codes, name the `event`.",
+}
 
 
 class Finding(NamedTuple):
@@ -82,6 +86,13 @@ def check_data(schema: Schema, min_cell: int) -> Procedure[list[Finding]]:
             found += [Finding(kind, column.name, site) for kind in kinds]
     for site, own in checked.items():
         found += [Finding(kind, "", site) for kind, flag in zip(ROW_FLAGS, own["flags"], strict=True) if flag]
+    for index, (name, value) in enumerate(schema._listed):
+        if not any(own["listed"][index] for own in checked.values()):
+            found += [Finding("unmatched", f"{name} = {value}", site) for site in checked]
+    for site, own in checked.items():
+        target = _read(own, 0).profile
+        if target.lowest_code % 1 > 0 or target.highest_code % 1 > 0:
+            found.append(Finding("coded", schema.target.name, site))
     return found
 
 
@@ -146,5 +157,5 @@ def word_findings(findings: Sequence[Finding], names: Mapping[int, str]) -> tupl
         if kind == "unchecked":
             notes.append(f"The data were not checked {where}: that needs {LEAST_PEOPLE} people, and `compare_data`.")
         else:
-            warnings.append(_TEXTS[kind].format(column=column, where=where))
+            warnings.append((_TEXTS | _OF_ALL_SITES)[kind].format(column=column, where=where))
     return warnings, notes

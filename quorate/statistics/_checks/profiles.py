@@ -155,7 +155,8 @@ class Profiler:
             gap = max(others[0] - value, value - others[-1])
             is_nines = re.fullmatch(r"-?9+(\.9+)?", f"{value:.10g}") is not None
             if len(np.unique(others)) > _MOST_CODES:
-                is_far = gap > 2 * np.ptp(np.quantile(others, [0.25, 0.75])) or (value < 0 <= others[0] and is_nines)
+                spread = np.ptp(np.quantile(others, [0.25, 0.75]))
+                is_far = gap > (2 if value else 1) * spread or (value < 0 <= others[0] and (is_nines or value == -1))
             else:
                 is_far = gap > np.ptp(others) > 0 and is_nines
             if is_far and (is_nines or not is_time) and self.is_common(people[values == value]):

@@ -51,7 +51,7 @@ def list_checked(schema: Schema) -> list[Checked]:
 
 @dataclass(frozen=True)
 class Profiles(SingleQuery):
-    """The `Profile` of each column, the shares of its categories, and `ROW_FLAGS`."""
+    """The `Profile` of each column, the shares of its categories, `ROW_FLAGS`, and which listed values occur."""
 
     schema: Schema
     description = (
@@ -67,7 +67,12 @@ class Profiles(SingleQuery):
         columns = list_checked(self.schema)
         levels = max(1, *(each.levels for each in columns))
         profiles = (len(columns), len(Profile._fields))
-        return {"profiles": profiles, "shares": (len(columns), levels), "flags": (len(ROW_FLAGS),)}
+        return {
+            "profiles": profiles,
+            "shares": (len(columns), levels),
+            "flags": (len(ROW_FLAGS),),
+            "listed": (len(self.schema._listed),),
+        }
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         return Contribution({}, self._describe(site, _make_profiler(site)), site.train.count_people())
@@ -105,7 +110,9 @@ class Profiles(SingleQuery):
                 profile = profile._replace(unit=zlib.crc32(spelling.encode()) % 4096)
             own["profiles"][index] = profile
         flagged = [facts.person[facts.lacks_group], facts.person[facts.repeats_id]]
-        flagged += [get_people(records)[rows] for rows in (_find_duplicates(records), _find_overlaps(records))]
+        overlaps = _find_overlaps(records, records.person if self.schema.has_groups else get_people(records))
+        flagged += [get_people(records)[rows] for rows in (_find_duplicates(records), overlaps)]
+        own["listed"][:] = [profiler.is_common(facts.person[rows]) for rows in facts.has_listed.T]
         own["flags"][:] = list(map(profiler.is_common, flagged))
         return own
 
@@ -163,9 +170,8 @@ def _find_duplicates(records: Records) -> Integers:
     return repeated[:0] if is_explained else repeated
 
 
-def _find_overlaps(records: Records) -> Integers:
+def _find_overlaps(records: Records, people: Integers) -> Integers:
     """Return the rows that begin before another one of the same person has ended."""
-    people = get_people(records)
     order = np.lexsort((records.entry, people))
     earlier, later = order[:-1], order[1:]
     return np.asarray(later[(people[earlier] == people[later]) & (records.entry[later] < records.time[earlier])])

@@ -197,7 +197,8 @@ class _Census:
         partners = np.hstack([own, self._cells])
         table_partners = np.hstack([of_table, mark_cells(scope.schema, self._table, self._rows, self._table)])
         is_used = scope.terms.find_used(recoding)
-        is_paired = np.outer(is_used, np.append(is_used, self._is_used))
+        is_modelled = np.isin([index for index, _ in scope.cells], scope.terms.predictors)
+        is_paired = np.outer(is_used, np.append(is_used, self._is_used & is_modelled))
         is_paired &= count_shared_people(np.arange(len(of_table)), of_table, table_partners) > 0
 
         limits = self._site.disclosure

@@ -55,13 +55,20 @@ class Screening:
             return settings
         return settings.model_copy(update={"min_cell": self.recoding.min_cell})
 
-    def describe_cohort(self, settings: StudySettings, test: str = "") -> Procedure[cohort.Description]:
-        """Describe the recoded rows, with a sentence on the exact log-rank test if there is one."""
+    def describe_cohort(
+        self, settings: StudySettings, test: str = "", is_fine: bool = False
+    ) -> Procedure[cohort.Description]:
+        """Describe the recoded rows, as `quorate.statistics.cohort.describe` does."""
         schema = self.scope.schema
         if self.recoding is None:
-            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test))
+            return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
         describing = cohort.describe(
-            schema, self.tighten(settings), self.scope.sites, has_rules=self.recoding.has_rules, _test=test
+            schema,
+            self.tighten(settings),
+            self.scope.sites,
+            has_rules=self.recoding.has_rules,
+            _test=test,
+            _is_fine=is_fine,
         )
         found = yield from self.run(describing)
         return notes.relabel_description(found, schema, settings, self.recoding, self.warnings)
@@ -119,10 +126,10 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
     )
 
 
-def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[cohort.Description]:
+def screen_and_describe(scope: Scope, settings: StudySettings, is_fine: bool = False) -> Procedure[cohort.Description]:
     """Describe the cohort of a study that has no regression."""
     screening = yield from screen(scope, settings.min_cell)
-    return (yield from screening.describe_cohort(settings))
+    return (yield from screening.describe_cohort(settings, is_fine=is_fine))
 
 
 def _find_strictest_limits(first: Answers, min_cell: int) -> Disclosure:

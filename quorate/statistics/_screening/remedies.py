@@ -53,12 +53,17 @@ class Remedies:
                 " and `min_pair`)",
                 hint,
             )
+        first = np.argwhere(has_failed)[0]
+        names = [
+            *self._scope.terms.names,
+            *(self._scope.schema.predictors[index].name for index, _ in self._scope.cells),
+        ]
         cause = {
             "term_cells": f"has {self._few}, overall or with one outcome ({self._rule})",
             "term_sites": f"occurs at fewer than {self.recoding.min_sites} sites (their rule `min_sites`)",
-            "term_pairs": f"shares fewer than {self.recoding.min_pair} people with another one (the rule `min_pair`)",
+            "term_pairs": f"shares too few people with one of `{names[first[-1]]}` (the sites' rule `min_pair`)",
         }[test]
-        term = self._scope.terms.names[int(np.argwhere(has_failed)[0, 0])]
+        term = names[first[0]]
         raise DataError(f"`{term}` in `formula` would reveal a small count: one of its values or ranges {cause}", hint)
 
     def _mend_cells(self, failed: Mapping[str, Mask]) -> None:

@@ -25,12 +25,14 @@ class TermCells:
     """The cells of all terms that are more than a column.
 
     Attributes:
+        predictors: The indices of the predictors that the formula reads.
         names: The name of each cell's term.
         is_smooth: Whether each cell is a range of a spline, whose coefficients give back no count.
     """
 
     def __init__(self, matrix: Matrix) -> None:
         self._matrix = matrix
+        self.predictors = list(matrix.indices.values())
         formula = matrix.formula
         self._terms = [term for term in (*formula.terms, *zip(formula.offsets)) if not is_plain(term)]
         self._crossings = {term: name_term(term) for term in self._terms}

@@ -38,7 +38,7 @@ class BaselineHazards(CoxStatistic):
     @property
     def summed_shapes(self) -> Shapes:
         shapes = dict.fromkeys(("hazard", "variance", "events", "ended"), (len(self.times),))
-        return {**shapes, "slope": (len(self.times), self.design.width)}
+        return {**shapes, "late": (), "slope": (len(self.times), self.design.width)}
 
     @property
     def own_shapes(self) -> Shapes:
@@ -47,7 +47,9 @@ class BaselineHazards(CoxStatistic):
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
         records, sets = self.build_risk_sets(site, arguments)
-        summed["ended"][:] = np.array(self.times) > _find_end(site, records)
+        begin = -_find_last(site, records, -np.nan_to_num(records.entry))
+        summed["ended"][:] = [not begin < time <= _find_last(site, records, records.time) for time in self.times]
+        summed["late"][...] = begin > 0
         if sets is not None:
             counts = self._count_events(site, records, sets)
             steps = (np.arange(len(sets.events)) < counts[:, None]) * len(records) * np.exp(-sets.shift) / sets.total
@@ -76,21 +78,21 @@ class BaselineHazards(CoxStatistic):
         sizes = list_group_sizes(site.disclosure)
         if not sizes:
             return counts
-        people = get_people(records)[sets.events[times <= _find_end(site, records)]]
+        people = get_people(records)[sets.events[times <= _find_last(site, records, records.time)]]
         if count_distinct(people) < sizes[0]:
             return np.zeros_like(counts)
         bounds = _cut_groups(people, sizes[0])[:: math.ceil(sizes[-1] / sizes[0])]
         return np.asarray(bounds[np.abs(counts[:, None] - bounds).argmin(axis=1)])
 
 
-def _find_end(site: Site, records: Records) -> float:
-    """Return the last time at which somebody is followed; at a site with rules, a group of people."""
+def _find_last(site: Site, records: Records, times: Floats) -> float:
+    """Return the last of some times (n,) that somebody reaches; at a site with rules, a group of people."""
     if not len(records):
         return math.inf
-    order = np.argsort(-records.time)
+    order = np.argsort(-times)
     longest = np.sort(np.unique(get_people(records)[order], return_index=True)[1])
     size = min(list_group_sizes(site.disclosure), default=1)
-    return float(records.time[order[longest[:size][-1]]])
+    return float(times[order[longest[:size][-1]]])
 
 
 class Risks(NamedTuple):
@@ -118,11 +120,16 @@ def estimate_risks(fit: Fit, times: tuple[float, ...], min_cell: int) -> Procedu
     baseline = np.zeros(len(times))
     risks = []
     warnings = []
+    if total["late"] > 0.5:
+        warnings.append(
+            "Not all sites follow people from time 0, so absolute risks omit the hazard before a site's first entry."
+            " They are too low, unless all sites begin at the same time, and the risk is meant from then on."
+        )
     counted = 0
     for index, time in enumerate(times):
         events = round(total["events"][index])
         if total["ended"][index] > 0.5:
-            warnings.append(f"There is no risk at {time:g}: a site's follow-up ends earlier. Lower `risk_at`.")
+            warnings.append(f"There is no risk at {time:g}: it is outside a site's follow-up. Change `risk_at`.")
             continue
         if not events or 0 < events - counted < min_cell:
             warnings.append(

@@ -18,7 +18,6 @@ from quorate.statistics._screening.recoding import Recoding
 from quorate.statistics.regression._formula_scales import estimate_product_scale, estimate_scale
 from quorate.tasks._formula.matrix import Matrix, Part
 from quorate.tasks._formula.terms import COMPARISONS, Atom, is_plain, name_term
-from quorate.tasks.columns.encoding import sort_classes
 from quorate.tasks.records import Floats, Records, Schema, Variable
 
 Family: TypeAlias = Literal["linear", "logistic", "poisson", "cox"]
@@ -306,7 +305,7 @@ def _require_fitting_family(matrix: Matrix, schema: Schema, settings: Regression
 
 
 def _add_formula_references(matrix: Matrix, schema: Schema, chosen: dict[int, int]) -> dict[int, int]:
-    """Return the references with those of `C()`, whose default is the lowest code."""
+    """Return the references with those of `C()`."""
     wanted = {
         schema.predictors[matrix.indices[name]].name: each
         for name, each in matrix.formula.references
@@ -315,17 +314,7 @@ def _add_formula_references(matrix: Matrix, schema: Schema, chosen: dict[int, in
     named = _find_references(schema, wanted)
     if named | chosen != chosen | named:
         raise RecipeError("`reference` in [program] contradicts C() in the formula", "leave out one of them")
-    lowest = {}
-    for atom in matrix.formula.atoms:
-        if atom.role == "category":
-            index = matrix.indices[atom.column]
-            categories = schema.predictors[index].categories
-            if not categories:
-                raise RecipeError(
-                    f"C() needs codes or categories, which `{atom.column}` does not hold", "leave out C()"
-                )
-            lowest[index] = categories.index(sort_classes(categories)[0])
-    return lowest | named | chosen
+    return named | chosen
 
 
 def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:

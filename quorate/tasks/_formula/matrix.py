@@ -28,8 +28,8 @@ class Part(NamedTuple):
     Args:
         place: The index of its category, or of its basis function.
         factor: The index of its predictor, if that has categories; otherwise -1.
-        is_contrast: Whether its categories are compared with a reference. As in R, that is so if the formula also has
-            the term without this atom.
+        is_contrast: Whether its categories are compared with a reference. As in R, that is so if an earlier term has
+            all other atoms of this one.
     """
 
     atom: Atom
@@ -54,6 +54,8 @@ class Matrix:
                 raise DataError(f"`formula` has `{name}`, which has a single value, or none", "leave it out")
         self.indices = {name: known[name] for name in formula.columns}
         for atom in formula.atoms:
+            if atom.role == "category" and self.find_factor(atom) < 0:
+                raise DataError(f"C() needs codes or categories, which `{atom.column}` does not hold", "leave out C()")
             is_computed = not atom.column or atom.role == "offset"
             if is_computed and any(predictors[index].categories for index in self.list_predictors([atom])):
                 raise DataError(f"`{atom.label}` in `formula` needs numbers, not categories", "write the column alone")
@@ -82,15 +84,16 @@ class Matrix:
     @cached_property
     def products(self) -> list[tuple[Part, ...]]:
         """The parts whose product each column is."""
-        present = {frozenset(), *map(frozenset, self.formula.terms)}
+        earlier = [set[Atom]()]
         found = list[tuple[Part, ...]]()
         for term in self.formula.terms:
             choices = []
             for atom in term:
                 factor = self.find_factor(atom)
-                is_contrast = factor >= 0 and frozenset(term) - {atom} in present
+                is_contrast = factor >= 0 and any(set(term) - {atom} <= each for each in earlier)
                 choices.append([Part(atom, place, factor, is_contrast) for place in range(self._count_columns(atom))])
             found += product(*choices)
+            earlier.append(set(term))
         return found
 
     def read_columns(self, values: Floats) -> dict[str, Tensor]:

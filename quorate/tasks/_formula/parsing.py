@@ -6,6 +6,7 @@ Source: Wilkinson and Rogers, "Symbolic description of factorial models for anal
 
 from __future__ import annotations
 
+import keyword
 import re
 from collections.abc import Iterable
 from functools import lru_cache
@@ -51,17 +52,17 @@ def parse_formula(text: str) -> Formula:
 
 
 def _replace_quoted_names(text: str) -> tuple[str, dict[str, str]]:
-    """Return the text with identifiers for names in backticks and `**` for R's `^`, and those names."""
+    """Return the text with identifiers for quoted names and keywords, and `**` for R's `^`, and those names."""
     quoted = dict[str, str]()
 
     def replace(found: re.Match[str]) -> str:
-        if found["name"]:
+        if found["name"] or keyword.iskeyword(found[0]):
             identifier = f"_quoted_{len(quoted)}"
-            quoted[identifier] = found["name"]
+            quoted[identifier] = found["name"] or found[0]
             return identifier
         return "**" if found[0] == "^" else found[0]
 
-    return re.sub(r"""`(?P<name>[^`]+)`|"[^"]*"|'[^']*'|\^""", replace, text), quoted
+    return re.sub(r"""`(?P<name>[^`]+)`|"[^"]*"|'[^']*'|\^|[\w.]+""", replace, text), quoted
 
 
 class _Expansion:
@@ -135,6 +136,10 @@ class _Expansion:
         if symbol == "-":
             if frozenset() in right:
                 raise RecipeError("`formula` can't remove the intercept", "leave out `- 1` or `0 +`")
+            if set(right).isdisjoint(left):
+                raise RecipeError(
+                    "`formula` subtracts a term that it does not have", "a difference is written I(a - b)"
+                )
             return [term for term in left if term not in right]
         crossed = _collect(first | second for first in left for second in right)
         return crossed if symbol == ":" else _collect([*left, *right, *crossed])

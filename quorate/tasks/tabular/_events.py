@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from quorate.tasks.columns.encoding import Feature, format_value
+from quorate.tasks.records import Schema
 from quorate.tasks.tabular.outcome import _event_name_score, _find_class
 
 
@@ -24,3 +25,20 @@ def name_censoring(only: str, event: str | int | bool | None) -> str | None:
     if not is_event:
         return None
     return "0" if only == "1" else f"not {only}"
+
+
+def warn_of_event(schema: Schema, is_named: bool) -> list[str]:
+    """Return a study's warning if classes were merged, or if nothing but the alphabet has chosen the event."""
+    if schema.event is None:
+        return []
+    name = schema.target.name
+    event, other = (schema.target.categories[each] for each in (schema.event, 1 - schema.event))
+    if len(schema._classes) > 2:
+        effect = "" if schema.time is None else ", so competing events are censored"
+        return [f"`{name}` has more than two classes: `{other}` counts as no event{effect}."]
+    if is_named or event[:1].isdigit() or _event_name_score(event.casefold()) != _event_name_score(other.casefold()):
+        return []
+    return [
+        f"The event is taken to be `{name}` = `{event}`, by alphabetical order. If it is `{other}`, the estimates are"
+        " wrong. Name the `event` in [task]."
+    ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 import polars as pl
@@ -13,6 +14,7 @@ from quorate.tasks.tabular.conditions import Condition, apply_conditions
 from quorate.tasks.tabular.people import _list_id_columns
 from quorate.tasks.tabular.selection import Roles, Selection
 
+_MOST_LISTED = 50
 _WORDS = {"min": "at least", "max": "at most", "above": "above", "below": "below", "in": "is", "not": "is not"}
 
 
@@ -26,6 +28,12 @@ def describe_criteria(conditions: Sequence[Condition]) -> tuple[tuple[str, str],
             text = f"{_WORDS[each.test]} {' or '.join(map(format_value, each.values))}"
         texts.setdefault(each.column, []).append(text)
     return tuple((column, " and ".join(each)) for column, each in texts.items())
+
+
+def split_lists(conditions: Sequence[Condition]) -> list[Condition]:
+    """Return a condition for each of the first values that are listed."""
+    lists = [each for each in conditions if each.test in ("in", "not")]
+    return [replace(each, values=(value,)) for each in lists for value in each.values][:_MOST_LISTED]
 
 
 def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bool) -> TableFacts:
@@ -48,6 +56,12 @@ def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bo
         else:
             criteria[:, index] = np.where(column.values.is_null().to_numpy(), np.nan, passes)
 
+    listed = split_lists(roles.conditions)
+    has_listed = np.ones((len(whole), len(listed)), dtype=bool)
+    for index, each in enumerate(listed):
+        if each.test == "in" or whole.columns[each.column].kind == "category":
+            has_listed[:, index] = apply_conditions(whole.columns, (replace(each, test="in"),))[0].to_numpy()
+
     is_selected = removed_by < 0
     outcome = np.full(len(whole), np.nan)
     outcome[is_selected] = original_values(rows.columns[target.name], target)
@@ -64,4 +78,6 @@ def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bo
         repeats = (~cells.is_first_distinct() & column.values.is_not_null()).to_numpy()
         if repeats.sum() >= least:
             repeats_id[is_selected] |= repeats
-    return TableFacts(whole.owner, person, removed_by, criteria, outcome, lacks_group, repeats_id, rows._units)
+    return TableFacts(
+        whole.owner, person, removed_by, criteria, has_listed, outcome, lacks_group, repeats_id, rows._units
+    )

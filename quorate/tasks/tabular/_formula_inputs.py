@@ -13,7 +13,7 @@ from quorate.core.errors import DataError
 from quorate.tasks._formula.terms import Atom, Formula
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._trained import _MARGIN, find_usual_range
-from quorate.tasks.columns.encoding import HOLDS, Feature
+from quorate.tasks.columns.encoding import HOLDS, Feature, sort_classes
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, toml_key
 
@@ -68,3 +68,8 @@ def choose_inputs(features: Sequence[Feature], formula: Formula | None) -> Seque
 def convert_ranges(features: Sequence[Feature], ranges: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ranges with which the inputs of a formula point out the same values as the features."""
     return {each.name: [bound / _MARGIN for bound in find_usual_range(each, ranges)] for each in features[:-1]}
+
+
+def sort_codes(features: Sequence[Feature]) -> list[Feature]:
+    """Return predictors whose numeric codes ascend, so that the lowest is the reference, and neighbours are merged."""
+    return [each.model_copy(update={"categories": sort_classes(each.categories)}) for each in features]

@@ -31,7 +31,7 @@ from quorate.tasks.tabular.selection import Roles, Selection
 def fit_target(columns: ByName[Column], roles: Roles) -> Feature:
     """Return the target's `Feature`: the classes that the recipe lists, or else classes or scale fitted on all rows."""
     given = {columns.resolve_name(name): each for name, each in roles.categories.items()}
-    column = columns[roles.target]
+    column = roles._get_target(columns)
     if column.name in given:
         return build_classes(column.name, sorted(given[column.name]))
     if roles.time and column.values.drop_nulls().n_unique() == 1:

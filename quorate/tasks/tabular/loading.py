@@ -22,7 +22,7 @@ from quorate.tasks.records import Records
 from quorate.tasks.tabular import _site_checks
 from quorate.tasks.tabular._events import merge_other_classes
 from quorate.tasks.tabular._facts import collect_facts
-from quorate.tasks.tabular._formula_inputs import choose_inputs
+from quorate.tasks.tabular._formula_inputs import choose_inputs, sort_codes
 from quorate.tasks.tabular.fitting import describe_target, fit_features, fit_target, summarize
 from quorate.tasks.tabular.leaks import warn_of_leaks
 from quorate.tasks.tabular.samples import RecordBuilder, build_data, build_empty_records
@@ -179,7 +179,8 @@ def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) 
 
 def _adapt_to_model(features: Sequence[Feature], roles: Roles, is_linear: bool) -> Sequence[Feature]:
     """Return the features with two classes if the recipe names an event, and without clipping in a linear model."""
-    features = *features[:-1], merge_other_classes(features[-1], roles.event)
+    predictors = features[:-1] if roles._formula is None else sort_codes(features[:-1])
+    features = *predictors, merge_other_classes(features[-1], roles.event)
     if not is_linear:
         return features
     unlimited = (

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from quorate.tasks import Task
+from quorate.tasks import Data, Task
 from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.tabular._formula_inputs import require_finite
@@ -114,12 +114,23 @@ def adapt_task(task: Task, family: str, notes: Sequence[str], _risk_at: Sequence
             return replace(task, model=model)
     if _risk_at:
         model = partial(_add_risks, model, len(_risk_at))
-        test = copy.copy(task.test)
-        object.__setattr__(test, "y", test.y.double())  # with whole numbers, the outputs would be taken for logits
-        task = replace(task, test=test)
-    task = replace(task, model=model, loss=lambda output, y: functional.mse_loss(output, y.double()), metrics={})
+        train = _with_float_targets(task.train) if task.train.absent else task.train  # it then stands in for the test
+        task = replace(task, train=train, test=_with_float_targets(task.test))
+    task = replace(task, model=model, loss=_compute_placeholder_loss, metrics={})
     return _UnscoredTask(**{each.name: getattr(task, each.name) for each in fields(Task)})
+
+
+def _compute_placeholder_loss(output: Tensor, y: Tensor) -> Tensor:
+    """Return a loss that is never reported, for outputs (n,) or (n, k)."""
+    return functional.mse_loss(output if output.dim() == 1 else output[:, 0], y.double())
 
 
 def _add_risks(build: Callable[[], nn.Module], times: int) -> nn.Module:
     return nn.Sequential(build(), Risks(times))
+
+
+def _with_float_targets(data: Data) -> Data:
+    """Return a copy whose targets are no classes, so that several outputs are not taken for logits."""
+    data = copy.copy(data)
+    object.__setattr__(data, "y", data.y.double())
+    return data

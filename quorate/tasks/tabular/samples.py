@@ -14,11 +14,11 @@ from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns.encoding import Feature, inputs, original_values
+from quorate.tasks.columns.encoding import Feature, format_value, inputs, original_values
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.records import DeferredRecords, Floats, Integers, Records, Schema, Variable
-from quorate.tasks.tabular._facts import describe_criteria
+from quorate.tasks.tabular._facts import describe_criteria, split_lists
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 from quorate.tasks.tabular.splitting import Part
 
@@ -37,7 +37,10 @@ def build_schema(features: Sequence[Feature], roles: Roles, event: int | None, t
     time = Variable(roles.time) if roles.time else None
     entry = Variable(roles.entry) if roles.entry else None
     criteria = describe_criteria(roles.conditions)
-    return Schema(tuple(predictors), target, event, time, bool(roles.group), threshold, entry, roles._formula, criteria)
+    listed = tuple((each.column, format_value(each.values[0])) for each in split_lists(roles.conditions))
+    return Schema(
+        tuple(predictors), target, event, time, bool(roles.group), threshold, entry, roles._formula, criteria, listed
+    )
 
 
 def build_data(part: Part, features: Sequence[Feature]) -> Data:

@@ -14,10 +14,11 @@ import polars as pl
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns._earlier_runs import began_before_0_5
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import HOLDS, as_text, holds_quantities, lookup_indices
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.settings import setting_hint
+from quorate.tasks.columns.settings import Kind, setting_hint
 from quorate.tasks.columns.tables import Rows, keys_as_numbers, read_rows
 from quorate.tasks.data.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import DataGate, get_gate
@@ -72,6 +73,13 @@ class Roles:
             if (name := getattr(self, role)) and normalize_name(name) in map(normalize_name, names):
                 where = setting if self._formula is None else "formula"
                 raise RecipeError(f"`{name}` is the `{role}`, so it can't be a predictor", f"remove it from `{where}`")
+
+    def _get_target(self, columns: ByName[Column]) -> Column:
+        """Return the target's column; if the recipe names an event, its numbers are codes."""
+        column = columns[self.target]
+        if self.event is None or not holds_quantities(column):
+            return column
+        return replace(column, kind="category", values=as_text(column), is_quantity=False)
 
     def _is_grouping(self, name: str) -> bool:
         """Return whether a predictor only divides the cohort, and has no term."""
@@ -180,6 +188,7 @@ def select_rows(
     if gate is not None:
         columns = _judge_whole_table(gate, columns, roles, notes)
         unfiltered = _fix_kinds(columns, roles)
+    _require_distinct_codes(source, files, roles, columns)
     if roles.owner and (training is None or (columns.has(roles.owner) and not source.is_old)):
         owner, names = _number_owners(columns[roles.owner], () if training is None else training.owner_names)
     else:
@@ -226,11 +235,31 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     judged = ByName(columns)
     for name in map(columns.resolve_name, counted):
         judged[name] = _site_checks.blank_excluded(columns[name], roles.conditions)
-    for column in roles.list_predictors(columns):
+    for column in (*roles.list_predictors(columns), roles._get_target(columns)):
         if column.kind != columns[column.name].kind:
             _site_checks.require_few_levels(gate, column)
     _require_kinds(judged, roles)
     return columns
+
+
+def _require_distinct_codes(source: Source, files: str | Sequence[str], roles: Roles, columns: ByName[Column]) -> None:
+    """Raise `DataError` if the recipe takes a column as codes, of which two have been read as one number."""
+    listed = ByName(roles.categories)
+    for used in (*roles.list_predictors(columns), roles._get_target(columns)):
+        column = columns[used.name]
+        is_coded = used.kind == "category" or (listed.has(used.name) and not began_before_0_5())
+        if not is_coded or column.kind != "number" or column.exact or not (column.values % 1 > 0).any():
+            continue
+        needed: dict[str, Kind | None] = {used.name: "key"}
+        again = read_rows(
+            source.data, files, source.sheet, source.encoding, source.site, needed=needed, only_needed=True
+        )
+        written = as_text(again.columns[used.name]).str.extract(r"^\s*(\d+\.\d+)\s*$").drop_nulls().unique()
+        if written.cast(pl.Float64, strict=False).n_unique() < len(written):
+            raise DataError(
+                f"`{used.name}` has codes that differ only in zeros, as 250.1 and 250.10 do",
+                setting_hint('kind = "category" if they differ, or else kind = "number",', used.name, "site.toml"),
+            )
 
 
 def _fix_kinds(columns: ByName[Column], roles: Roles) -> ByName[Column]:

@@ -7,6 +7,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
+from quorate.core.errors import DataError
 from quorate.statistics._checks.findings import _TEXTS
 from tests.conformance.studies import ways
 from tests.conformance.studies.generated import generate, make_rows
@@ -36,6 +37,7 @@ OF_NUMBERS = {
 ROLES = [*(("cox", name) for name in ("age", "years", "stop", "start", "height")), ("linear", "y")]
 FAULTS = [(recipe, column, kind, change) for recipe, column in ROLES for kind, change in OF_NUMBERS.items()]
 FAULTS += [
+    ("cox", "age", "sentinel", replace_some(0, 1)),
     ("cox", "age", "range", lambda values, rows: values + 37),
     ("cox", "height", "range", lambda values, rows: values + 60),
     ("linear", "y", "range", lambda values, rows: -values),
@@ -114,3 +116,26 @@ def test_clean_studies_rarely_have_a_finding(tmp_path):
     warned = {seed: each for seed, each in found.items() if each}
     print(f"{len(warned)} of {count} clean studies have a finding: {warned}")
     assert len(warned) <= count // 20, warned
+
+
+@pytest.mark.parametrize(
+    ("values", "task", "warning"),
+    [
+        (["remission", "progression"], {}, "by alphabetical order"),
+        ([250.0, 250.1], {}, "If they are codes"),
+        ([250.0, 250.1, 401.9], {"event": "250.1"}, "`250.0 or 401.9` counts as no event"),
+        ([0, 1], {"rows": {"sex": ["female", "mael"]}}, "`sex = mael`, which no or very few rows have"),
+    ],
+)
+@pytest.mark.parametrize("way", [ways.simulate, ways.attend])
+def test_a_doubtful_reading_of_the_recipe_is_a_warning(values, task, warning, way, tmp_path):
+    rows = make_rows(0, "logistic", [120] * 3)
+    rows["y"] = np.resize(values, len(rows))
+    assert warning in " ".join(way(tmp_path, rows, {"task": {"formula": "y ~ age", **task}}).regression.warnings)
+
+
+def test_codes_that_are_one_number_are_not_merged(tmp_path):
+    rows = make_rows(0, "logistic", [120])
+    rows["code"] = np.resize(["250.1", "250.10", "401.9"], len(rows))
+    with pytest.raises(DataError, match="differ only in zeros"):
+        ways.simulate(tmp_path, rows, {"task": {"formula": "y ~ C(code)"}})

@@ -103,7 +103,6 @@ def test_interactions_follow_a_reference_that_has_no_rows(tmp_path):
     recipe = case.build_recipe()
     recipe["task"]["categories"] = {"stage": ["1", "2", "3", "10"]}
     found = ways.simulate(tmp_path, case.rows, recipe).regression
-    case.rows["stage"] = case.rows.stage.astype(str)
     assert_estimates(found.coefficients, case.fit()[0])
 
 

@@ -1,5 +1,7 @@
 """The tables of a paper, against pandas, statsmodels and R."""
 
+import os
+
 import numpy as np
 import pandas as pd
 import pytest
@@ -71,3 +73,46 @@ def test_start_stop_rows_have_the_tests_risks_and_curves_of_the_pooled_rows(tmp_
     expected = SurvfuncRight(rows.stop, rows.y, entry=rows.start + 0.5)
     places = np.searchsorted(expected.surv_times, [200, 400, 600], side="right") - 1
     assert [each.value for each in study.survival[0].survival[1:]] == pytest.approx(expected.surv_prob[places])
+
+
+def test_approximate_results_are_as_close_as_the_manual_says(tmp_path):
+    errors = {"quartiles, in interquartile ranges": [], "risks": [], "curves with entry times": []}
+    for seed in range(20 if os.environ.get("QUORATE_ALL_CASES") else 1):
+        rows = make_rows(seed, "cox", [150] * 3, has_entry=True)
+        rows[["start", "stop"]] += np.random.default_rng(seed).random((len(rows), 2))
+        study = {"medians": ["weight"], "risk_at": [250, 500]}
+        tables = {"task": {"formula": "Surv(start, stop, y) ~ weight + arm"}, "study": study}
+        exact = ways.simulate(tmp_path / f"exact-{seed}", rows, tables)
+        coarse = ways.attend(tmp_path / f"coarse-{seed}", rows, tables)
+        of_quartiles, of_risks, of_curves = errors.values()
+
+        cells = next(row.cells for row in coarse.cohort.rows if row.variable == "weight")
+        for cell, own in zip(cells, (rows, rows[rows.y == 0], rows[rows.y == 1]), strict=False):
+            quartiles = np.quantile(own.weight, [0.25, 0.5, 0.75])
+            of_quartiles += list(np.abs(cell.quartiles - quartiles) / np.ptp(quartiles))
+        profile = quorate.load(tmp_path / f"exact-{seed}" / "run").predict([coarse.regression.risk_profile])
+        of_risks += [abs(each.risk.value - profile[f"risk_{each.time:g}"][0]) for each in coarse.regression.risks]
+        pooled = SurvfuncRight(rows.stop, rows.y, entry=rows.start)
+        curve = exact.survival[0]
+        expected = np.append(1, pooled.surv_prob)[np.searchsorted(pooled.surv_times, curve.times, side="right")]
+        of_curves += list(np.abs([each.value for each in curve.survival] - expected))
+    print({name: f"mean {np.mean(each):.2g}, largest {max(each):.2g}" for name, each in errors.items()})
+    np.testing.assert_array_less([max(each) for each in errors.values()], [0.09, 0.02, 0.04])
+
+
+def test_a_single_time_has_the_estimate_of_the_whole_curve(tmp_path):
+    rows = make_rows(0, "cox", SIZES)
+    tables = {"task": {"formula": "Surv(stop, y) ~ arm"}, "study": {"times": [800]}}
+    (curve,) = ways.simulate(tmp_path, rows, tables).survival
+    expected = SurvfuncRight(rows.stop, rows.y)
+    assert (curve.times, curve.at_risk) == ((0, 800), (len(rows), sum(rows.stop > 800)))
+    assert curve.survival[1].value == pytest.approx(expected.surv_prob[expected.surv_times <= 800][-1], abs=0.003)
+
+
+def test_a_site_that_follows_nobody_yet_has_no_risk_of_zero(tmp_path):
+    rows = make_rows(0, "cox", SIZES, has_entry=True)
+    rows.loc[rows.site == 1, ["start", "stop"]] += 300
+    tables = {"task": {"formula": "Surv(start, stop, y) ~ arm"}, "study": {"risk_at": [200, 600]}}
+    regression = ways.simulate(tmp_path, rows, tables).regression
+    assert {each.time for each in regression.risks} == {600}
+    assert "before a site's first entry" in " ".join(regression.warnings)

@@ -43,9 +43,11 @@ def build_selection(study: Study) -> list[Section]:
     counts += [("Without an outcome", row.cells[0].count) for row in study.cohort.rows if row.variable == _NO_OUTCOME]
     counts += [("Incomplete", study.regression.incomplete_rows), ("In the regression", study.regression.rows)]
     rows = [Row((label, ""), [(WITHHELD if count is None else f"{count:,}", "")]) for label, count in counts]
-    notes = ["A row counts for the first criterion that it fails, also by a missing value."]
+    notes = [
+        "A row counts for the first criterion that it fails, also by a missing value. Sites with rules round down."
+    ]
     if any(count is None for _, count in counts):
-        notes.append(f"{WITHHELD} Withheld to protect people. Sites with rules also round their counts down.")
+        notes.append(f"{WITHHELD} Withheld to protect people.")
     return [Section("Selection of rows", [Table("Rows left out, in order", "Rows", [("n", "")], rows)], notes)]
 
 
