@@ -32,20 +32,14 @@ class SingleQuery:
 
 
 @dataclass(frozen=True)
-class Renamed:
-    """The sums of a statistic under a longer name, without its numbers about single sites.
-
-    Args:
-        view: Returns the rows from which it is computed; None: the site's.
-    """
+class Wrapper:
+    """Has the name and the shapes of another statistic."""
 
     statistic: Statistic
-    prefix: str
-    view: Callable[[Site], Site] | None = None
 
     @property
     def name(self) -> str:
-        return self.prefix + self.statistic.name
+        return self.statistic.name
 
     @property
     def description(self) -> str:
@@ -61,7 +55,7 @@ class Renamed:
 
     @property
     def own_shapes(self) -> Shapes:
-        return {}
+        return self.statistic.own_shapes
 
     @property
     def max_queries(self) -> int:
@@ -70,6 +64,26 @@ class Renamed:
     @property
     def separates_sites(self) -> bool:
         return self.statistic.separates_sites
+
+
+@dataclass(frozen=True)
+class Renamed(Wrapper):
+    """The sums of a statistic under a longer name, without its numbers about single sites.
+
+    Args:
+        view: Returns the rows from which it is computed; None: the site's.
+    """
+
+    prefix: str
+    view: Callable[[Site], Site] | None = None
+
+    @property
+    def name(self) -> str:
+        return self.prefix + self.statistic.name
+
+    @property
+    def own_shapes(self) -> Shapes:
+        return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         return self.statistic.compute(self._select_rows(site), arguments)._replace(own={})

@@ -17,7 +17,7 @@ import math
 import numpy as np
 
 from quorate.statistics import Disclosure
-from quorate.statistics._support import count_people_by_cell
+from quorate.statistics._support import count_people_by_cell, list_distinct
 from quorate.tasks.records import Floats, Integers
 
 _MAX_VALUES = 2000  # that a large site keeps apart
@@ -44,7 +44,7 @@ def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
 
 def count_distinct(people: Integers) -> int:
     """Return the number of different ids (n,)."""
-    return len(np.unique(people))
+    return len(list_distinct(people))
 
 
 def number_cells(*columns: Floats) -> Integers:

@@ -18,10 +18,15 @@ from quorate.tasks.records import Schema
 
 @dataclass(frozen=True)
 class LogRankSums(SingleQuery):
-    """Observed minus expected events in the categories of the predictor `group`, and their covariance."""
+    """Observed minus expected events in the categories of the predictor `group`, and their covariance.
+
+    Args:
+        is_screened: Whether the screening counts each category's events, as that of a regression does.
+    """
 
     schema: Schema
     group: int
+    is_screened: bool = True
     name = "survival.log_rank"
     description = "sums of observed minus expected events of each curve, with their variances"
 
@@ -45,7 +50,7 @@ class LogRankSums(SingleQuery):
         return Contribution(summed, {}, records.count_people())
 
     def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support(sums_by_term=True)
+        return Support(() if self.is_screened else (1,), sums_by_term=True)
 
 
 def compare_curves(schema: Schema, group: int) -> Procedure[HypothesisTest | None]:

@@ -36,9 +36,14 @@ def get_people(records: Records) -> Integers:
     return records.person
 
 
+def list_distinct(ids: Integers) -> Integers:
+    """Return the different ids. With counts, NumPy sorts them, which is many times faster than its hash table."""
+    return np.unique(ids, return_counts=True)[0]
+
+
 def count_people_by_cell(people: Integers, cells: Integers, size: int) -> Integers:
     """Return the number of different people (size,) in each cell, given the person and the cell (n,) of each row."""
-    return np.bincount(np.unique(people * size + cells) % size, minlength=size)
+    return np.bincount(list_distinct(people * size + cells) % size, minlength=size)
 
 
 def round_down(count: int, limits: Disclosure) -> int:

@@ -16,6 +16,7 @@ from quorate.core.settings import StudySettings
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic, _late_entry, survival
 from quorate.statistics._base import Renamed, add_prefix
 from quorate.statistics._cohort_groups import PREFIX, Grouping, find_grouping
+from quorate.statistics._log_rank import LogRankSums, compare_curves, describe_test
 from quorate.statistics._quartiles import CountsBelow, choose_variables, find_quartiles
 from quorate.statistics.cohort_counts import LEFT_OUT, MOST_OUTCOMES, CohortCells, CohortSums, Layout
 from quorate.statistics.results import Cell, Cohort, CohortColumn, CohortRow, SurvivalCurve
@@ -25,6 +26,7 @@ from quorate.tasks.records import Floats, Schema
 
 OTHER = "(other)"
 """The name of the row with the categories that `Variable.categories` lacks."""
+_OWN_TEST = "cohort."  # the prefix of the log-rank test of a study without a regression
 _CONSTANT = 1e-10  # variance, relative to the mean square, that only rounding errors explain
 
 
@@ -55,7 +57,11 @@ def build_statistics(schema: Schema, settings: StudySettings, sites: int) -> lis
         table.append(Renamed(CountsBelow(grouping.layout, tuple(filter(None, with_medians))), PREFIX, grouping.view))
     if schema.entry is not None and survival.has_curves(schema):
         table.append(_late_entry.EntryCounts(schema, settings))
-    return table + survival.build_statistics(schema, settings)
+    curves = survival.build_statistics(schema, settings)
+    group = survival.find_group(schema, settings)
+    if group is not None:
+        curves.append(Renamed(LogRankSums(schema, group, is_screened=False), _OWN_TEST))
+    return table + curves
 
 
 def _list_groups(schema: Schema, settings: StudySettings) -> tuple[int, ...]:
@@ -77,8 +83,8 @@ def describe(
 
     Args:
         has_rules: Whether a site has rules, and so coarsens its part of the curves.
-        _test: A sentence on the exact log-rank test, if the study has one.
-        _is_fine: Whether all sites can count on a finer grid than `times`.
+        _test: A sentence on the exact log-rank test, if a regression has computed it.
+        _is_fine: Whether all sites can count on a finer grid than `times`, and can compute that test.
     """
     layout, rule = Layout(schema), CellRule(settings.min_cell, schema.has_groups)
     sums = yield Query(CohortSums.name, {})
@@ -118,6 +124,9 @@ def describe(
         group_totals=np.ones(1, dtype=bool) if groups is None else np.isfinite(overall.rows[0, groups]),
         group_events=np.isfinite((overall.totals if groups is None else overall.rows[:, groups]).sum(axis=0)),
     )
+    if group is not None and _is_fine and not (_test or has_rules) and shown.group_totals.all():
+        test = yield from add_prefix(compare_curves(schema, group), _OWN_TEST)
+        _test = "" if test is None else describe_test(test, len(numbers))
     if schema.entry is None:
         estimating = survival.estimate_curves(
             schema, settings, shown, has_rules=has_rules, _has_test=bool(_test), _is_fine=_is_fine

@@ -29,7 +29,9 @@ def test_the_page_states_the_limits_of_the_code():
         size(limits.LINE_BYTES),
         f"{limits.NESTING}",
         f"{size(limits.WORKBOOK_BYTES)}, plus {limits.WORKBOOK_RATIO} times the file's size",
-        f"{limits.WORKBOOK_SECONDS} s, plus {limits.WORKBOOK_SECONDS_PER_MB} s for each MB of the file",
+        f"{size(limits.WORKBOOK_BYTES)}, plus {limits.TABLE_RATIO:,} times the file's size",
+        f"{limits.WORKBOOK_SECONDS} s, plus {limits.WORKBOOK_SECONDS_PER_MB} s for each MB of the file; five times that"
+        " for `.zsav`",
         f"{limits.WORKBOOK_IDLE_SECONDS} s",
         f"{limits.IMAGE_PIXELS:,}",
         f"{size(limits.FILE_BYTES)}, at 4 bytes for each channel of a pixel",

@@ -9,6 +9,7 @@ from typing import Literal, TypeAlias
 import numpy as np
 
 from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
+from quorate.statistics._base import Wrapper
 from quorate.statistics._quartiles import CountsBelow
 from quorate.statistics._screening import queries
 from quorate.statistics._screening.counting import count_for_tests
@@ -40,43 +41,14 @@ def add_screening(scope: Scope, of_model: Sequence[Statistic], of_cohort: Sequen
 
 
 @dataclass(frozen=True)
-class Unscreened:
+class Unscreened(Wrapper):
     """A statistic as a server asks for it if it, or one of the sites, has version 0.4.
 
     A site with rules then sends sums by term only if its own rows pass all tests.
     """
 
-    statistic: Statistic
     scope: Scope
     part: Part
-
-    @property
-    def name(self) -> str:
-        return self.statistic.name
-
-    @property
-    def description(self) -> str:
-        return self.statistic.description
-
-    @property
-    def argument_shapes(self) -> Shapes:
-        return self.statistic.argument_shapes
-
-    @property
-    def summed_shapes(self) -> Shapes:
-        return self.statistic.summed_shapes
-
-    @property
-    def own_shapes(self) -> Shapes:
-        return self.statistic.own_shapes
-
-    @property
-    def max_queries(self) -> int:
-        return self.statistic.max_queries
-
-    @property
-    def separates_sites(self) -> bool:
-        return self.statistic.separates_sites
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         return self.statistic.compute(self._select_rows(site, arguments), arguments)

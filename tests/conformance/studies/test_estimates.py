@@ -89,6 +89,7 @@ def test_another_threshold_waits_for_the_operator_and_a_formula_obeys_the_rule_n
     assert (first.state, second.study) == ("finished", None)
     assert "functions in its `formula`" in str(federation.places[0].site.load(second.id))
     assert "`never`" in third.why
+    assert "`never`" in ways.offer(federation, rows, {"task": {"formula": "Surv(weight, age, y) ~ sex"}}).why
 
 
 def test_an_interaction_that_would_publish_a_small_count_is_refused(tmp_path):

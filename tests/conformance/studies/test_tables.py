@@ -5,7 +5,7 @@ import os
 import numpy as np
 import pandas as pd
 import pytest
-from statsmodels.duration.survfunc import SurvfuncRight
+from statsmodels.duration.survfunc import SurvfuncRight, survdiff
 
 import quorate
 from tests.conformance.studies import ways
@@ -116,3 +116,16 @@ def test_a_site_that_follows_nobody_yet_has_no_risk_of_zero(tmp_path):
     regression = ways.simulate(tmp_path, rows, tables).regression
     assert {each.time for each in regression.risks} == {600}
     assert "before a site's first entry" in " ".join(regression.warnings)
+
+
+def test_the_cohort_of_a_trained_model_has_the_log_rank_test_of_all_follow_up(tmp_path):
+    rows = make_rows(0, "cox", SIZES)
+    tables = {
+        "task": {"target": "y", "time": "stop", "predictors": ["arm"]},
+        "program": {"name": "synchronous_sgd", "steps": 2},
+        "study": {"describe": True, "times": [30], "curves_by": "arm"},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "diagnosis": {"trials": 0.0},
+    }
+    expected, _ = survdiff(rows.stop, rows.y, rows.arm, strata=rows.site)
+    assert f"chi-square {expected:.2f} " in ways.simulate(tmp_path, rows, tables).survival[0].note

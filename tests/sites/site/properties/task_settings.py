@@ -176,6 +176,8 @@ TASKS = {
             "threshold": seldom(one(0.2)),
             "class_weights": seldom(one("balanced", {"yes": 2.0})),
             "split_seed": seldom(one(1)),
+            # Training programs refuse these; tests/conformance/studies offers them to sites with rules.
+            **dict.fromkeys(("formula", "entry"), lambda draw, folder: None),
             "preprocessing": seldom(one("0.3")),
             **_TABLE_FILE,
         },
