@@ -13,7 +13,7 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs diagrams bench bench-peers clean
 
 venv: $(READY)
 
@@ -107,6 +107,12 @@ docs: $(VENV)/.docs
 	$(BIN)/python docs/generator
 	rm -rf site
 	$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --conf-dir docs --doctree-dir build/doctrees . site
+
+# Needs Graphviz. The pictures are committed, so that they show on GitHub.
+diagrams:
+	for each in docs/diagrams/*.dot; do dot -Tsvg -Gpad=0.15 -Gfontname=Helvetica -Gfontsize=11 -Gcolor=gray \
+		-Nfontname=Helvetica -Nfontsize=11 -Nshape=box -Nstyle=rounded,filled -Nfillcolor='#e3eefa' -Ncolor=gray40 \
+		-Efontname=Helvetica -Efontsize=10 -Ecolor=gray40 "$$each" -o "$${each%.dot}.svg"; done
 
 $(VENV)/.docs: $(DEMO)
 	$(INSTALL) '.[docs]'

@@ -73,7 +73,8 @@ def _import_public(name: str) -> Any:
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
     __getattr__ = _import_public
+    __all__ = list(_PUBLIC)
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *_PUBLIC})
+    return sorted([*_PUBLIC, *(name for name in globals() if name.startswith("__"))])

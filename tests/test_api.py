@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import subprocess
 import sys
 
@@ -103,3 +104,8 @@ def test_a_function_is_called_at_each_evaluation(tmp_path):
         on_evaluation=lambda step, measures: found.append((step, measures["accuracy"])),
     )
     assert [step for step, _ in found] == [10, 20, 30]
+
+
+def test_the_package_lists_only_its_public_names_and_run_shows_its_arguments():
+    assert [name for name in dir(quorate) if not name.startswith("_")] == quorate.__all__
+    assert {"data", "out", "workers"} <= inspect.signature(quorate.run).parameters.keys()

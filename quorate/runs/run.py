@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
@@ -475,6 +476,8 @@ def _optional_path(given: PathLike[str] | str | None) -> Path | None:
 
 class _Callable(ModuleType):
     """A module that can be called: `quorate.run` was this module before it became a function."""
+
+    __signature__ = inspect.signature(start)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Run:
         """Start a run by forwarding all arguments to `start`, so that the module works as a function."""

@@ -26,6 +26,8 @@ PAGES = {
     for path in [
         *(ROOT / "README.md", ROOT / "CONTRIBUTING.md"),
         *sorted((ROOT / "docs").glob("*.md")),
+        *sorted((ROOT / "docs" / "tutorials").glob("*.md")),
+        *sorted((ROOT / "docs" / "details").glob("*.md")),
         *sorted((ROOT / "examples").rglob("*.md")),
     ]
 }

@@ -11,8 +11,8 @@ ROOT = Path(__file__).parents[2]
 SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partition("\n## ")[0]
 HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
-    "`sampled_k`, 0.1 %",
     "GPT of 7 million parameters, plain loop; 100 Mbit/s, 20 ms round trip",
+    "GPT of 7 million parameters, plain loop; 10 Mbit/s, 100 ms round trip",
     "median|largest",
     "all 13 speed-ups, geometric mean",
 )

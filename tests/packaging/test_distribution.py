@@ -65,7 +65,7 @@ def test_a_site_is_installed_with_differential_privacy(file):
 
 def test_nothing_tells_users_to_install_the_package_by_its_name():
     """The name is not registered on PyPI, so anybody could publish a package under it."""
-    patterns = ("README.md", "docs/*.md", "examples/**/*.md", "recipes/**/*.toml", "quorate/**/*.py")
+    patterns = ("README.md", "docs/**/*.md", "examples/**/*.md", "recipes/**/*.toml", "quorate/**/*.py")
     files = [path for pattern in patterns for path in ROOT.glob(pattern)]
     by_name = re.compile(r"quorate-ml\[|pip install \W?quorate-ml")
     assert [path for path in files if by_name.search(path.read_text())] == []
