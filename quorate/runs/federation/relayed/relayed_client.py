@@ -47,6 +47,8 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.resuming.lost_checkpoints import _can_replace_ranks
 from quorate.tasks import Task
 
+_EXIT_SECONDS = 3.0  # in which a stopped program records its status, and releases its folder
+
 
 def join(
     bundle: Path,
@@ -143,7 +145,10 @@ async def run_rank(
         note=last_run_hint(_last_is_finished(home)),
         compare=compare,
     )
-    return await client.run(give_up)
+    try:
+        return await client.run(give_up)
+    finally:
+        await client.wait_for_program(_EXIT_SECONDS)
 
 
 def _last_is_finished(home: Path) -> bool | None:

@@ -19,9 +19,9 @@ class Seen:
     transcript: Transcript
 
     def find_queries(self, suffix):
-        """Return the queries whose names have a suffix, with the statistics that a screening wraps."""
+        """Return the queries whose names have a suffix, with the statistics inside their wrappers."""
         found = [each for each in self.transcript.queries if each.statistic.name.endswith(suffix)]
-        return [each._replace(statistic=getattr(each.statistic, "statistic", each.statistic)) for each in found]
+        return [each._replace(statistic=_unwrap(each.statistic)) for each in found]
 
     def find_level(self, variable, value):
         """Return the index of the category with which the sites count a value."""
@@ -58,3 +58,9 @@ def find_least_leverage(person):
 def find_level(categories, value):
     """Return the index of a category; those that are not listed share the next one."""
     return [*categories, value].index(value)
+
+
+def _unwrap(statistic):
+    while hasattr(statistic, "statistic"):
+        statistic = statistic.statistic
+    return statistic

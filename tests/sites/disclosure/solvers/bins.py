@@ -97,11 +97,11 @@ def solve_survival_slots(person, studies):
             statistic = query.statistic
             edges = np.repeat(_build_grid(statistic.times, query.arguments.get("step", [0])[0]), 2)
             deaths = query.total["rows"][:, 1, :-1]
-            histograms[f"study {number}"] = (edges, deaths.sum(axis=0))
+            histograms[f"{len(edges)} slots of study {number}"] = (edges, deaths.sum(axis=0))
             if statistic.group is not None:
                 variable = statistic.schema.predictors[statistic.group]
                 level = seen.find_level(variable, person.known[variable.name])
-                histograms[f"group of study {number}"] = (edges, deaths[level])
+                histograms[f"{len(edges)} slots of a group of study {number}"] = (edges, deaths[level])
     yield from _solve_histograms(person, histograms)
 
 
