@@ -29,7 +29,7 @@ TOPICS = (
         (
             *("second_machine", "rented_machines", "many_workers"),
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
-            *("hot_path", "selection", "wire", "collectives", "unequal_links", "diloco_table"),
+            *("hot_path", "selection", "collectives", "unequal_links", "diloco_table"),
         ),
     ),
     Topic(
@@ -50,13 +50,13 @@ TOPICS = (
         "simulator.md",
         "Predicted step times are close where the link is the limit. They are too short where the processor is, and"
         " on some saturated links.",
-        ("fidelity", "simulator", "growth", "consensus", "advice", "advice_on_networks"),
+        ("fidelity", "simulator", "consensus", "advice", "advice_on_networks"),
     ),
     Topic(
         "Real processes",
         "processes.md",
         "Elastic runs continue within about a second of a failure. Resumed runs end with the same bits.",
-        ("server", "staleness", "churn", "random_machines", "kill_and_resume", "own_projects", "loop_cost"),
+        ("server", "staleness", "churn", "kill_and_resume", "own_projects", "loop_cost"),
     ),
     Topic(
         "Large models",
@@ -76,8 +76,7 @@ TOPICS = (
         " several times as slow as bare sockets.",
         (
             *("federated_speed", "backward_passes", "federated_scale", "fedavg_table", "federation", "large_rounds"),
-            *("flower", "volunteers", "tables", "three_sites", "language_sites", "attending_sites"),
-            "long_federation",
+            *("flower", "volunteers", "tables", "language_sites"),
         ),
     ),
     Topic(
@@ -103,7 +102,7 @@ TOPICS = (
         "Forgeries that pass the original proof of learning are rejected. Across processors, changes of the size of"
         " rounding errors pass.",
         (
-            *("proofs", "forgeries", "rounding", "fuzz_proofs", "audits"),
+            *("proofs", "forgeries", "rounding", "audits"),
             *("encrypted_forgeries", "encrypted_costs", "encrypted_hospitals"),
         ),
     ),
@@ -114,7 +113,7 @@ TOPICS = (
         " privacy costs some points of accuracy.",
         (
             *("secure_aggregation", "drop_outs", "homomorphic", "private_prediction", "two_party_prediction"),
-            *("differential_privacy", "membership", "gradient_inversion", "distance_correlation", "nopeek"),
+            *("differential_privacy", "membership", "gradient_inversion", "nopeek"),
         ),
     ),
 )
@@ -123,7 +122,7 @@ _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
     *("slow_links.frameworks", "slow_links.transformer", "slow_links.hot_path", "slow_links.selection"),
     *("slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
-    *("simulator.fidelity", "simulator.simulator", "simulator.growth", "simulator.advice_on_networks"),
+    *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
     "processes.loop_cost",
     *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
@@ -132,7 +131,7 @@ _TIMED = (
     *("federations.federation", "federations.large_rounds", "federations.flower", "federations.volunteers"),
     *("robustness.aggregators", "robustness.draco_table", "robustness.blind_vote"),
     *("proofs.proofs", "proofs.encrypted_costs", "proofs.encrypted_hospitals", "privacy.secure_aggregation"),
-    *("privacy.homomorphic", "privacy.two_party_prediction", "privacy.distance_correlation"),
+    *("privacy.homomorphic", "privacy.two_party_prediction"),
 )
 
 

@@ -4,11 +4,8 @@ import ast
 import json
 import re
 import shlex
-from pathlib import Path
 
-import pytest
-
-from benchmarks import before_after, page, run_all
+from benchmarks import page, run_all
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
 from benchmarks.support.terms import TERMS, define_terms
 from benchmarks.support.topics import TOPICS
@@ -119,23 +116,3 @@ def test_scripts_import_one_another_by_their_full_names():
     imported = {each.name for node in nodes if isinstance(node, ast.Import) for each in node.names}
     imported |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     assert imported & set(SCRIPTS) == set()
-
-
-@pytest.mark.processes
-@pytest.mark.parametrize("layout", ["one folder", "folders by topic", "today's scripts"])
-def test_an_earlier_commit_is_measured_with_its_own_package(tmp_path: Path, monkeypatch, layout):
-    old, today = tmp_path / "old", tmp_path / "today"
-    script = "import json, quorate; print(json.dumps({{'figure': '{}', 'value': quorate.AGE}}))"
-    files = {old / "quorate/__init__.py": "AGE = 3", today / "quorate/__init__.py": "AGE = 0"}
-    files |= {today / "benchmarks/__init__.py": "", today / "benchmarks/topic/age.py": script.format("new")}
-    if layout == "folders by topic":
-        files |= {old / "benchmarks/__init__.py": "", old / "benchmarks/other/age.py": script.format("old")}
-    else:
-        files |= {old / "benchmarks/age.py": script.format("old")}
-    for path, text in files.items():
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-    if layout == "today's scripts":
-        monkeypatch.setattr(before_after, "BENCHMARKS", today / "benchmarks")
-        before_after.link_todays_scripts(old)
-    assert before_after.figures_of(old, "age", []) == {"new" if layout == "today's scripts" else "old": 3}
