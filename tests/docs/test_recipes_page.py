@@ -1,4 +1,4 @@
-"""The tables, programs and examples of `docs/recipes.md`."""
+"""The tables, programs and examples of `docs/recipes.md` and its details page."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from quorate.runs.recipe.schema import PARTS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "recipes.md").read_text()
-EXAMPLES = [text for text in re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL) if "[[node]]" not in text]
+DETAILS = (ROOT / "docs" / "details" / "recipes.md").read_text()
+EXAMPLES = [text for text in re.findall(r"```toml\n(.*?)```", PAGE + DETAILS, re.DOTALL) if "[[node]]" not in text]
 BASE = {"program": {"name": "synchronous_sgd", "steps": 1}, "optimizer": {"name": "sgd", "lr": 0.1}}
 
 
