@@ -1,7 +1,7 @@
 """Makes the pictures of the manual again: `python docs/pictures.py`, or `python docs/pictures.py NAME...` for some.
 
-The commands are those above the pictures in `docs/gallery.md`. Each is run in a temporary folder; then Chromium draws
-one section of the report, and Pillow reduces the colours. Neither belongs to the package.
+The commands are those above the pictures in `docs/gallery.md`, and those in `STUDIES`. Each is run in a temporary
+folder; then Chromium draws one section of the report, and Pillow reduces the colours. Neither belongs to the package.
 """
 
 from __future__ import annotations
@@ -33,8 +33,16 @@ SECTIONS = {
     "clients": ("report.html", "Results by client: accuracy"),
     "attacks": ("attacks.html", "Accuracy with dirichlet 0.3 data"),
     "privacy-audit": ("audit.html", "server: an image of a client"),
+    "forest-heart": ("report.html", "Odds ratios"),
+    "forest-readmission": ("report.html", "Odds ratios"),
 }
 """The report that a picture is from, and the heading of its section."""
+
+STUDIES = {
+    "forest-heart": ("studies.md", """sh -c 'cp site.toml "$QUORATE_DATA"/heart/processed.*.data all'"""),
+    "forest-readmission": ("tutorials/four-hospitals.md", "sh -c 'python write_tables.py && cp */*.csv all'"),
+}
+"""Pictures of a page's `study.toml`: the page, and the command that puts the study's tables into the folder `all`."""
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTH, HEIGHT = 900, 1600  # of the browser's window, in pixels; the empty rest is cut off
@@ -64,6 +72,21 @@ def commands(page: str) -> dict[str, list[str]]:
         else:
             above = [*above, *block.replace("\\\n", " ").splitlines()]
     return found
+
+
+def all_commands() -> dict[str, list[str]]:
+    """Return the commands of every picture, by its name."""
+    found = commands(PAGE.read_text(encoding="utf-8"))
+    for name, (_, collect_tables) in STUDIES.items():
+        found[name] = ["mkdir all", collect_tables, "quorate run study.toml --data all"]
+    return found
+
+
+def write_listings(page: Path, folder: Path) -> None:
+    """Write the files that a page shows: the blocks whose first line is a comment with a file name."""
+    listing = re.compile(r"^```\w+\n(# (\w+\.\w+)\n.*?)^```$", re.MULTILINE | re.DOTALL)
+    for text, name in listing.findall(page.read_text(encoding="utf-8")):
+        (folder / name).write_text(text, encoding="utf-8")
 
 
 def only(report: str, title: str) -> str:
@@ -129,6 +152,8 @@ def make(name: str, typed: list[str], browser: str) -> None:
     file, title = SECTIONS[name]
     paths = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))
     with tempfile.TemporaryDirectory() as folder:
+        if name in STUDIES:
+            write_listings(ROOT / "docs" / STUDIES[name][0], Path(folder))
         for line in typed:
             print(f"{name}: {line}", flush=True)
             words = shlex.split(line.replace("--data FOLDER", ""), comments=True)  # that of QUORATE_DATA
@@ -153,7 +178,7 @@ def main(names: list[str]) -> None:
     Raises:
         Problem: if there is no such picture, or a tool is missing.
     """
-    typed = commands(PAGE.read_text(encoding="utf-8"))
+    typed = all_commands()
     for name in names:
         if name not in SECTIONS or name not in typed:
             near = get_close_matches(name, SECTIONS, 1)

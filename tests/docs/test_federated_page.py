@@ -1,4 +1,4 @@
-"""The script and the table of algorithms in `docs/federated.md`."""
+"""The script in `docs/federated.md`, and the table of algorithms in `docs/details/federated.md`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,10 @@ from tests.federated.algorithms.laws import NAMES
 from tests.federated.algorithms.world import Federation
 from tests.tiny import training
 
-PAGE = (Path(__file__).parents[2] / "docs" / "federated.md").read_text()
-SECTION = PAGE.split("\n## Which algorithm?\n")[1].split("\n## ")[0]
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "federated.md").read_text()
+DETAILS = (DOCS / "details" / "federated.md").read_text()
+SECTION = DETAILS.split("\n## Which algorithm?\n")[1].split("\n## ")[0]
 ROWS = {
     cells[0].strip("`"): cells
     for cells in (

@@ -1,4 +1,4 @@
-"""The pictures of `docs/gallery.md` are those that `docs/pictures.py` makes, and it takes them out of reports."""
+"""The pictures of the manual are those that `docs/pictures.py` makes, and it takes them out of reports."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ import pytest
 
 from quorate.runs.report.figures import Picture, empty_figure
 from quorate.runs.report.page import document, render_figure
+from tests.docs.pages import File, session
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = ROOT / "docs" / "pictures.py"
 PICTURES = runpy.run_path(str(SCRIPT))
-PAGE = PICTURES["PAGE"].read_text()
 BROWSER = next(filter(None, map(shutil.which, PICTURES["BROWSERS"])), None)
 
 
@@ -29,15 +29,24 @@ def size(image: bytes) -> tuple[int, int]:
     return struct.unpack(">II", image[16:24])
 
 
-def test_each_picture_of_the_page_has_a_command_and_a_section():
-    typed = PICTURES["commands"](PAGE)
+def test_each_picture_has_a_command_and_a_section():
+    typed = PICTURES["all_commands"]()
     assert list(typed) == list(PICTURES["SECTIONS"])
     assert [name for name, lines in typed.items() if not lines] == []
 
 
+@pytest.mark.parametrize("name", PICTURES["STUDIES"])
+def test_a_study_s_picture_is_made_from_the_files_of_its_page(name, tmp_path):
+    page = ROOT / "docs" / PICTURES["STUDIES"][name][0]
+    assert f"images/{name}.png" in page.read_text()
+    PICTURES["write_listings"](page, tmp_path)
+    shown = {each.name: each.text for each in session(page.read_text()) if isinstance(each, File)}
+    assert "study.toml" in shown
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == shown
+
+
 def test_all_pictures_of_the_manual_are_made_and_fit_into_a_page():
     images = {path.stem: path.read_bytes() for path in PICTURES["IMAGES"].iterdir()}
-    del images["growth"]  # a benchmark draws it
     assert images.keys() == PICTURES["SECTIONS"].keys()
     assert {name: size(image)[0] for name, image in images.items() if not 800 <= size(image)[0] <= 1000} == {}
     assert {name: len(image) for name, image in images.items() if len(image) >= 60_000} == {}

@@ -1,4 +1,4 @@
-"""The examples of audits in `docs/proofs.md` work as they stand."""
+"""The examples of audits in `docs/audits.md` work as they stand."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from quorate.proofs.commitments import CLIENT_FILE
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import parse
 
-PAGE = (Path(__file__).parents[2] / "docs" / "proofs.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "audits.md").read_text()
 
 
 def section(title):

@@ -1,4 +1,4 @@
-"""`docs/robustness.md` covers all attacks, and its recipes are valid."""
+"""`docs/robustness.md` and its reference cover all attacks, and their recipes are valid."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ from quorate.core import registry
 from quorate.runs.recipe.recipe import parse
 from tests.commands import call
 
-PAGE = (Path(__file__).parents[2] / "docs" / "robustness.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "robustness.md").read_text() + (DOCS / "details" / "robustness.md").read_text()
 WHOLE, *PARTS = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 
 
