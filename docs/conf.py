@@ -9,44 +9,34 @@ import re
 from pathlib import Path
 
 NAVIGATION = {
-    "How do I start?": ["quickstart", "concepts", "tutorials/write-a-program", "tutorials/write-a-codec", "gallery"],
-    "How do I train on my data?": [
-        "notebooks",
-        "tables",
-        "models",
-        "clicks",
-        "language-models",
-        "architectures",
+    "Start": ["quickstart", "gallery"],
+    "Tutorials": [
+        "tutorials/distant-machines",
+        "tutorials/four-hospitals",
+        "tutorials/verify-unseen",
+        "tutorials/write-a-codec",
+        "tutorials/write-a-program",
     ],
-    "How do I keep my own script?": ["own-loop", "frameworks", "rented-machines", "tools"],
-    "Which method should I use?": ["recipes", "choosing", "comparing"],
-    "What if something fails?": ["troubleshooting", "self-check", "memory", "limits"],
-    "What if my machines are slow or small?": ["machines", "compression", "parallel", "placement"],
-    "What if the data must stay where it is?": [
-        "federated",
-        "studies",
-        "formulas",
-        "survival",
-        "sites",
-        "disclosure",
-        "own-training",
-        "vertical",
-        "privacy",
-        "privacy-audit",
-        "private-prediction",
-    ],
-    "Whom do I have to trust?": ["trust", "volunteers", "robustness", "proofs", "encrypted-proofs", "../SECURITY"],
-    "What else is there?": [],
-    "What does this name mean?": [
-        *("glossary", "methods"),
+    "Concepts": ["concepts", "trust", "glossary"],
+    "Guides: data and models": ["notebooks", "tables", "models", "clicks", "language-models", "language-serving"],
+    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "tools"],
+    "Guides: methods": ["recipes", "choosing", "comparing"],
+    "Guides: slow or small machines": ["machines", "compression", "parallel", "placement"],
+    "Guides: federations": ["federated", "own-training", "vertical", "sites", "studies", "formulas", "survival"],
+    "Guides: privacy": ["privacy", "disclosure", "privacy-audit", "private-prediction"],
+    "Guides: untrusted workers": ["volunteers", "robustness", "proofs", "audits", "encrypted-proofs"],
+    "Guides: problems": ["troubleshooting", "self-check", "memory"],
+    "Guides: other": [],
+    "Reference": [
         *("reference/recipes", "reference/commands", "reference/python", "reference/files", "reference/forms"),
+        *("details", "methods", "architectures", "limits", "upgrading"),
     ],
-    "How good is it, and how is it made?": ["benchmarks", "design", "../CONTRIBUTING", "../CHANGELOG"],
+    "Project": ["benchmarks", "design", "../SECURITY", "../CONTRIBUTING", "../CHANGELOG"],
 }
-"""Pages by the reader's question. Unlisted pages go under the question with an empty list, in the README's order."""
+"""Pages by section. Unlisted pages go into the section with an empty list, in the README's order."""
 
 ROOT = Path(__file__).resolve().parents[1]
-_NEW = next(question for question, pages in NAVIGATION.items() if not pages)
+_NEW = next(section for section, pages in NAVIGATION.items() if not pages)
 
 project, author, copyright = "Quorate", "", ""
 extensions = ["myst_parser"]
@@ -66,15 +56,15 @@ smartquotes = False  # they would spoil the values of settings
 def toctrees() -> str:
     """Return the navigation, in the syntax of MyST."""
     found = {path.relative_to(ROOT).with_suffix("").as_posix() for path in (ROOT / "docs").glob("*.md")}
-    listed = {question: [_document(page) for page in pages] for question, pages in NAVIGATION.items()}
+    listed = {section: [_document(page) for page in pages] for section, pages in NAVIGATION.items()}
     linked = re.findall(r"\]\((docs/[\w-]+)\.md", (ROOT / "README.md").read_text(encoding="utf-8"))
     new = found - {page for pages in listed.values() for page in pages}
     listed[_NEW] = sorted(new, key=lambda page: (linked.index(page) if page in linked else len(linked), page))
     blocks = []
-    for question, pages in listed.items():
+    for section, pages in listed.items():
         there = [page for page in pages if (ROOT / f"{page}.md").is_file()]
         if there:
-            blocks.append("\n".join(["```{toctree}", ":hidden:", f":caption: {question}", "", *there, "```"]))
+            blocks.append("\n".join(["```{toctree}", ":hidden:", f":caption: {section}", "", *there, "```"]))
     return "\n\n".join(blocks)
 
 
@@ -83,13 +73,11 @@ def _document(page: str) -> str:
 
 
 def _read(app, name: str, source: list[str]) -> None:
-    """Add what only the site needs: the navigation, and the pages below those on recipes and benchmarks."""
+    """Add what only the site needs: the navigation, and the pages below an index."""
     if name == root_doc:
         source[0] += f"\n\n{toctrees()}\n"
-    elif name == "docs/reference/recipes":
-        source[0] += "\n\n```{toctree}\n:hidden:\n:glob:\n\nrecipes/*\n```\n"
-    elif name == "docs/benchmarks":
-        source[0] += "\n\n```{toctree}\n:hidden:\n:glob:\n\nbenchmarks/*\n```\n"
+    elif name in ("docs/reference/recipes", "docs/details", "docs/benchmarks"):
+        source[0] += f"\n\n```{{toctree}}\n:hidden:\n:glob:\n\n{Path(name).name}/*\n```\n"
 
 
 def _finish(app, error: Exception | None) -> None:

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from quorate.engines.own_loop.overlap import Overlap as Overlap
     from quorate.engines.own_loop.overlap_tuning import Tuning as Tuning
     from quorate.engines.own_loop.split_batches import split_batches as split_batches
+    from quorate.engines.own_loop.training_loop import DistributedLoop as DistributedLoop
     from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
@@ -41,6 +42,7 @@ __version__ = VERSION
 
 _PUBLIC = {
     "Data": "tasks",
+    "DistributedLoop": "engines.own_loop.training_loop",
     "Driven": "engines.own_loop.training_loop",
     "Exchange": "exchange.exchange",
     "Overlap": "engines.own_loop.overlap",

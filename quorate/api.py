@@ -45,6 +45,11 @@ def simulate(what: Described, *given: AnyData | int | None, workers: int | None 
         given: A model's training data and optional test data, optionally followed by the number of workers.
         workers: The number of virtual workers; None for the recipe's, or 8.
         options: The other arguments of `run`.
+
+    Example:
+        >>> run = quorate.simulate("first_run", workers=2, steps=10)
+        >>> run.result["steps"]
+        10
     """
     data: list[Any] = list(given)
     if data and isinstance(data[-1], Integral | None):
@@ -82,6 +87,11 @@ def compare(
     Returns:
         A `rich` table, which a notebook displays and `rich.print` prints; its caption names the report. With seeds or
         tuning, results as `sweep` returns them.
+
+    Example:
+        >>> table = quorate.compare("first_run", "local_sgd", simulate=2, steps=16)
+        >>> "comparison.html" in str(table.caption)
+        True
     """
     if seeds is not None or tune:
         from quorate.analyses.experiments import commands
@@ -159,6 +169,11 @@ def sweep(
 
     Returns:
         The results: `frame()` is a data frame with a row for each run, and `write("table.tex")` a table for a paper.
+
+    Example:
+        >>> results = quorate.sweep("first_run", {"lr": [0.01, 0.1]}, seeds=2, simulate=2, steps=10, processes=1)
+        >>> len(results.frame())
+        4
     """
     from quorate.analyses.experiments import commands
     from quorate.analyses.experiments.measure import parse_metric_options
@@ -208,6 +223,11 @@ def load(folder: Path | str) -> Run:
 
     Raises:
         RunError: if the folder holds no run.
+
+    Example:
+        >>> run = quorate.simulate("first_run", workers=2, steps=10, out="trained")
+        >>> quorate.load("trained").accuracy == run.accuracy
+        True
     """
     run_folder.read(Path(folder))
     return Run(Path(folder))
@@ -229,6 +249,16 @@ def resume(
             records.
         device: the device to continue on, as in `run`; None for the same device as before.
         threads: the number of PyTorch's threads from now on; None for as many as before.
+
+    Example:
+        >>> def fail(step, metrics):
+        ...     raise ConnectionError
+        >>> try:
+        ...     quorate.run("first_run", simulate=2, steps=60, out="stopped", on_evaluation=fail)
+        ... except Exception:
+        ...     run = quorate.resume("stopped")
+        >>> run.status
+        'finished'
     """
     recipe = run_folder.read_run_recipe(Path(folder))
     with use_trackers(track), progress_bar(recipe.steps) as progress:

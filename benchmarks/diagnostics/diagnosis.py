@@ -1,4 +1,4 @@
-"""How often the automatic diagnosis finds the cause of a bad training run.
+"""How often the diagnosis finds the cause of a bad training run.
 
     python -m benchmarks.diagnostics.diagnosis --quick     # 4 broken and 2 healthy trainings
     python -m benchmarks.diagnostics.diagnosis             # 60 broken and 40 healthy ones
@@ -177,9 +177,11 @@ class Generator:
 
 
 def diagnose(t: Training, name: str) -> dict:
-    """Run a training with the default settings of the diagnosis, and return that."""
+    """Run a training with all experiments allowed, as `quorate diagnose` does, and return its diagnosis."""
     with tempfile.TemporaryDirectory() as folder:
-        return run_recipe(write_case(t, Path(folder), name, {}), Path(folder, "run"))[0]["diagnosis"]
+        return run_recipe(write_case(t, Path(folder), name, {"diagnosis": {"trials": 1000}}), Path(folder, "run"))[0][
+            "diagnosis"
+        ]
 
 
 def judge(fault: Callable | None, found: dict) -> str:

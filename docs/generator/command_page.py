@@ -15,6 +15,7 @@ from annotations import words
 from typer.models import ArgumentInfo, OptionInfo
 
 from quorate.cli import commands
+from quorate.cli._help import list_examples
 from quorate.cli.declarations import GROUPS, declared_commands
 
 
@@ -79,6 +80,8 @@ def _section(name: str, command: Callable[..., Any]) -> str:
             pages.code(" ".join(usage), "sh"),
             pages.table(["argument", "default", "meaning"], arguments),
             pages.table(["option", "default", "meaning"], options),
+            "For example:",
+            pages.code("\n".join(list_examples(name.removeprefix("quorate "))), "sh"),
         ]
         if block
     )

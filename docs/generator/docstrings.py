@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-_HEADER = re.compile(r"(Args|Returns|Yields|Raises|Keys|Files):")
+_HEADER = re.compile(r"(Args|Returns|Yields|Raises|Keys|Files|Example):")
 _ENTRY = re.compile(r"([^\s:][^:]*): (.*)")
 
 

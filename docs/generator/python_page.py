@@ -18,13 +18,21 @@ SECTIONS: dict[str, list[str]] = {
     "quorate.proofs": [],
     "quorate.proofs.keys": ["create", "load"],
     "quorate.core.node": ["Node"],
+    "quorate.core.prng": ["Rand", "StepContext"],
+    "quorate.training.training": ["Training"],
+    "quorate.programs": ["Plan", "Traits", "with_plan", "with_traits"],
+    "quorate.exchange.codecs": ["Codec", "Plain"],
     "quorate.runs.flower.strategy": ["strategy", "mod"],
 }
 """Modules, and what users need of each; []: all that a package offers, or all classes of a module."""
 _WIDTH = 100
 _INTRODUCTION = (
     "The names on this page are meant for your programs. Other public names of a release keep working, but may move:\n"
-    "their old path then gives a `DeprecationWarning`."
+    "their old path then gives a `DeprecationWarning`.\n\n"
+    "The examples assume `import quorate, torch` and `from torch import nn`. Signatures use three short names:\n\n"
+    "- `Described`: a recipe's name, path or tables; a `Task` or a module; or a function that returns either.\n"
+    "- `AnyData`: `Data`, a pair (x, y), a data set, a `DataLoader`, or a mapping of columns.\n"
+    '- `Track`: "mlflow", "wandb", "file.py:Class", a `Tracker`, or a list of these.'
 )
 
 
@@ -38,7 +46,9 @@ def written() -> dict[str, str]:
         )
         for name in sorted(names, key=str.lower):
             found = find(module, name)
-            if isinstance(found, Definition):
+            if isinstance(found, Definition) and found.name != name and found.name in names:
+                sections.append(f"### {module}.{name}\n\nAnother name of `{module}.{found.name}`.")
+            elif isinstance(found, Definition):
                 sections.append(_entry(f"{module}.{name}", found))
     return {"python.md": pages.page("Python", _INTRODUCTION, *sections)}
 
@@ -62,6 +72,7 @@ def _described(about: Docstring) -> list[str]:
         pages.text(about.summary),
         pages.paragraphs(about.paragraphs),
         "\n".join(lines),
+        pages.code(about.sections["Example"], "pycon") if "Example" in about.sections else "",
     ]
 
 

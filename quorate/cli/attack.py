@@ -17,7 +17,7 @@ from quorate.core.files import to_json
 _REASONS = 3  # distinct reasons of failed runs that are printed
 
 
-@Command("Check privacy and security", 2, "try all attacks against a recipe and other defences")
+@Command("Check privacy and security", 2, "try poisoning attacks against a recipe and other defences")
 def attack(
     recipe: RecipeFile,
     attacks: Annotated[
@@ -48,7 +48,7 @@ def attack(
     seed: Seed = None,
     as_json: Json = False,
 ) -> None:
-    """Run a recipe under every attack, with its own defence, plain averaging and other defences, as a table."""
+    """Run a recipe under every poisoning attack, with its own defence, plain averaging and other defences."""
     from quorate.analyses import attack_advice, attack_matrix
     from quorate.analyses import attack_report as drawing
     from quorate.analyses.attack_scores import Criterion

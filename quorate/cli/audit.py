@@ -14,7 +14,7 @@ from quorate.core.files import to_json
 _PARTS = 1000  # of the progress bar
 
 
-@Command("Check privacy and security", 1, "attack a recipe's run: what does it reveal about the data?", quiet=True)
+@Command("Check privacy and security", 1, "measure leakage: what does a run reveal about the data?", quiet=True)
 def audit(
     recipe: Annotated[
         Path,
@@ -29,7 +29,7 @@ def audit(
     as_json: Json = False,
     fresh: Annotated[bool, typer.Option("--fresh", help="Repeat attacks even if their findings are stored.")] = False,
 ) -> None:
-    """Attack a recipe's own run, to see what it reveals about the training data, and what to change."""
+    """Measure leakage: what a recipe's run reveals about the training data, and what to change."""
     from quorate.analyses.privacy_audit import comparison
     from quorate.analyses.privacy_audit import report as drawing
 

@@ -65,6 +65,8 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
     """
     import typer
 
+    from quorate.cli._help import use_help_layout
+
     made = typer.Typer(name="quorate", add_completion=completion, pretty_exceptions_enable=False, help=_ABOUT)
     made.callback()(lambda: None)  # so that a single command keeps its name
     commands = declared_commands()
@@ -76,6 +78,7 @@ def application(*names: str, completion: bool = False) -> typer.Typer:
         else:
             function, hidden = getattr(module, command.function), command.group is None
             made.command(name, short_help=command.line, rich_help_panel=command.group, hidden=hidden)(function)
+    use_help_layout(made)
     return made
 
 

@@ -44,6 +44,7 @@ from quorate.cli.options import (
     RecipeFile,
     Seed,
     Track,
+    _Details,
     err_console,
     is_interactive,
     out_console,
@@ -117,6 +118,7 @@ def serve(
     as_json: Json = False,
     allow_host: AllowHost = None,
     track: Track = None,
+    details: _Details = False,
 ) -> None:
     """Run a federation's server, which trains with its clients according to the recipe and relays their messages.
 
@@ -163,7 +165,7 @@ def serve(
     own, where = ServerIdentity.load(identity), out or run_folder.unused_folder_path(chosen.name)
     with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
         result = roles.serve(chosen, own, where, data, Ports(address, control), progress, _log)
-        print_result(result, run_folder.read(where), as_json)
+        print_result(result, run_folder.read(where), as_json, details=details)
 
 
 def _serve_loops(identity: Path, where: Path, address: str | None, control: str | None, as_json: bool) -> None:
@@ -334,7 +336,8 @@ for _panel, _functions in _LASTING.items():
     for _function in _functions:
         app.command(rich_help_panel=_panel)(_function)
 app.command(rich_help_panel=_AUDIT)(key)
-app.command(rich_help_panel=_AUDIT)(audit)
+app.command("auditor", rich_help_panel=_AUDIT)(audit)
+app.command(hidden=True)(audit)  # the name in release 0.4
 app.command(rich_help_panel=_PREDICT)(relay)
 app.command(rich_help_panel=_PREDICT)(predict)
 

@@ -1,4 +1,4 @@
-"""The commands `quorate federation key` and `audit`, for audits under secure aggregation."""
+"""The commands `quorate federation key` and `auditor`, for audits under secure aggregation."""
 
 from __future__ import annotations
 

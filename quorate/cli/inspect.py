@@ -96,6 +96,7 @@ def report(
         typer.Option(help="Metric to plot. Default: accuracy if available, else test_loss.", show_default=False),
     ] = None,
     against: Annotated[str, typer.Option(help="The figure's horizontal axis: steps, clock or bytes.")] = "steps",
+    details: Annotated[bool, typer.Option("--details", help="Also print the whole result of each run.")] = False,
 ) -> None:
     """Regenerate the report of a run, write a joint report of several runs, or draw a figure for a paper.
 
@@ -103,6 +104,9 @@ def report(
     """
     from quorate.runs.report.page import write_report
 
+    if details:
+        for run in runs:
+            _print_details(run)
     if figure is not None:
         from quorate.runs.report import figure_file
 
@@ -113,6 +117,18 @@ def report(
     where = out or (runs[0] / "report.html" if len(runs) == 1 else Path("report.html"))
     require_replaceable(where)
     out_console.print(f"report: {write_report(runs, where)}", markup=False)
+
+
+def _print_details(run: Path) -> None:
+    """Print the whole result of a run, except where its report is."""
+    from quorate.runs import result, run_folder
+
+    facts = run_folder.read(run)
+    if not facts["result"]:
+        out_console.print(f"`{run}` has no result; its status is {facts['status']}", markup=False)
+        return
+    for line in result.summary({**facts["result"], "run": str(run)}, facts)[:-1]:
+        out_console.print(line, markup=False)
 
 
 @Command("Try and run", 2, "list ready recipes and all parts, or the settings of one part", name="list")

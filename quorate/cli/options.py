@@ -90,6 +90,7 @@ AllowHost = Annotated[
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print the result as JSON on the last line.")]
+_Details = Annotated[bool, typer.Option("--details", help="Print the whole result, not only its ten main lines.")]
 Seed = Annotated[int | None, typer.Option(help="Random seed; overrides the recipe's.", show_default=False)]
 
 
@@ -117,17 +118,21 @@ Track = Annotated[
 ]
 
 
-def print_result(result: dict[str, Any], facts: Mapping[str, Any], as_json: bool, *, again: bool = False) -> None:
+def print_result(
+    result: dict[str, Any], facts: Mapping[str, Any], as_json: bool, *, again: bool = False, details: bool = False
+) -> None:
     """Print a run's result.
 
     Args:
         facts: contents of the run's `run.json`.
         as_json: print the result as JSON, too.
         again: whether an earlier command finished the run; if so, no elapsed time is printed.
+        details: print all lines, however many there are.
     """
-    from quorate.runs.result import summary
+    from quorate.runs._result_text import describe_briefly, describe_in_full
 
-    for line in summary(result, facts, None if again else elapsed_seconds()):
+    describe = describe_in_full if details else describe_briefly
+    for line in describe(result, facts, None if again else elapsed_seconds()):
         out_console.print(line, markup=False)
     if as_json:
         more = {name: facts[name] for name in ("comparison", "evaluation") if facts.get(name) is not None}

@@ -24,6 +24,7 @@ from quorate.cli.options import (
     RunFolder,
     Seed,
     Track,
+    _Details,
     err_console,
     is_interactive,
     out_console,
@@ -89,7 +90,9 @@ def run(
     engine: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME", help="Engine to run on: the name of a module in quorate/runs/engines.", show_default=False
+            metavar="NAME",
+            help="simulator, processes, elastic, hosts or federation; default: what the other options imply.",
+            show_default=False,
         ),
     ] = None,
     out: Annotated[Path | None, typer.Option(help="Folder for the run; default: a new folder in runs/.")] = None,
@@ -103,6 +106,7 @@ def run(
         bool,
         typer.Option("--resume", help="Continue the run in --out if there is one, so a scheduler can repeat this."),
     ] = False,
+    details: _Details = False,
 ) -> None:
     """Run a recipe in the simulator, on processes of this machine, or on a cluster when started by torchrun."""
     from quorate.core.torchrun import _describe_unconnected_launch
@@ -148,7 +152,7 @@ def run(
         if has_begun(chosen, out):
             if launched is not None or hosts is not None:  # these keep their devices, and count their workers
                 size = device = threads = None
-            _resume(out, data, size, as_json, hosts, track, device, threads)
+            _resume(out, data, size, as_json, hosts, track, device, threads, details)
             return
     if hosts is None and asked.on_gpus:
         for hint in suggest_gpu(chosen, device):
@@ -167,7 +171,7 @@ def run(
             threads=threads,
         )
     if result:  # on a cluster, only the first process has a result
-        print_result(result, run_folder.read(Path(result["run"])), as_json)
+        print_result(result, run_folder.read(Path(result["run"])), as_json, details=details)
 
 
 def _name_default_engine(elastic: bool, *, is_real: bool) -> str:
@@ -247,9 +251,10 @@ def resume(
     track: Track = None,
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
+    details: _Details = False,
 ) -> None:
     """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
-    _resume(run, data, workers, as_json, hosts, track, device, threads)
+    _resume(run, data, workers, as_json, hosts, track, device, threads, details)
 
 
 def _resume(
@@ -261,6 +266,7 @@ def _resume(
     track: Track,
     device: str | None,
     threads: int | None,
+    details: bool,
 ) -> None:
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
@@ -271,11 +277,11 @@ def _resume(
             raise RecipeError("under torchrun, the number of workers is set by torchrun", f"leave out {option}")
         result = runs.resume(run, data, log=log, device=device, threads=threads)
         if result:
-            print_result(result, run_folder.read(run), as_json)
+            print_result(result, run_folder.read(run), as_json, details=details)
         return
     if runs.hosts_to_resume(run, hosts):
         result = runs.resume(run, data, size=workers, log=log, hosts=hosts, device=device, threads=threads)
-        print_result(result, run_folder.read(run), as_json)
+        print_result(result, run_folder.read(run), as_json, details=details)
         return
     facts = run_folder.read(run)
     if facts["recipe"] is None and "ports" in facts:
@@ -293,7 +299,7 @@ def _resume(
             out_console.print(
                 f'to train its model further, set `weights = "{run}"` in [task] of another recipe', markup=False
             )
-        print_result(result, facts, as_json, again=True)
+        print_result(result, facts, as_json, again=True, details=details)
         engine.notify_finished(run)
         return
     chosen = run_folder.read_run_recipe(run)
@@ -303,4 +309,4 @@ def _resume(
             run, data, progress, show=is_interactive(), size=workers, log=log, device=device, threads=threads
         )
     if result:
-        print_result(result, run_folder.read(run), as_json)
+        print_result(result, run_folder.read(run), as_json, details=details)

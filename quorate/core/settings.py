@@ -244,7 +244,7 @@ class DiagnosisSettings(_Settings):
 
     Args:
         trials: compute budget for experiments that start without asking if the result looks suspicious, as a multiple
-            of the run's own compute; they need about 20. Experiments on small runs are always allowed, except with 0.
+            of the run's own compute; they need about 20. Experiments of a few seconds are allowed, except with 0.
         pooled: also train the same model on one machine with all data, for as many steps as the run has made.
         mixed: simulate the same run again, with the data shuffled evenly among the workers.
     """

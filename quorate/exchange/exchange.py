@@ -91,6 +91,14 @@ class Exchange:
     Raises:
         Incompatible: if the codecs can't be chained, the aggregator needs more than they reveal, or a collective is
             given that would not be used.
+
+    Example:
+        >>> from quorate.exchange.codecs.top_k import TopK
+        >>> gradient = torch.zeros(1000)
+        >>> quorate.Exchange().message_bytes(gradient)
+        4000
+        >>> quorate.Exchange(codec=TopK(ratio=0.01)).message_bytes(gradient)  # 10 values, and their places
+        52
     """
 
     codec: Codec = field(default_factory=Identity)

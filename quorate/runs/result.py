@@ -12,12 +12,11 @@ from typing import TYPE_CHECKING, Any
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from quorate.core._run_facts import is_simulated
 from quorate.core.errors import QuorateWarning, RunError
-from quorate.core.files import quote_path
 from quorate.core.jsonl import read_lines
 from quorate.core.log import print_event
-from quorate.runs import run_folder, workloads
+from quorate.runs import run_folder
+from quorate.runs._result_text import describe_diagnosis, describe_in_full
 
 if TYPE_CHECKING:
     from quorate.statistics.results import Study
@@ -30,6 +29,13 @@ class Run:
     Args:
         folder: the run folder, with run.json, recipe.toml, metrics.jsonl, parameters.safetensors, report.html and
             checkpoints.
+
+    Example:
+        >>> run: quorate.Run = quorate.simulate("first_run", workers=2, steps=10)
+        >>> run.status
+        'finished'
+        >>> run.export("model.safetensors").name
+        'model.safetensors'
     """
 
     folder: Path
@@ -171,53 +177,9 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         facts: the content of `run.json`.
         seconds: the total wall time that the user has waited; None: only the training time is known.
     """
-    where = Path(result["run"])
-    clock = "virtual" if is_simulated(facts) else "real"
-    steps, workers = ("rounds", "clients") if facts.get("federated") else ("steps", "workers")
-    measures = {"accuracy": result["accuracy"]} | result.get("metrics", {})  # runs of version 0.1 have no `metrics`
-    if facts.get("federated"):  # epsilons are no test metrics, and have lines of their own
-        measures = {name: value for name, value in measures.items() if name not in ("epsilon", "example_epsilon")}
-    measured = [f"test {' '.join(name.split())} {value:.4f}" for name, value in measures.items() if value is not None]
-    if result["loss"] is not None:
-        measured.append(f"test loss {result['loss']:.4f}")
-    real = f"{result['wall_seconds']:.1f} s of training" if seconds is None else f"{seconds:.1f} s wall time"
-    if speed := facts.get("tokens_per_second"):
-        real += f", {speed:,.0f} tokens/s"
-    done = "fitted" if facts.get("workload") == "regression" else "trained"
-    lines = [
-        f"{', '.join(measured) or done} after {result['steps']} {steps} of {facts['workers']} {workers}",
-        f"{result['clock_seconds']:.3f} {clock} seconds, {result['bytes'] / 1e6:.3f} MB sent, {real}",
-    ]
-    costs, kind = (result.get("costs") or {}).get("worker") or {}, workloads.workload_for_run(facts)
-    computing = (costs.get("computing_seconds") or 0.0) * costs.get("machines", 0)
-    if alone := kind.faster_alone(result["clock_seconds"], computing, facts["workers"]):
-        lines.append(alone)
-    lines += kind.outcome(where, facts)
-    if facts.get("skipped"):
-        from quorate.tasks.data.damaged import format_skipped
-
-        lines += [f"left out: {each}" for each in format_skipped(facts["skipped"])]
-    if facts.get("ended_early"):
-        lines.append(f"ended early: {facts['ended_early']}")
-    if facts.get("selection_warning"):
-        lines.append(f"warning: {facts['selection_warning']}")
-    if facts.get("spent_max_epsilon"):
-        others = facts["engine"] == "federation" and not facts.get("here")
-        recipes = f"{where / 'recipe.toml'}{' and the recipes of all clients' if others else ''}"
-        lines.append(f"to continue, raise `max_epsilon` in {recipes}, then: quorate resume {quote_path(where)}")
-    lines += diagnosis_lines(facts)
-    missing = facts.get("not_measured", {})
-    # A federation's server, or a cross-validation, needs no test data for the measures of its study.
-    is_unneeded = missing.get("test data") == "there are none" and (where / "study.json").exists()
-    hidden = ("report", "test data") if is_unneeded else ("report",)
-    lines += [f"not measured: {name}: {why}" for name, why in missing.items() if name not in hidden]
-    report = where / "report.html"
-    again = f"none, since {missing.get('report')}; to write it: quorate report {quote_path(where)}"
-    return [*lines, f"run:    {where}", f"report: {again if 'report' in missing and not report.exists() else report}"]
+    return describe_in_full(result, facts, seconds)
 
 
 def diagnosis_lines(facts: Mapping[str, Any]) -> list[str]:
     """Return the lines of a run's stored diagnosis: verdict, explanation and hint; [] if there is none."""
-    found = facts.get("diagnosis") or {}
-    lines = [found[name] for name in ("sentence", "why") if found.get(name)]
-    return [*lines, f"hint: {found['hint']}"] if found.get("hint") else lines
+    return describe_diagnosis(facts)

@@ -395,6 +395,13 @@ def start(
 
     Raises:
         QuorateError: if the recipe, the data or the task has a mistake.
+
+    Example:
+        >>> x = torch.randn(200, 4)
+        >>> y = (x[:, 0] > 0).long()
+        >>> run = quorate.run(nn.Linear(4, 2), (x, y), simulate=2, steps=50, lr=0.1)
+        >>> run.accuracy > 0.7
+        True
     """
     from quorate.core.log import Problem
     from quorate.runs.recipe.given import build_recipe, load_task_once, pack_objects
@@ -485,3 +492,4 @@ class _Callable(ModuleType):
 
 
 sys.modules[__name__].__class__ = _Callable
+sys.modules[__name__].__doc__ = start.__doc__  # which `help(quorate.run)` shows

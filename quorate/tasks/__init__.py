@@ -89,6 +89,13 @@ class Task:
         validation: validation data, in any form of `train`, on which early stopping and `--tune` select models.
         records: The rows of a table in their own units, for the statistics of a study.
         rules: The rules of earlier releases that the run keeps; they are set when the task is loaded.
+
+    Example:
+        >>> x = torch.randn(200, 4)
+        >>> y = (x[:, 0] > 0).long()
+        >>> task = quorate.Task(nn.Linear(4, 2), nn.CrossEntropyLoss(), (x[:150], y[:150]), (x[150:], y[150:]))
+        >>> quorate.simulate(task, workers=2, steps=50, lr=0.1).loss < 0.5
+        True
     """
 
     model: Callable[[], nn.Module]

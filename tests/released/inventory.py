@@ -122,7 +122,8 @@ def commands() -> Iterator[str]:
 def _commands(command: Any, path: str) -> Iterator[str]:
     if isinstance(command, typer.core.TyperGroup):
         for name, each in sorted(command.commands.items()):
-            if not each.hidden:
+            is_alias = any(other.help == each.help and not other.hidden for other in command.commands.values())
+            if not each.hidden or is_alias:
                 yield from _commands(each, f"{path} {name}")
         return
     options = [each for each in command.params if isinstance(each, typer.core.TyperOption)]

@@ -124,7 +124,7 @@ class AuditorSessions:
             why = f"; it was rejected: {self._refusals[auditor.name]}" if auditor.name in self._refusals else ""
             raise RunError(
                 f"auditor `{auditor.name}` has been away for {self._patience:g} seconds, and no audit is skipped{why}",
-                "start it with `quorate federation audit`; `quorate resume` continues the run",
+                "start it with `quorate federation auditor`; `quorate resume` continues the run",
             )
 
     # On the event loop.

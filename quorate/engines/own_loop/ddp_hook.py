@@ -56,6 +56,16 @@ def ddp_hook(
     Raises:
         QuorateError: if there is no such codec, or the collective can't overlap with itself; from the backward pass, a
             RunError that names step, rank and parameter if a gradient is not finite, and there is no `GradScaler`.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> with quorate.group() as node:
+        ...     wrapped = nn.parallel.DistributedDataParallel(model)
+        ...     wrapped.register_comm_hook(wrapped, quorate.ddp_hook("fp16", node))
+        ...     wrapped(torch.tensor([float(node.rank)])).backward()
+        >>> model.weight.grad  # the mean of the ranks 0 and 1
+        tensor([[0.5000]])
     """
     if isinstance(exchange, str):
         exchange = build_named_codec(exchange)

@@ -75,6 +75,16 @@ class Overlap:
         QuorateError: if the model has no trainable parameter, the number of exchanges is not that of the buckets, or
             the collective can't overlap with itself; from `loss.backward()`, a RunError that names step, rank and
             parameter if a codec must encode a gradient that is not finite, and there is no `GradScaler`.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> with quorate.group() as node:
+        ...     overlap = quorate.Overlap(model, node)
+        ...     model(torch.tensor([float(node.rank)])).backward()
+        ...     overlap.close()
+        >>> model.weight.grad  # the mean of the ranks 0 and 1
+        tensor([[0.5000]])
     """
 
     def __init__(

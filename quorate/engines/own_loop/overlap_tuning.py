@@ -48,6 +48,20 @@ class Tuning:
 
     Raises:
         QuorateError: if there is no such candidate; PeerError if a worker does not take part.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with quorate.group() as node:
+        ...     tuning = quorate.Tuning(quorate.Overlap(model, node), ["identity", "fp16"])
+        ...     for step in range(60):
+        ...         optimizer.zero_grad()
+        ...         (model(torch.ones(1)) - 3).square().backward()
+        ...         optimizer.step()
+        ...         tuning.step()
+        >>> round(model(torch.ones(1)).item(), 2)
+        3.0
     """
 
     def __init__(

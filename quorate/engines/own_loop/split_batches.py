@@ -32,10 +32,6 @@ ACTIVE: ContextVar[tuple[tuple[ProcessNode, DistributedLoop], ...]] = ContextVar
 def split_batches(loader: DataLoader[Any]) -> Iterable[Any]:
     """Return a loader of this process's part of each batch, for the loop of `quorate.distributed`.
 
-    with quorate.distributed(model, optimizer, "auto"):
-        for x, y in quorate.split_batches(loader):
-            ...
-
     All processes together then do what one process does alone: the same batches, each sample once in a pass. With
     `load_balancing=True`, or "auto", faster processes get more of a batch. A single process gets the loader itself.
 
@@ -45,6 +41,19 @@ def split_batches(loader: DataLoader[Any]) -> Iterable[Any]:
 
     Raises:
         QuorateError: When it is iterated, if its data have no length, or the processes have different batches.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> loader = torch.utils.data.DataLoader(torch.zeros(16, 1), batch_size=8)
+        >>> with quorate.distributed(model, optimizer):
+        ...     for x in quorate.split_batches(loader):
+        ...         optimizer.zero_grad()
+        ...         model(x).mean().backward()
+        ...         optimizer.step()
+        >>> len(x)
+        4
     """
     if not (ACTIVE.get() or dist.is_initialized() or under_torchrun()) or _is_divided_otherwise(loader):
         return loader

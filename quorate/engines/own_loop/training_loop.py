@@ -71,6 +71,19 @@ class DistributedLoop:
         QuorateError: If optimizers share a parameter, or one calls its closure several times. At
             the end of the context, if the workers have made different numbers of steps. From `optimizer.step()`, a
             RunError that names the ranks that have failed or are late.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> from quorate.programs.synchronous_sgd import synchronous_sgd
+        >>> model = nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with quorate.group() as node, quorate.DistributedLoop(model, optimizer, synchronous_sgd, node):
+        ...     for step in range(24):
+        ...         optimizer.zero_grad()
+        ...         (model(torch.ones(1)) - 3).square().backward()
+        ...         optimizer.step()
+        >>> round(model(torch.ones(1)).item(), 2)
+        3.0
     """
 
     def __init__(

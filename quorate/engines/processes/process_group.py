@@ -165,6 +165,12 @@ def group(device: str = "cpu", timeout: float = 300.0, *, gpu: torch.device | No
 
     Raises:
         RunError: if this process was not started by torchrun, or not all ranks join.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> with quorate.group() as node:
+        ...     node.size
+        2
     """
     if not under_torchrun():
         missing = [name for name in VARIABLES if name not in os.environ]

@@ -364,6 +364,18 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
     ]
 
 
+def _summarize_comparison(compared: Mapping[str, Any]) -> list[str]:
+    """Return a comparison as one line, followed by its notes."""
+    federated = compared["federated"]
+    if federated is None:
+        return summary_lines(compared)
+    labels = {"federated": "federated", "alone": "local training", "pooled": "pooled data"}
+    parts = [
+        _format_result(label, compared[key], federated["clients"]) for key, label in labels.items() if compared[key]
+    ]
+    return [f"{compared['measure']} by client: {', '.join(parts)}", *compared["notes"]]
+
+
 def _format_result(name: str, values: Mapping[str, Any], count: int) -> str:
     """Format the mean and worst decile of one kind of training, with its number of clients if that is not `count`."""
     clients = f", {values['clients']} clients" if values["clients"] != count else ""

@@ -24,8 +24,9 @@ ENTRY: Final = "diagnosis"
 """The key of the diagnosis in `run.json`."""
 SWITCH = "QUORATE_EXPERIMENTS"
 """The environment variable whose value 0 turns off the experiments at the end of all runs."""
-AUTOMATIC = 2e12
-"""The compute budget, in multiplications, of experiments that run without confirmation: a few CPU core minutes."""
+AUTOMATIC = 1e11
+"""The compute budget, in multiplications, of experiments that run without confirmation: a few seconds."""
+_UNASKED_SECONDS = 5.0  # the limit of those experiments, since multiplications miss costs such as reading data
 _COMPARED = ("a constant guess", INITIAL, *BASELINES.values())
 _UNKNOWN = "the cause is unknown"
 
@@ -64,7 +65,7 @@ def diagnose(
     ending = _UNKNOWN if evidence.guess is not None and skill <= AT_CHANCE else ""
     try:
         if obstacle is None and (is_wanted or settings.pooled):
-            from quorate.runs.diagnosis.experiments import Experiments
+            from quorate.runs.diagnosis.experiments import Experiments, _OutOfTime
 
             experiments = Experiments(evidence)
             if settings.pooled and not evidence.diverged:
@@ -76,6 +77,8 @@ def diagnose(
                     log("diagnosis: simulating the run again, with one setting changed at a time")
                     try:
                         ending = _run_experiments(evidence, experiments, found) or ending
+                    except _OutOfTime:
+                        found["why"] = f"The experiments need more than a few seconds. {_offer_command(evidence)}"
                     except KeyboardInterrupt:
                         if confirm is not None:
                             raise
@@ -126,10 +129,16 @@ def _approve_experiments(
     caution = "Their results come from the clients' data, and the run's epsilon does not cover them." * has_noise
     if confirm is not None:
         return confirm(f"{cost} {caution}".strip()), caution
-    if not is_real and total <= max(AUTOMATIC, evidence.recipe.diagnosis.trials * once):
+    if not is_real and total <= evidence.recipe.diagnosis.trials * once:
         return True, ""
-    offer = f"To look for a better setting: quorate diagnose {quote_path(evidence.where)}"
-    return False, " ".join(filter(None, (cost, caution, offer)))
+    if not is_real and total <= AUTOMATIC:
+        experiments._max_seconds = _UNASKED_SECONDS
+        return True, ""
+    return False, " ".join(filter(None, (cost, caution, _offer_command(evidence))))
+
+
+def _offer_command(evidence: Evidence) -> str:
+    return f"To look for a better setting: quorate diagnose {quote_path(evidence.where)}"
 
 
 def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[str, Any]) -> str:
@@ -146,7 +155,7 @@ def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[s
         suspect, best = helping[0]
         ending = suspect.cause
         why = (
-            f"With {best.change.text}, the same run reaches {label} {show(best.value)} (without:"
+            f"With {best.change.text}, the same run reaches {label} {show(best.value)} (unchanged:"
             f" {show(unchanged.value)}). A second seed confirms this, and no other change tried helps as much."
         )
         found |= {"cause": suspect.name, "hint": best.change.text}

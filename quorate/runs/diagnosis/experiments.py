@@ -1,17 +1,18 @@
 """Experiments: the run is simulated again with one thing changed, and a cause is named only if they single it out.
 
-An experiment trains a copy of the model, and writes no file. Its cost is counted in multiplications, never in seconds,
-so that a verdict does not depend on how busy the machine is.
+An experiment trains a copy of the model, and writes no file. Its cost is counted in multiplications. A time limit
+can only abandon all experiments, so a busy machine gives the same verdict or none.
 """
 
 from __future__ import annotations
 
+import time
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, closing
 from copy import deepcopy
 from dataclasses import dataclass, replace
-from math import isfinite, nan, sqrt
+from math import inf, isfinite, nan, sqrt
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any
@@ -44,6 +45,10 @@ _LEAST_GAIN = 0.1  # in skill
 # By `Suspect.is_general`: the share of the reachable skill that the run must have lost, and the share of the gain by
 # which the change must beat every other one.
 _LOST, _LEAD = {False: 0.25, True: 0.4}, {False: 0.03, True: 0.25}
+
+
+class _OutOfTime(Exception):
+    """The next experiment would pass the time limit."""
 
 
 @dataclass(frozen=True)
@@ -96,6 +101,9 @@ class Experiments:
         """The approximate number of per-sample gradients that the experiments have computed."""
         self._per_sample, self._per_batch = self._count_multiplications(evidence)
         self._blocks = self._divide_test_samples()
+        self._max_seconds = inf
+        self._spent_seconds = 0.0
+        self._spent_multiplications = 0.0
 
     def _count_multiplications(self, evidence: Evidence) -> tuple[float, float]:
         """Estimate the multiplications of one sample's gradient, and the additional overhead per batch."""
@@ -201,6 +209,10 @@ class Experiments:
         Args:
             seed: 0 for the seed of the run, 1 for a second one.
         """
+        multiplications = self._spent_multiplications + self.count_cost(change)
+        if self.done and self._spent_seconds * multiplications / self._spent_multiplications > self._max_seconds:
+            raise _OutOfTime
+        began = time.monotonic()
         recipe, evidence = replace(change.recipe or self.recipe, seed=self.recipe.seed ^ seed), self._evidence
         try:
             training, parameters = self.train(recipe, evidence.size, change)
@@ -210,6 +222,8 @@ class Experiments:
             outcome = Outcome(change, fmean(values), skills) if fmean(skills) > 0 else Outcome(change, fmean(values))
         except QuorateError as error:
             outcome = Outcome(change, problem=None if is_divergence(error) else error.problem)
+        self._spent_seconds += time.monotonic() - began
+        self._spent_multiplications = multiplications
         value = outcome.value if isfinite(outcome.value) else None
         self.done.append({"change": change.text, "seed": recipe.seed, "value": value, "problem": outcome.problem})
         return outcome

@@ -183,6 +183,18 @@ def describe_study(where: Path, facts: Mapping[str, Any]) -> list[str]:
     return [*lines, *facts.get("evaluation", {}).get("notes", ())]
 
 
+def _describe_study_briefly(where: Path, facts: Mapping[str, Any]) -> list[str]:
+    """Return the main metrics of each validation, and warnings of what could not be evaluated."""
+    from quorate.statistics.evaluation.text import _describe_briefly
+
+    lines = [f"warning: {each}" for each in (facts.get("evaluation") or {}).get("notes", ())]
+    study = read_study(where)
+    if study is not None:
+        for validation in study.validations:
+            lines += _describe_briefly(validation)
+    return lines
+
+
 def record_study(where: Path, study: Study) -> None:
     """Write `study.json` unless the study has no results, and a summary into `run.json`.
 

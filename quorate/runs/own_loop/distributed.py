@@ -81,10 +81,6 @@ def distributed(
 ) -> Iterator[DistributedLoop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
 
-    with quorate.distributed(model, optimizer, "local_sgd", period=8):
-        for x, y in loader:
-            ...
-
     A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
     seeds draw different random numbers within it, so that each shuffles the data in an order of its own. See
     `DistributedLoop`, also named `quorate.Driven`, for what a loop may do, and for checkpoints.
@@ -113,6 +109,18 @@ def distributed(
 
     Raises:
         QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with quorate.distributed(model, optimizer, "local_sgd", period=8):
+        ...     for step in range(24):
+        ...         optimizer.zero_grad()
+        ...         (model(torch.ones(1)) - 3).square().backward()
+        ...         optimizer.step()
+        >>> round(model(torch.ones(1)).item(), 2)
+        3.0
     """
     chosen = _read_settings(program, codec, federation, settings)
     if device not in (None, "cpu", "cuda", "auto"):

@@ -29,8 +29,8 @@ def explain_correction(recipe: Recipe, size: int, training: PreparedTask) -> str
     if recipe.tables["task"]["name"] in _UNCHANGED_TASKS and not has_own_code:
         return None
     return (
-        'the proof comes from a version up to 0.3, and the results of such runs have since been corrected (see "Changes'
-        ' results" in the changelog); verify it with the version that recorded it'
+        'the proof comes from a version up to 0.3, and the results of such runs have since been corrected (see "Changed'
+        ' results in 0.4" in docs/upgrading.md); verify it with the version that recorded it'
     )
 
 

@@ -51,8 +51,8 @@ def resize_replicated(where: Path, recipe: Recipe, size: int, one_process: bool)
         )
     if old.fixed_size:
         raise RunError(
-            f"`{where}` can't continue with {size} instead of {before} workers: each has a shard of the optimizer's"
-            " state",
+            f"`{where}` can't continue with {size} instead of {before} workers: each has a fixed role, such as a"
+            " place in a group, or a shard of the optimizer's state",
             "leave out --workers",
         )
     folder = where / "checkpoints"

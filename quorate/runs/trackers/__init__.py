@@ -45,6 +45,15 @@ class Tracker(ABC):
 
     `start`, `log` and `finish` are called in one background thread of one process, so they may be slow. A call that
     raises an exception causes one warning, and is repeated later.
+
+    Example:
+        >>> history = {}
+        >>> class History(quorate.Tracker):
+        ...     def log(self, metrics):
+        ...         history.update(metrics)
+        >>> run = quorate.simulate("first_run", workers=2, steps=10, track=History())
+        >>> "train_loss" in history[10]
+        True
     """
 
     def destination(self) -> str | None:

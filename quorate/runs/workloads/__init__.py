@@ -234,6 +234,13 @@ class Workload:
         """
         return []
 
+    def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
+        """Return the main lines of `outcome`, the most important first.
+
+        The first `room` lines are shown, and all that begin with "warning:".
+        """
+        return self.outcome(where, facts)
+
     def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         """Adapt a stopped run to `size` ranks, and return descriptions of the state that is discarded.
 

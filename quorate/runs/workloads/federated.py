@@ -170,8 +170,6 @@ class Federated(Replicated):
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return lines on how the model compares with clients that train alone, and on excluded clients."""
-        from quorate.federated.encrypted_proofs import FORGED
-        from quorate.federated.round_log import excluded_clients
         from quorate.federated.validation.comparison import summary_lines
 
         lines = [] if facts.get("comparison") is None else summary_lines(facts["comparison"])
@@ -179,14 +177,16 @@ class Federated(Replicated):
             from quorate.runs.federation.study import describe_study
 
             lines += describe_study(where, facts)
-        if out := excluded_clients(where):
-            named = ", ".join(f"client {each['client']} in round {each['round']}" for each in out)
-            check = "proof" if all(each["why"] == FORGED for each in out) else "audit"
-            lines.append(f"excluded after a failed {check}: {named}")
-        errors = describe_errors(where)
-        if errors is not None:
-            lines.append(f"warning: {errors}")
-        return lines + scope_of_result((facts.get("result") or {}).get("metrics") or {})
+        return lines + _describe_failures(where) + _describe_epsilons(facts)
+
+    def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
+        from quorate.federated.validation.comparison import _summarize_comparison
+        from quorate.runs.federation.study import _describe_study_briefly
+
+        lines = _describe_failures(where) + _describe_epsilons(facts) + _describe_study_briefly(where, facts)
+        if facts.get("comparison") is not None:
+            lines += _summarize_comparison(facts["comparison"])
+        return lines
 
     def latest_parameters(self, run: Path) -> tuple[int, Tensor] | None:
         """Return the completed rounds, and the server's model after them."""
@@ -213,3 +213,24 @@ class Federated(Replicated):
 
         assert isinstance(training, Training)
         return forecast_federation(recipe, size, training)
+
+
+def _describe_failures(where: Path) -> list[str]:
+    """Return warnings of clients that were excluded or have failed."""
+    from quorate.federated.encrypted_proofs import FORGED
+    from quorate.federated.round_log import excluded_clients
+
+    lines = []
+    excluded = excluded_clients(where)
+    if excluded:
+        named = ", ".join(f"client {each['client']} in round {each['round']}" for each in excluded)
+        check = "proof" if all(each["why"] == FORGED for each in excluded) else "audit"
+        lines.append(f"warning: excluded after a failed {check}: {named}")
+    errors = describe_errors(where)
+    if errors is not None:
+        lines.append(f"warning: {errors}")
+    return lines
+
+
+def _describe_epsilons(facts: Mapping[str, Any]) -> list[str]:
+    return scope_of_result((facts.get("result") or {}).get("metrics") or {})

@@ -21,11 +21,12 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
+from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
 from quorate.statistics.regression.design import Design, build_design
 from quorate.statistics.regression.plan import read_settings
 from quorate.statistics.regression.summary import describe_model, describe_predictions
-from quorate.statistics.regression.text import describe
+from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
 from quorate.tasks import Task
 from quorate.tasks.columns._notes import drop_counts
@@ -99,6 +100,18 @@ class Regression(Federated):
         for validation in shown:
             lines += describe_validation(validation, study.sites if len(study.sites) > 1 else None)
         return [escape_controls(" ".join(each.splitlines())) for each in (*lines, *study.notes)]
+
+    def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
+        study = read_study(where)
+        if study is None or study.regression is None:
+            return []
+        requested = [each for each in study.validations if each.design != "apparent"]
+        lines = _format_table(study.regression, room - 2 - len(requested[:1]))  # it has a title and a header
+        for validation in requested or study.validations:
+            lines += _describe_briefly(validation)
+        warnings = (*study.regression.warnings, *facts.get("data_warnings", ()), *study.notes)
+        lines += [f"warning: {each}" for each in warnings]
+        return [escape_controls(" ".join(each.splitlines())) for each in lines]
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Do nothing: `forecast` simulates the whole run, and raises its errors."""

@@ -69,6 +69,13 @@ class Replicated(Workload):
 
         return describe_study(where, facts)
 
+    def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
+        if not (where / "study.json").exists():
+            return self.outcome(where, facts)
+        from quorate.runs.federation.study import _describe_study_briefly
+
+        return _describe_study_briefly(where, facts)
+
     def resize_run(self, where: Path, recipe: Recipe, size: int, one_process: bool) -> list[str]:
         """Rewrite the run's last checkpoint for `size` workers."""
         from quorate.runs.resuming.resizing import resize_replicated

@@ -119,9 +119,13 @@ def judge(measure: str, difference: Estimate | None) -> Gain:
     if difference is None or difference.lower is None or difference.upper is None:
         note = "too few people, events or non-events to compare the models, or the site has no model of its own"
         return Gain(measure=measure, verdict="can't tell", note=note)
-    if difference.lower <= 0 <= difference.upper:
-        return Gain(measure=measure, difference=difference, verdict="can't tell")
+    is_unclear = difference.lower <= 0 <= difference.upper
     is_better = (difference.lower > 0) == (measure in _HIGHER_IS_BETTER)
+    if measure in ("auc", "concordance"):  # a normal interval can pass the largest possible difference
+        bounds = {"lower": max(difference.lower, -1.0), "upper": min(difference.upper, 1.0)}
+        difference = difference.model_copy(update=bounds)
+    if is_unclear:
+        return Gain(measure=measure, difference=difference, verdict="can't tell")
     return Gain(measure=measure, difference=difference, verdict="better" if is_better else "worse")
 
 

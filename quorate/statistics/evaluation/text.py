@@ -85,11 +85,28 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
             if site in validation.gains:
                 parts.append(f"against its own model: {_describe_gain(validation.gains[site])}")
             lines.append(f"  {sites.get(site, f'site {site}')}: {'; '.join(parts)}")
-    if validation.gains:
-        verdicts = Counter(each.verdict for each in validation.gains.values())
-        better, worse, unknown = verdicts["better"], verdicts["worse"], verdicts["can't tell"]
-        lines.append(
-            f"is federating worth it? better than the site's own model at {better} of {verdicts.total()} sites, worse"
-            f" at {worse}, can't tell at {unknown}"
-        )
-    return [*lines, *validation.warnings]
+    return [*lines, *_count_verdicts(validation), *validation.warnings]
+
+
+def _describe_briefly(validation: Validation) -> list[str]:
+    """Return one line with a validation's main metrics, the gain from federating, and its warnings."""
+    pooled = validation.pooled
+    main = [name for name in pooled.measures if name not in (*_AT_THRESHOLD, *_CALIBRATION)]
+    metrics = _format_metrics(pooled, main or list(pooled.measures)) or pooled.note
+    return [
+        f"{_DESIGNS[validation.design]}, with 95 % intervals: {metrics}",
+        *_count_verdicts(validation),
+        *(f"warning: {each}" for each in validation.warnings),
+    ]
+
+
+def _count_verdicts(validation: Validation) -> list[str]:
+    """Return a line that says at how many sites federating helps, if that was tested."""
+    if not validation.gains:
+        return []
+    verdicts = Counter(each.verdict for each in validation.gains.values())
+    unknown = verdicts["can't tell"]
+    return [
+        f"is federating worth it? better than the site's own model at {verdicts['better']} of {verdicts.total()} sites,"
+        f" worse at {verdicts['worse']}, can't tell at {unknown}"
+    ]

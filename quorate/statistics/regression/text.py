@@ -14,22 +14,31 @@ _EFFECTS = {"linear": "coefficient", "logistic": "odds ratio", "poisson": "rate 
 _LONGEST_TERM = 40
 
 
-def describe(regression: Regression) -> list[str]:
-    """Return console lines with a regression's size, a table of its coefficients or ratios, and its warnings."""
+def _format_table(regression: Regression, max_terms: int) -> list[str]:
+    """Return a regression's size, and a table of its first coefficients or ratios."""
     events = "" if regression.events is None else f" with {regression.events:,} events"
     is_ratio = regression.family != "linear"
     terms = [each for each in regression.coefficients if each.variable or not is_ratio]
     rows = [("term", _EFFECTS[regression.family], "95 % interval", "p", "")]
-    rows += [_format_row(each, is_ratio) for each in terms[:MAX_LINES]]
+    rows += [_format_row(each, is_ratio) for each in terms[:max_terms]]
     widths = [max(len(row[place]) for row in rows) for place in range(4)]
-    lines = [f"{NAMES[regression.family]} regression on {regression.rows:,} rows{events}:"]
+    title = f"{NAMES[regression.family]} regression on {regression.rows:,} rows{events}"
+    if len(terms) > max_terms:
+        title += f"; {max_terms} of {len(terms)} terms, all are in coefficients.csv"
+    lines = [f"{title}:"]
     for term, *numbers, note in rows:
         cells = (cell.rjust(width) for cell, width in zip(numbers, widths[1:], strict=True))
         lines.append(f"  {term.ljust(widths[0])}  {'  '.join(cells)}  {note}".rstrip())
-    if len(terms) > MAX_LINES:
-        lines.append(f"  and {len(terms) - MAX_LINES} more terms in coefficients.csv")
     if any(each.lower is not None and each.p_value is None for each in terms):
-        lines.append("  with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals")
+        lines.append(
+            "warning: with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals"
+        )
+    return lines
+
+
+def describe(regression: Regression) -> list[str]:
+    """Return console lines with a regression's size, a table of its coefficients or ratios, and its warnings."""
+    lines = _format_table(regression, MAX_LINES)
     for test in regression.tests:
         if test.test == "log-rank" or test.term == ALL_TERMS:
             p_value = "< 0.001" if test.p_value < 0.001 else f"= {test.p_value:.3f}"

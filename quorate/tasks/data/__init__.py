@@ -55,6 +55,11 @@ class Data:
 
     Raises:
         DataError: if x, y and key differ in n, or don't hold numbers.
+
+    Example:
+        >>> data = quorate.Data(torch.zeros(3, 4), torch.tensor([0, 1, 1]), key=torch.tensor([7, 7, 9]))
+        >>> len(data)
+        3
     """
 
     x: Tensor

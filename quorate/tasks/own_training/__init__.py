@@ -87,6 +87,22 @@ def own_training(
     Raises:
         RecipeError: If a function has other arguments, or the ways to evaluate contradict each other.
         DataError: If the data can't be divided among clients.
+
+    Example:
+        >>> def fit(model, data):
+        ...     x, y = data
+        ...     optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        ...     optimizer.zero_grad()
+        ...     loss = nn.functional.cross_entropy(model(x), y)
+        ...     loss.backward()
+        ...     optimizer.step()
+        ...     return loss
+        >>> x = torch.randn(200, 4)
+        >>> y = (x[:, 0] > 0).long()
+        >>> train, test = (x[:150], y[:150]), (x[150:], y[150:])
+        >>> task = quorate.own_training(nn.Linear(4, 2), fit, train, test, loss=nn.CrossEntropyLoss())
+        >>> quorate.simulate(task, workers=2, program="federated", rounds=10).loss < 0.5
+        True
     """
     _require_arguments("fit", fit, FIT_ARGUMENTS)
     if evaluate is not None:

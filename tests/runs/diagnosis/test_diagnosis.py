@@ -144,3 +144,15 @@ def test_the_baselines_that_a_recipe_asks_for_are_trained(tmp_path, monkeypatch)
         "equally mixed data": 1.0,
         "one machine with all data, 20 steps": 1.0,
     }
+
+
+def test_unasked_experiments_stop_at_their_time_limit_and_offer_the_command(tmp_path, monkeypatch):
+    found = diagnosed(tmp_path, monkeypatch, lr=0.0005, seconds=0.0)
+    assert len(found["experiments"]) == 1
+    assert found["cause"] is None
+    assert found["why"].endswith(f"quorate diagnose {tmp_path / 'run'}")
+
+
+def test_experiments_that_the_recipe_allows_have_no_time_limit(tmp_path, monkeypatch):
+    found = diagnosed(tmp_path, monkeypatch, lr=0.0005, seconds=0.0, diagnosis={"trials": 100})
+    assert found["cause"] == "learning_rate"

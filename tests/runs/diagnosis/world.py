@@ -45,6 +45,7 @@ def diagnosed(where: Path, monkeypatch: Any, *, program: Any = None, lr: float =
     """Simulate two workers, and return the diagnosis of the run; settings of `points` stand in [task]."""
     monkeypatch.setattr(run_folder, "write_report", lambda folders, path: None)
     monkeypatch.delenv(SWITCH, raising=False)
+    monkeypatch.setattr("quorate.runs.diagnosis._UNASKED_SECONDS", tables.pop("seconds", 1e9))
     monkeypatch.setattr("quorate.runs.diagnosis.suspects.ENOUGH", {"steps": 40, "rounds": 6})
     chosen = {"name": "synchronous_sgd", "steps": 20, "batch": 16} | (program or {})
     chosen = program if "rounds" in chosen else chosen
