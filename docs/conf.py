@@ -49,6 +49,7 @@ html_static_path, html_css_files = ["site.css"], ["site.css"]
 html_title = "Quorate"
 html_copy_source = html_show_sphinx = html_show_copyright = False
 html_theme_options = {"top_of_page_buttons": []}
+highlight_language = "none"  # blocks without a language show output
 nitpicky = True
 smartquotes = False  # they would spoil the values of settings
 

@@ -20,6 +20,7 @@ SECTIONS: dict[str, list[str]] = {
     "quorate.core.node": ["Node"],
     "quorate.core.prng": ["Rand", "StepContext"],
     "quorate.training.training": ["Training"],
+    "quorate.training.optimizer": ["Optimizer", "Update"],
     "quorate.programs": ["Plan", "Traits", "with_plan", "with_traits"],
     "quorate.exchange.codecs": ["Codec", "Plain"],
     "quorate.runs.flower.strategy": ["strategy", "mod"],
@@ -78,7 +79,7 @@ def _described(about: Docstring) -> list[str]:
 
 def _is_public(node: ast.stmt) -> bool:
     function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-    return function and not node.name.startswith("_") and bool(ast.get_docstring(node))
+    return function and (node.name == "__call__" or not node.name.startswith("_")) and bool(ast.get_docstring(node))
 
 
 def _member(owner: Definition, node: ast.stmt) -> str:
@@ -87,7 +88,10 @@ def _member(owner: Definition, node: ast.stmt) -> str:
     about = member.docstring
     shown = node.name if member.decorators & {"property", "cached_property"} else f"{node.name}({_names(node.args)})"
     lines = [f"- `{shown}`: {pages.text(about.summary)}"]
-    return "\n".join([*lines, *(f"  {line}" for line in pages.items(about.entries("Args", apart=False)))])
+    lines += [f"  {line}" for line in pages.items(about.entries("Args", apart=False))]
+    if "Returns" in about.sections:
+        lines.append(f"  - Returns: {pages.text(' '.join(about.sections['Returns'].split()))}")
+    return "\n".join(lines)
 
 
 def _names(arguments: ast.arguments) -> str:

@@ -86,7 +86,8 @@ def init(
     write_output(f"federation `{name}`: {folder}; anyone with the private keys in it can add clients: keep it secret")
     write_output(f"clients reach its server at {', '.join(registry.addresses)}")
     if not host:
-        write_output("only from this machine: give --host NAME for clients on other machines")
+        write_output("these addresses work only on this machine: give --host NAME for clients on other machines")
+        write_output(f"the server listens on all interfaces, unless `serve` gets --address 127.0.0.1:{port}")
     recipe = folder / "recipe.toml"
     write_atomically(recipe, RECIPE.encode())
     write_output(f"a starter recipe: {recipe}; to train by it, the server and each client need a copy")

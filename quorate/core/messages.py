@@ -78,7 +78,7 @@ def require_shapes(messages: Sequence[Message], like: Message, codec: object) ->
         if [each.shape for each in message] != shapes:
             raise RunError(
                 f"rank {rank} sent {describe_message(tuple(message))}, but {codec} emits {describe_message(like)}",
-                "start all workers with the same recipe, on the same data",
+                "start all workers with the same recipe, on the same data; in your own codec, correct `emits`",
             )
     return messages
 

@@ -7,6 +7,8 @@ from typing import Union
 
 from torch import Tensor
 
+from quorate.core.errors import QuorateError
+
 Tree = Mapping[str, Union[Tensor, "Tree"]]
 """A mapping from names to tensors or subtrees, as checkpoints store it."""
 
@@ -17,6 +19,8 @@ def leaves(tree: Tree, prefix: str = "") -> Iterator[tuple[str, Tensor]]:
         node = tree[name]
         if isinstance(node, Tensor):
             yield prefix + name, node
+        elif not isinstance(node, Mapping):
+            raise QuorateError(f"`{prefix}{name}` in a state is of type {type(node).__name__}", "store it as a tensor")
         else:
             yield from leaves(node, f"{prefix}{name}.")
 

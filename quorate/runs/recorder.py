@@ -418,6 +418,8 @@ class RunRecorder:
     def finish(self, parameters: Any, evaluates: bool = True) -> dict[str, float]:
         """Save the program's result, evaluate it unless the program has done so, and write the last line."""
         if self._writer == 0 and not isinstance(parameters, PartOfModel):
+            if parameters is None:
+                raise QuorateError("the program has returned nothing", "end it with `return parameters`")
             untrained = self._training.untrained_state(parameters)
             run_folder.save_parameters(self._folder, parameters, self._training.layout, untrained)
         evaluated: dict[str, float] = {}

@@ -65,6 +65,7 @@ class Simulator:
         schedule: FaultSchedule | None = None,
         epoch: Epoch | None = None,
         may_leave: Collection[int] | None = None,
+        _isolates: bool = False,
     ) -> None:
         cluster = cluster or Cluster()
         batching = batching or Batching(exact=True)
@@ -74,6 +75,10 @@ class Simulator:
 
             checker = AliasingChecker()
             batching.exact = True
+        elif _isolates:
+            from quorate.engines.simulator._isolation import Isolation
+
+            checker = Isolation()
         self.size = size
         self.trace = trace or Trace(size)
         self.crashed = dict[int, Absence]()

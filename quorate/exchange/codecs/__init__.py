@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Generator
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from math import inf
 from typing import Any, ClassVar, NoReturn, Protocol, Self, cast, runtime_checkable
 
@@ -26,6 +26,7 @@ from quorate.core.messages import Incompatible, Message, MessageProperties, requ
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import Tree
+from quorate.exchange.codecs._linearity import is_found_nonlinear
 from quorate.exchange.collectives import Collective
 
 Side = tuple[Tensor, ...]
@@ -138,7 +139,9 @@ class Plain:
         return inf
 
     def wire(self, before: MessageProperties) -> MessageProperties:
-        """Return the properties unchanged."""
+        """Return the properties unchanged, unless a trial shows that messages can't be summed before decoding."""
+        if before.summable and is_found_nonlinear(self):
+            return replace(before, summable=False)
         return before
 
     def laid_out(self, layout: Layout) -> Self:

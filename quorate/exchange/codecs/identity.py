@@ -7,6 +7,7 @@ from typing import ClassVar
 
 from torch import Tensor
 
+from quorate.core.messages import MessageProperties
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Plain, Side, State
 
@@ -21,6 +22,10 @@ class Identity(Plain):
     def bound(self, d: int) -> float:
         """Return the error bound 0, since nothing is lost."""
         return 0.0
+
+    def wire(self, before: MessageProperties) -> MessageProperties:
+        """Return the properties unchanged."""
+        return before
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Return the update itself."""

@@ -12,6 +12,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import RecipeError
+from quorate.core.messages import MessageProperties
 from quorate.core.prng import StepContext
 from quorate.core.trees import leaf
 from quorate.exchange.codecs import Plain, Side, State
@@ -39,6 +40,10 @@ class Momentum(Plain):
     def init(self, like: Tensor) -> State:
         """Return a running mean of 0."""
         return {"momentum": like.new_zeros(like.shape)}
+
+    def wire(self, before: MessageProperties) -> MessageProperties:
+        """Return the properties unchanged."""
+        return before
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Return the new running mean."""

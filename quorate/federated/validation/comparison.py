@@ -40,7 +40,7 @@ Values = dict[int, float]
 
 FILE = "clients.json"
 FOLDER = "comparison"
-COMPARING = "all rounds are done; now clients train alone, as a baseline for the federation"
+COMPARING = "the rounds have ended; now clients train alone, as a baseline for the federation"
 AT_ONCE = 10  # clients that train locally between two checkpoints of the comparison
 LABELS = 50  # clients whose labels are written down
 TESTED = {

@@ -120,10 +120,7 @@ def _approve_experiments(
 ) -> tuple[bool, str]:
     """Decide, by asking the user or by cost, whether to run the experiments; return that and a note for the user."""
     total, once, privacy = experiments.count_total_cost(), experiments.count_cost(), evidence.recipe.privacy
-    cost = (
-        f"Diagnostic experiments would take about {total / once:.0f} times the run's computation ({total:.0e}"
-        " multiplications)."
-    )
+    cost = f"Diagnostic experiments would take about {total / once:.0f} times the run's computation."
     is_real = not is_simulated(evidence.facts) and evidence.recipe.plan(evidence.size).federated
     has_noise = is_real and (privacy.noise_multiplier > 0 or privacy.example_noise_multiplier > 0)
     caution = "Their results come from the clients' data, and the run's epsilon does not cover them." * has_noise

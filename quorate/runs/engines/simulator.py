@@ -21,6 +21,7 @@ from quorate.programs import find_ending
 from quorate.runs import run_folder
 from quorate.runs.devices import choose_shared_device, move_training, with_settings
 from quorate.runs.engines import Engine
+from quorate.runs.engines._undeclared_programs import guard_shared_tensors
 from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange, is_divergence
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
@@ -164,17 +165,19 @@ def simulate_recipe(
         return elastic_simulation.simulate_program(
             recipe, schedule, training, program, epochs, trace, batching, cluster=cluster
         )
-    return simulators.Simulator(
-        size,
-        cluster or recipe.cluster,
-        rand=training.rand,
-        batching=batching,
-        recorder=recorder,
-        check_aliasing=recipe.simulator.check_aliasing,
-        trace=trace,
-        schedule=schedule,
-        may_leave=recipe.plan(size).may_leave,
-    ).run(program)
+    with guard_shared_tensors(recipe, size, training) as isolates:
+        return simulators.Simulator(
+            size,
+            cluster or recipe.cluster,
+            rand=training.rand,
+            batching=batching,
+            recorder=recorder,
+            check_aliasing=recipe.simulator.check_aliasing,
+            trace=trace,
+            schedule=schedule,
+            may_leave=recipe.plan(size).may_leave,
+            _isolates=isolates,
+        ).run(program)
 
 
 def train_iid_baseline(recipe: Recipe, size: int, training: PreparedTask) -> Mapping[str, float]:

@@ -32,7 +32,7 @@ from quorate.runs.recipe import handover
 from quorate.runs.recipe.builders import load_task
 from quorate.runs.recipe.keywords import list_program_settings, merge_keywords
 from quorate.runs.recipe.recipe import Recipe, parse_tables, read_text, resolve
-from quorate.runs.recipe.schema import OF_LISTS
+from quorate.runs.recipe.schema import OF_LISTS, component_arguments
 from quorate.tasks import Task
 from quorate.tasks.models.module_copies import ModuleCopies, detach_model
 
@@ -112,7 +112,7 @@ def build_recipe_source(
     if of_model:
         return _source_of_model(what, of_model, given, log or (lambda text: None), varied)
     defaults = _OF_OWN_TRAINING if isinstance(what, Task) and what.trains_itself else _OF_A_TASK
-    whole = merge_keywords(defaults, given, Path.cwd()) | {"task": {"name": register_task(cast("Task", what))}}
+    whole = _merge_defaults(defaults, given) | {"task": {"name": register_task(cast("Task", what))}}
     return Source(whole, getattr(what, "__name__", "task") if inspect.isfunction(what) else "task", Path.cwd())
 
 
@@ -145,7 +145,8 @@ def _source_of_model(
     """Build the recipe tables for a bare model and its data, and log the guesses and defaults that are used."""
     from quorate.runs.recipe.module_task import make_task, read_batch_size
 
-    whole, program = merge_keywords(_OF_A_TASK, given, Path.cwd()), given.get("program")
+    whole = _merge_defaults(_OF_A_TASK, given)
+    program = given.get("program")
     chosen = {*given, *(program if isinstance(program, Mapping) else ())}
     accepted, batch = list_program_settings(whole["program"], Path.cwd()), read_batch_size(of_model["train_data"])
     uses_batch_size = batch is not None and "batch" in accepted and not chosen & {"batch", "batch_size"}
@@ -155,7 +156,7 @@ def _source_of_model(
     defaults = ['program="synchronous_sgd"'] * ("program" not in given)
     defaults += ["steps=300"] * ("steps" in accepted and "steps" in whole["program"] and "steps" not in chosen)
     defaults += ["batch=32"] * (whole["program"].get("batch") == 32 and not (batch or chosen & {"batch", "batch_size"}))
-    defaults += ['optimizer="adam"', *["lr=0.001"] * ("lr" not in given)] * ("optimizer" not in given)
+    defaults += ['optimizer="adam"', *["lr=0.001"] * ("lr" not in given)] * ("optimizer" in whole.keys() - given)
     defaults += ["simulate=8"] * ("workers" not in given)
     replaced = {key.removesuffix(".name").rpartition(".")[2] for key in varied}
     replaced |= {short for key, short in (("epochs", "steps"), ("workers", "simulate")) if key in replaced}
@@ -164,6 +165,17 @@ def _source_of_model(
         log(note)
     name = type(model).__name__ if isinstance(model, nn.Module) else getattr(model, "__name__", "")
     return Source(whole | {"task": {"name": register_task(task)}}, name if name.isidentifier() else "model", Path.cwd())
+
+
+def _merge_defaults(defaults: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the default tables with the given keywords, without the default optimizer if the program takes none."""
+    whole = merge_keywords(defaults, given, Path.cwd())
+    name = whole["program"].get("name") if isinstance(whole["program"], Mapping) else None
+    if name is not None and "optimizer" not in given and whole.get("optimizer") == defaults.get("optimizer"):
+        program = registry.find("program", name, Path.cwd())
+        if "optimizer" not in (*registry.settings(program), *component_arguments(program).values()):
+            whole.pop("optimizer", None)
+    return whole
 
 
 def register_task(task: Task | Callable[[], Task]) -> str:

@@ -36,6 +36,7 @@ from quorate.runs.recipe._definition import Seed as Seed
 from quorate.runs.recipe._run_parts import Consequence
 from quorate.runs.recipe._used_settings import find_default_tables
 from quorate.runs.recipe.schema import (
+    _ANNOTATIONS,
     DEFAULTS,
     OF_LISTS,
     OF_PROGRAM,
@@ -130,7 +131,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     tables |= {kind: table for kind, table in find_default_tables(program).items() if kind not in whole}
     for kind in set(OF_PROGRAM) - set(used):
         if kind in whole:
-            raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", f"leave out [{kind}]")
+            hint = f"leave out [{kind}]"
+            if kind in accepted and kind in _ANNOTATIONS:
+                hint = f"annotate the program's argument `{kind}` with `{_ANNOTATIONS[kind].replace(':', '.')}`"
+            raise RecipeError(f"program `{tables['program']['name']}` has no use for [{kind}]", hint)
         tables.pop(kind, None)
     has_own_training = builders.leaves_training_to_task(tables, folder)
     if "optimizer" in used and "optimizer" not in tables and not has_own_training:

@@ -106,8 +106,10 @@ class Regression(Federated):
         if study is None or study.regression is None:
             return []
         requested = [each for each in study.validations if each.design != "apparent"]
-        lines = _format_table(study.regression, room - 2 - len(requested[:1]))  # it has a title and a header
-        for validation in requested or study.validations:
+        validations = requested or study.validations
+        reserved = 2 + len(requested[:1]) + any(each.gains for each in requested[:1])  # with the title and the header
+        lines = _format_table(study.regression, room - reserved)
+        for validation in validations:
             lines += _describe_briefly(validation)
         warnings = (*study.regression.warnings, *facts.get("data_warnings", ()), *study.notes)
         lines += [f"warning: {each}" for each in warnings]

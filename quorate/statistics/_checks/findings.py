@@ -28,7 +28,7 @@ _TEXTS = {
     "larger": "`{column}` has a different scale {where}: its values are much larger than elsewhere. " + _CONVERT,
     "smaller": "`{column}` has a different scale {where}: its values are much smaller than elsewhere. " + _CONVERT,
     "range": "`{column}` has a range {where} that hardly overlaps with the others'. Check its unit and definition.",
-    "codes": "`{column}` has other codes or categories {where} than elsewhere. " + _MAP,
+    "codes": "`{column}` has other codes or categories {where} than elsewhere, or hardly any rows in one. " + _MAP,
     "frequencies": "`{column}` has very different frequencies {where}. If codes are swapped, map them in site.toml.",
     "constant": "`{column}` has nearly a single value {where}, but varies elsewhere. Check how it was exported.",
     "sentinel": (

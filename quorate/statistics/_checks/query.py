@@ -161,13 +161,16 @@ def _make_profiler(site: Site) -> Profiler:
 
 
 def _find_duplicates(records: Records) -> Integers:
-    """Return the rows that equal an earlier one, if they are far more than chance explains."""
-    table = np.column_stack([records.values, records.target, records.time, records.entry])
+    """Return the complete rows that equal an earlier one, if they are far more than chance explains."""
+    complete = np.flatnonzero(~np.isnan(records.values).any(axis=1))  # rows with the same gaps are often equal
+    if not len(complete):
+        return complete
+    table = np.column_stack([records.values, records.target, records.time, records.entry])[complete]
     table = np.nan_to_num(table, nan=np.inf)
     repeated = np.setdiff1d(np.arange(len(table)), np.unique(table, axis=0, return_index=True)[1])
     chance = np.prod([np.square(np.unique(each, return_counts=True)[1] / len(table)).sum() for each in table.T])
     is_explained = len(repeated) < len(table) * max(0.05, 20 * len(table) * chance)
-    return repeated[:0] if is_explained else repeated
+    return complete[:0] if is_explained else complete[repeated]
 
 
 def _find_overlaps(records: Records, people: Integers) -> Integers:

@@ -24,7 +24,7 @@ def _format_table(regression: Regression, max_terms: int) -> list[str]:
     widths = [max(len(row[place]) for row in rows) for place in range(4)]
     title = f"{NAMES[regression.family]} regression on {regression.rows:,} rows{events}"
     if len(terms) > max_terms:
-        title += f"; {max_terms} of {len(terms)} terms, all are in coefficients.csv"
+        title += f"; the first {max_terms} of {len(terms)} terms, all are in coefficients.csv"
     lines = [f"{title}:"]
     for term, *numbers, note in rows:
         cells = (cell.rjust(width) for cell, width in zip(numbers, widths[1:], strict=True))

@@ -139,3 +139,10 @@ def test_codes_that_are_one_number_are_not_merged(tmp_path):
     rows["code"] = np.resize(["250.1", "250.10", "401.9"], len(rows))
     with pytest.raises(DataError, match="differ only in zeros"):
         ways.simulate(tmp_path, rows, {"task": {"formula": "y ~ C(code)"}})
+
+
+def test_rows_with_the_same_gaps_are_no_duplicates(tmp_path):
+    rows = make_rows(0, "logistic", [200])
+    rows.loc[:40, ["age", "weight", "creatinine"]] = np.nan
+    study = ways.simulate(tmp_path, rows, {"task": {"formula": "y ~ age + weight + creatinine + arm"}})
+    assert "equal another one" not in " ".join(study.regression.warnings)

@@ -12,7 +12,7 @@ from quorate.federated.protected_updates import protected_updates
 from quorate.federated.round_settings import FED_AVG
 from quorate.privacy.secure_aggregation import MAX_WEIGHT
 from quorate.runs.federation.checks.encrypted_proofs import check_task
-from quorate.runs.federation.checks.expected_privacy import LARGEST_DELTA, updates_per_round
+from quorate.runs.federation.checks.expected_privacy import LARGEST_DELTA, REASONABLE, strength, updates_per_round
 from quorate.runs.recipe.recipe import Recipe
 from quorate.tasks.data.repeats import find_identical
 from quorate.training.training import Training
@@ -99,5 +99,8 @@ def scope_of_result(metrics: Mapping[str, float]) -> list[str]:
     """Return lines that explain what each epsilon in a run's result metrics protects, and what it does not cover."""
     units = {"epsilon": "all updates of one client", "example_epsilon": "one sample, which may be less than a person"}
     lines = [f"{name} {metrics[name]:.3g} protects {unit}" for name, unit in units.items() if metrics.get(name)]
+    for name in units:
+        if (metrics.get(name) or 0) > REASONABLE:
+            lines.append(f"warning: {name} {metrics[name]:.3g} is {strength(metrics[name])}")
     rest = f"numbers of samples, losses, evaluations and the other records of the run; {_DERIVED}"
     return [*lines, f"not covered by epsilon: {rest}"] if lines else []

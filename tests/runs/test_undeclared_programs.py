@@ -1,0 +1,87 @@
+"""A user's program and codec give the result of a plain loop, although they declare nothing."""
+
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+
+import quorate
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.exchange.codecs import Plain
+
+X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
+Y = X.sum(dim=1, keepdim=True)
+
+
+def build_model():
+    model = nn.Linear(3, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    return model
+
+
+async def descend_in_place(node, training, exchange, *, steps: int = 3, mistake: str = ""):
+    start, shared, _ = node.restore({"parameters": training.initial()}, {})
+    parameters = training.initial() if mistake == "initial" else shared["parameters"]
+    for step in range(start, steps):
+        loss, gradient = await node.compute(training.gradient, parameters, training.batch(node.rank, step, "full"))
+        if mistake != "shared":
+            gradient = await node.all_reduce(gradient)
+        gradient /= node.size
+        parameters -= 0.1 * gradient
+        node.commit(step + 1, loss, {"parameters": parameters}, {})
+    return None if mistake == "return" else parameters
+
+
+def simulate(folder, **settings):
+    program = {"name": f"{__name__}:descend_in_place", **settings}
+    task = quorate.Task(build_model, nn.MSELoss(), (X, Y), (X, Y))
+    return quorate.simulate(task, workers=3, program=program, out=folder)
+
+
+def test_writes_to_restored_and_received_tensors_reach_no_other_worker(tmp_path):
+    model = build_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(3):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(X), Y).backward()
+        optimizer.step()
+    torch.testing.assert_close(simulate(tmp_path).parameters["weight"], model.weight.detach())
+
+
+@pytest.mark.parametrize(("mistake", "message"), [("initial", "has written to"), ("return", "has returned nothing")])
+@pytest.mark.filterwarnings("ignore:the program commits")
+def test_a_mistake_is_named(mistake, message, tmp_path):
+    with pytest.raises(QuorateError, match=message):
+        simulate(tmp_path, mistake=mistake)
+
+
+def test_shared_state_that_differs_gets_a_warning(tmp_path):
+    with pytest.warns(QuorateWarning, match="commits `parameters` as shared, but it differs"):
+        simulate(tmp_path, mistake="shared")
+
+
+def test_a_run_too_large_for_copies_says_so(tmp_path, monkeypatch):
+    monkeypatch.setattr("quorate.runs.engines._undeclared_programs._MAX_COPIED_ENTRIES", 0)
+    with pytest.warns(QuorateWarning, match="share the tensors"), pytest.raises(QuorateError, match="has written to"):
+        simulate(tmp_path)
+
+
+@dataclass(frozen=True)
+class Power(Plain):
+    exponent: float = 1.0
+    is_scaled: bool = False
+
+    def encode(self, x, state, at):
+        side = (x.norm().reshape(1),) if self.is_scaled else ()
+        x = x / side[0] if side else x
+        return (x.sign() * x.abs() ** self.exponent).bfloat16(), side, state
+
+    def decode(self, head, side, like, at):
+        x = head.sign() * head.float().abs() ** (1 / self.exponent)
+        return x * side[0] if side else x
+
+
+@pytest.mark.parametrize(("codec", "is_linear"), [(Power(), True), (Power(0.5), False), (Power(is_scaled=True), False)])
+def test_messages_are_summed_only_if_decoding_is_linear(codec, is_linear):
+    assert quorate.Exchange(codec).uses_all_reduce == is_linear
