@@ -24,6 +24,7 @@ import sys
 import threading
 import time
 import traceback
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
@@ -263,6 +264,9 @@ def status_of(command: Callable[[], None]) -> int:
 def end(status: int) -> NoReturn:
     """Exit without taking apart what was imported, which takes longer than most commands."""
     threading._shutdown()  # type: ignore[attr-defined]  # waits for threads
+    for finalizer, entry in list(weakref.finalize._registry.items()):
+        if getattr(entry.func, "__module__", "") == "torch.library":  # it would unregister thousands of operators
+            finalizer.atexit = False
     atexit._run_exitfuncs()
     with suppress(OSError):
         sys.stdout.flush()

@@ -240,7 +240,7 @@ def _load_user_component(kind: str, name: str, folder: Path | None) -> Any:
         raise RecipeError(f"{kind} `{name}` must be a function or class, but is a `{type(part).__name__}`", hint)
     try:
         inspect.signature(part)
-        get_type_hints(_annotation_owner(part))
+        _get_hints(_annotation_owner(part))
     except Exception as error:
         raise RecipeError(
             f"{kind} `{name}` can't be used: {short(error)}", "name a function whose annotations can be read"
@@ -409,7 +409,7 @@ def settings(part: Any) -> dict[str, inspect.Parameter]:
 
 def added_settings(part: Any) -> set[str]:
     """Return the names of a component's settings that are marked with `ADDED`, i.e. that earlier versions lack."""
-    hints = get_type_hints(_annotation_owner(part), include_extras=True)
+    hints = _get_hints(_annotation_owner(part), include_extras=True)
     return {name for name, hint in hints.items() if get_origin(hint) is Annotated and ADDED in get_args(hint)}
 
 
@@ -424,10 +424,10 @@ class Setting(NamedTuple):
 
 def describe_settings(part: Any) -> list[Setting]:
     """Return a component's settings with their types, defaults and descriptions from its docstring."""
-    hints = get_type_hints(_annotation_owner(part), include_extras=True)
+    hints = _get_hints(_annotation_owner(part), include_extras=True)
     descriptions = docstring_entries("Args", inspect.getdoc(part))
     if inspect.isfunction(part):
-        for shared in get_type_hints(inspect.unwrap(part)).values():
+        for shared in _get_hints(inspect.unwrap(part)).values():
             if is_dataclass(shared):  # settings that several components have
                 descriptions = docstring_entries("Args", inspect.getdoc(shared)) | descriptions
     supplied = {*getattr(part, "given", ()), *GIVEN}
@@ -510,7 +510,7 @@ def fill(kind: str, part: Any, table: Mapping[str, Any], given: Mapping[str, Any
         RecipeError: if a key is unknown, a value has the wrong type, or a required value is missing.
     """
     accepted = settings(part)
-    hints = get_type_hints(_annotation_owner(part), include_extras=True)
+    hints = _get_hints(_annotation_owner(part), include_extras=True)
     label = getattr(part, "__name__", str(part))
     values: dict[str, Any] = {}
     for key in table:
@@ -603,3 +603,15 @@ def build(
     if not values:
         return part
     return functools.partial(part, **values)
+
+
+def _get_hints(component: Any, *, include_extras: bool = False) -> dict[str, Any]:
+    """Return a component's evaluated annotations. Those of Quorate's own functions and classes are cached."""
+    module = getattr(component, "__module__", None) or ""
+    is_global = getattr(sys.modules.get(module), getattr(component, "__name__", ""), None) is component
+    if is_global and module.startswith("quorate."):
+        return dict(_cached_hints(component, include_extras=include_extras))
+    return get_type_hints(component, include_extras=include_extras)
+
+
+_cached_hints = functools.cache(get_type_hints)

@@ -18,6 +18,8 @@ from quorate.core._single_run import get_single_run
 from quorate.core.library_files import is_library_file
 from quorate.core.user_inputs import VARIABLE, read_variable, watch_inputs
 
+_last_scan: tuple[dict[str, ModuleType], dict[str, str]] = ({}, {})
+
 
 def find_user_file(module: Any) -> str | None:
     """Return the file of a user's module; None for any other module, and for the main script."""
@@ -30,7 +32,13 @@ def find_user_file(module: Any) -> str | None:
 
 def list_user_modules() -> dict[str, str]:
     """Return the files of the user's modules that this process has imported, by the names of the modules."""
-    return {name: path for name, module in list(sys.modules.items()) if (path := find_user_file(module))}
+    global _last_scan
+    modules, files = _last_scan
+    if modules != sys.modules:  # comparing thousands of modules is much faster than inspecting them
+        modules = sys.modules.copy()
+        files = {name: path for name, module in modules.items() if (path := find_user_file(module))}
+        _last_scan = (modules, files)
+    return dict(files)
 
 
 class _Import(NamedTuple):

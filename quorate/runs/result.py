@@ -16,7 +16,6 @@ from quorate.core.errors import QuorateWarning, RunError
 from quorate.core.jsonl import read_lines
 from quorate.core.log import print_event
 from quorate.runs import run_folder
-from quorate.runs._result_text import describe_diagnosis, describe_in_full
 
 if TYPE_CHECKING:
     from quorate.statistics.results import Study
@@ -177,9 +176,13 @@ def summary(result: Mapping[str, Any], facts: Mapping[str, Any], seconds: float 
         facts: the content of `run.json`.
         seconds: the total wall time that the user has waited; None: only the training time is known.
     """
+    from quorate.runs._result_text import describe_in_full
+
     return describe_in_full(result, facts, seconds)
 
 
 def diagnosis_lines(facts: Mapping[str, Any]) -> list[str]:
     """Return the lines of a run's stored diagnosis: verdict, explanation and hint; [] if there is none."""
+    from quorate.runs._result_text import describe_diagnosis
+
     return describe_diagnosis(facts)

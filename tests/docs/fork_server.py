@@ -31,7 +31,7 @@ _PRELOADED = [
         "quorate.analyses.privacy_audit.comparison",
         "quorate.serving.placement.planning",
     ),
-    *("sklearn.datasets", "scipy.stats", "tensorboardX", "torch.distributed.run", "torch.fx"),
+    *("sklearn.datasets", "scipy.stats", "tensorboardX", "torch.distributed.run", "torch.fx", "torch._dynamo"),
     *("plotly.graph_objs._figure", "plotly.graph_objs._scatter", "plotly.subplots"),
 ]
 

@@ -11,6 +11,7 @@ from quorate.core.moved import NAMES, find_new_path
 from tests.released import inventory
 
 ADDED = {
+    "quorate.DistributedLoop",
     "quorate.core.errors.Diverged",
     "quorate.exchange.codecs.int2",
     "quorate.exchange.codecs.int2.EXAMPLES",

@@ -26,7 +26,6 @@ from quorate.core.messages import Incompatible, Message, MessageProperties, requ
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import Tree
-from quorate.exchange.codecs._linearity import is_found_nonlinear
 from quorate.exchange.collectives import Collective
 
 Side = tuple[Tensor, ...]
@@ -140,6 +139,8 @@ class Plain:
 
     def wire(self, before: MessageProperties) -> MessageProperties:
         """Return the properties unchanged, unless a trial shows that messages can't be summed before decoding."""
+        from quorate.exchange.codecs._linearity import is_found_nonlinear
+
         if before.summable and is_found_nonlinear(self):
             return replace(before, summable=False)
         return before

@@ -209,8 +209,11 @@ def _read_task_code(folder: Path) -> list[tuple[str, str]]:
     """Return name and text of the loaded modules in a recipe's folder; line ends and a byte-order mark don't count."""
     found, within = {}, f"{folder.resolve()}{os.sep}"
     for name, module in list(sys.modules.items()):
-        path = os.path.abspath(getattr(module, "__file__", None) or "")
-        if not path.startswith(within) or "site-packages" in path or name.partition(".")[0] == "quorate":
+        file = getattr(module, "__file__", None)
+        if not file or "site-packages" in str(file) or name.partition(".")[0] == "quorate":
+            continue
+        path = os.path.abspath(file)
+        if not path.startswith(within) or "site-packages" in path:
             continue
         try:
             found[path.removeprefix(within)] = Path(path).read_text(encoding="utf-8-sig")

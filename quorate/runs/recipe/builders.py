@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_type_hints
+from typing import TYPE_CHECKING, Any
 
 from quorate.core import registry
 from quorate.core._program_traits import get_traits
@@ -151,7 +151,7 @@ def require_kind(kind: Any, task: Mapping[str, Any], program: Mapping[str, Any],
     Raises:
         RecipeError: if they don't fit together.
     """
-    trained = get_type_hints(registry.find("program", program["name"], folder)).get("training")
+    trained = registry._get_hints(registry.find("program", program["name"], folder)).get("training")
     given, wanted = getattr(kind, "workload", None), getattr(trained, "trains", "")
     if given is None or given == wanted:
         return
@@ -410,7 +410,7 @@ def build_optimizer(table: Mapping[str, Any], folder: Path | None = None) -> Opt
         make = registry.find("optimizer", table["name"], folder)
         return OwnOptimizer(table["name"], settings, clip, make, interval)
     optimizer = optimizer_class(table["name"])
-    hints = get_type_hints(optimizer.__init__) if optimizer else {}
+    hints = registry._get_hints(optimizer.__init__) if optimizer else {}
     for key, value in table.items():
         if key in hints:
             registry.convert_value(f"[optimizer] `{key}`", hints[key], value)

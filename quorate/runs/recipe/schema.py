@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import Any
 
 from quorate.core import registry
 from quorate.core.errors import RecipeError
@@ -72,7 +72,7 @@ UNNAMED = ("optimizer", "mesh", "sites")
 
 def component_arguments(program: Any) -> dict[str, str]:
     """Map each keyword argument of a program that is a component to the recipe table that describes it."""
-    hints, found = get_type_hints(program), dict[str, str]()
+    hints, found = registry._get_hints(program), dict[str, str]()
     for name in registry.settings(program):
         for kind, annotation in sorted(_ANNOTATIONS.items(), key=lambda each: each[0] != name):  # its own table first
             module, _, part = annotation.partition(":")

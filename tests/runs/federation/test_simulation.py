@@ -98,7 +98,7 @@ def test_an_invalid_held_out_share_is_refused(tmp_path, share):
 
 def test_the_command_prints_the_comparison(tmp_path, monkeypatch, capsys):
     recipe = write_federated(tmp_path)
-    assert call(monkeypatch, "run", recipe, "--out", tmp_path / "run", "--json") == 0
+    assert call(monkeypatch, "run", recipe, "--out", tmp_path / "run", "--json", "--details") == 0
     out = capsys.readouterr().out
     assert "after 12 rounds of 12 clients" in out
     assert "accuracy of 12 clients" in out
