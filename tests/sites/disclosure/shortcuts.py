@@ -2,7 +2,6 @@
 
 import functools
 import os
-import typing
 from dataclasses import replace
 
 import torch
@@ -13,12 +12,10 @@ from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
 from quorate.privacy.secure_aggregation._vaults import ClientSecrets
 from quorate.privacy.secure_aggregation.pairwise import Pairwise
 from quorate.runs.federation import agreement, client, common_task
-from quorate.runs.recipe import builders, schema
 from quorate.sites.site import work
 from quorate.tasks.columns import ByName, files, kinds
 from quorate.tasks.readers.old_reading import is_old_reading
 
-_get_type_hints = functools.cache(typing.get_type_hints)
 _list_settings = functools.cache(registry.settings)
 
 
@@ -33,8 +30,6 @@ def skip_slow_work(patch):
     patch.setattr(client, "save_model", _do_nothing)
     patch.setattr(client, "warn_of_shortage", lambda *arguments: ())
     patch.setattr(agreement, "_read_task_code", lambda folder: [])
-    for module in (registry, builders, schema):
-        patch.setattr(module, "get_type_hints", _get_type_hints)
     patch.setattr(registry, "settings", _list_settings)
     patch.setattr(limits, "machine_memory", functools.cache(limits.machine_memory))
 
