@@ -33,6 +33,7 @@ from quorate.engines.simulator.node import SimulatedNode
 from quorate.engines.trace import Trace
 from quorate.runs import run_folder
 from quorate.runs.early_stopping import make_best_model
+from quorate.runs.engines._undeclared_programs import guard_shared_tensors
 from quorate.runs.open_run import Log, OpenRun, build_run_exchange
 from quorate.runs.recipe._partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe
@@ -278,18 +279,20 @@ def simulate_program(
         cluster: a cluster to use instead of the recipe's.
         epoch: the state from which the run resumes; None to start from the beginning.
     """
-    simulator = ElasticSimulator(
-        cluster or recipe.cluster,
-        schedule,
-        DividedSamples(training, recipe),
-        recorder,
-        trace,
-        rand=training.rand,
-        batching=batching,
-        check_aliasing=recipe.simulator.check_aliasing,
-        epoch=epoch,
-    )
-    return [simulator.run(program)]
+    with guard_shared_tensors(recipe, schedule.size, training) as isolates:
+        simulator = ElasticSimulator(
+            cluster or recipe.cluster,
+            schedule,
+            DividedSamples(training, recipe),
+            recorder,
+            trace,
+            rand=training.rand,
+            batching=batching,
+            check_aliasing=recipe.simulator.check_aliasing,
+            epoch=epoch,
+            _isolates=isolates,
+        )
+        return [simulator.run(program)]
 
 
 class RecordedEpochs(NullRecorder):

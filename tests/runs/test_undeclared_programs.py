@@ -20,11 +20,11 @@ def build_model():
     return model
 
 
-async def descend_in_place(node, training, exchange, *, steps: int = 3, mistake: str = ""):
+async def descend_in_place(node, training, exchange, *, steps: int = 3, batch: int = 4, mistake: str = ""):
     start, shared, _ = node.restore({"parameters": training.initial()}, {})
     parameters = training.initial() if mistake == "initial" else shared["parameters"]
     for step in range(start, steps):
-        loss, gradient = await node.compute(training.gradient, parameters, training.batch(node.rank, step, "full"))
+        loss, gradient = await node.compute(training.gradient, parameters, training.batch(node.rank, step, batch))
         if mistake != "shared":
             gradient = await node.all_reduce(gradient)
         gradient /= node.size
@@ -47,6 +47,15 @@ def test_writes_to_restored_and_received_tensors_reach_no_other_worker(tmp_path)
         nn.functional.mse_loss(model(X), Y).backward()
         optimizer.step()
     torch.testing.assert_close(simulate(tmp_path).parameters["weight"], model.weight.detach())
+
+
+def test_workers_keep_their_own_tensors_when_one_crashes(tmp_path):
+    data = (torch.ones(12, 3), torch.full((12, 1), 3.0))  # every step shrinks the distance to weights of 1 to 40 %
+    task = quorate.Task(build_model, nn.MSELoss(), data, data)
+    cluster = {"event": [{"at": "5 ms", "kind": "crash", "ranks": [2]}]}
+    program = {"name": f"{__name__}:descend_in_place", "steps": 5, "batch": 2}
+    run = quorate.simulate(task, workers=3, program=program, cluster=cluster, out=tmp_path)
+    torch.testing.assert_close(run.parameters["weight"], torch.full((1, 3), 1 - 0.4**5))
 
 
 @pytest.mark.parametrize(("mistake", "message"), [("initial", "has written to"), ("return", "has returned nothing")])

@@ -104,10 +104,12 @@ class ElasticSimulator:
         batching: Batching,
         check_aliasing: bool = False,
         epoch: EpochState | None = None,
+        _isolates: bool = False,
     ) -> None:
         """Start from the given membership epoch, or from step 0 with the machines that are present at time 0."""
         self._cluster, self._schedule, self._data, self._recorder = cluster, schedule, data, recorder
         self._trace, self._rand, self._batching, self._check_aliasing = trace, rand, batching, check_aliasing
+        self._isolates = _isolates
         self.epoch = epoch or EpochState(tuple(schedule.present(0.0)), since=0.0, begin=0.0, step=0)
 
     def run(self, program: Callable[[SimulatedNode], Coroutine[Any, Any, Tensor]]) -> Tensor:
@@ -119,7 +121,7 @@ class ElasticSimulator:
         while True:
             epoch = self.epoch
             self._data.divide(epoch.step, epoch.position, len(epoch.members))
-            commits = _Commits(epoch, self._recorder, self._data, copying=self._check_aliasing)
+            commits = _Commits(epoch, self._recorder, self._data, copying=self._check_aliasing or self._isolates)
             starts = [epoch.committed[each].clock if epoch.committed else epoch.begin for each in epoch.members]
             simulator = Simulator(
                 len(epoch.members),
@@ -131,6 +133,7 @@ class ElasticSimulator:
                 trace=RemappedTrace(self._trace, epoch.members, starts),
                 schedule=self._schedule,
                 epoch=epoch,
+                _isolates=self._isolates,
             )
             assert simulator.faults is not None
             commits.faults = simulator.faults
