@@ -8,7 +8,7 @@
     network.py down
 
 Needs root, `ip` and `tc` (iproute2), and the kernel's `netem`. Where the kernel lacks it, another tool with the same
-commands, `netlab`, is used if it is on the PATH or in ../shared/tools.
+commands, `netlab`, is used if it is on the PATH.
 """
 
 from __future__ import annotations
@@ -32,8 +32,7 @@ def command() -> str | None:
         return None
     if _has_netem():
         return str(Path(__file__).resolve())
-    beside = Path(__file__).resolve().parents[3] / "shared" / "tools" / "netlab"
-    return shutil.which("netlab") or (str(beside) if beside.exists() else None)
+    return shutil.which("netlab")
 
 
 def _has_netem() -> bool:

@@ -28,7 +28,7 @@ TOPICS = (
         " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
             *("second_machine", "rented_machines", "many_workers"),
-            *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks", "transformer"),
+            *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks"),
             *("hot_path", "selection", "collectives", "unequal_links", "diloco_table"),
         ),
     ),
@@ -120,7 +120,7 @@ TOPICS = (
 
 _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
-    *("slow_links.frameworks", "slow_links.transformer", "slow_links.hot_path", "slow_links.selection"),
+    *("slow_links.frameworks", "slow_links.hot_path", "slow_links.selection"),
     *("slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
     *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
