@@ -52,7 +52,7 @@ def map_unordered(function: Callable[[Any], Any], items: Sequence[Any], processe
     try:
         for number in range(min(processes, len(items))):
             here, there = context.Pipe()
-            process = context.Process(target=_serve, args=(OwnFiles(), there, function))
+            process = context.Process(target=_serve, args=(_Environment(), OwnFiles(), there, function))
             with _without_main():
                 process.start()
             there.close()
@@ -100,7 +100,22 @@ def _without_main() -> Iterator[None]:
         sys.modules["__main__"] = main
 
 
-def _serve(_: OwnFiles, connection: Connection, function: Callable[[Any], Any]) -> None:
+class _Environment:
+    """Unpickling it applies the sender's environment variables, since a fork server keeps those of its start."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _set_environment, (dict(os.environ),)
+
+
+def _set_environment(variables: dict[str, str]) -> _Environment:
+    os.environ.clear()
+    os.environ.update(variables)
+    return _Environment()
+
+
+def _serve(
+    _environment: _Environment, _files: OwnFiles, connection: Connection, function: Callable[[Any], Any]
+) -> None:
     """Run a pool process: receive items, and send back (result, exception) pairs until the connection closes."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C reaches all processes of a terminal; the parent ends them
     signal.signal(signal.SIGTERM, _interrupt)

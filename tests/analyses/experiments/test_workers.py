@@ -32,6 +32,16 @@ def test_map_unordered_pairs_each_item_with_its_result():
     assert dict(map_unordered(square, range(5), 2)) == {number: number**2 for number in range(5)}
 
 
+def read_variable(name):
+    return os.environ.get(name)
+
+
+def test_processes_have_the_present_environment(monkeypatch):
+    for value in ("first", "second"):
+        monkeypatch.setenv("HIDDEN_UNITS", value)
+        assert list(map_unordered(read_variable, ["HIDDEN_UNITS"], 1)) == [(0, value)]
+
+
 def test_a_process_that_was_killed_is_an_error():
     with pytest.raises(RunError, match="memory"):
         list(map_unordered(killed, [0], 1))
