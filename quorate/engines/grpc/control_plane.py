@@ -76,6 +76,7 @@ class Status:
         accuracy: accuracy at the last evaluation; None if there was none.
         clients: status of every client, connected or not; empty if the server has ended.
         error: why the run was stopped or has failed; "" if it was not.
+        excluded: once the server has ended, the numbers of the clients that were excluded for a forgery.
     """
 
     run: str
@@ -87,6 +88,7 @@ class Status:
     accuracy: float | None
     clients: tuple[ClientStatus, ...]
     error: str = ""
+    excluded: tuple[int, ...] = ()
 
     @property
     def bytes_up(self) -> int:

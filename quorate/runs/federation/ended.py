@@ -8,6 +8,7 @@ from typing import Any
 
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.control_plane import Status
+from quorate.federated.round_log import excluded_clients
 from quorate.federated.validation.comparison import participation_counts
 from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ServerIdentity
@@ -45,6 +46,7 @@ def status(where: Path) -> Status | None:
         result.get("accuracy", last.get("accuracy")),
         (),
         facts["error"] or "",
+        tuple(sorted({each["client"] for each in excluded_clients(where)})),
     )
 
 

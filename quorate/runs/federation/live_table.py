@@ -74,6 +74,8 @@ def run_table(status: Status) -> Table:
     table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
     if states:
         table.add_row("clients", f"{busy} busy, {connected} connected, {len(states)} in total")
+    if status.excluded:
+        table.add_row("excluded", ", ".join(f"client {number}" for number in status.excluded))
     table.add_row("accuracy", "-" if status.accuracy is None else f"{status.accuracy:.4f}")
     if states:
         exchanged = f", {size(status.bytes_from_peers)} between clients" if status.bytes_from_peers else ""

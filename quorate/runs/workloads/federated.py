@@ -217,15 +217,13 @@ class Federated(Replicated):
 
 def _describe_failures(where: Path) -> list[str]:
     """Return warnings of clients that were excluded or have failed."""
-    from quorate.federated.encrypted_proofs import FORGED
     from quorate.federated.round_log import excluded_clients
 
     lines = []
     excluded = excluded_clients(where)
     if excluded:
         named = ", ".join(f"client {each['client']} in round {each['round']}" for each in excluded)
-        check = "proof" if all(each["why"] == FORGED for each in excluded) else "audit"
-        lines.append(f"warning: excluded after a failed {check}: {named}")
+        lines.append(f"warning: excluded after a failed check: {named}")
     errors = describe_errors(where)
     if errors is not None:
         lines.append(f"warning: {errors}")

@@ -8,10 +8,12 @@ from dataclasses import replace
 import pytest
 
 from quorate.core.errors import RunError
+from quorate.core.jsonl import write_lines
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import ended
 from quorate.runs.federation.client import run_client
+from quorate.runs.federation.live_table import run_table
 from quorate.runs.federation.server import notify_absent_clients
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 
@@ -68,3 +70,12 @@ def test_the_status_of_a_run_survives_its_server(tmp_path):
     finished = ended.status(where)
     assert finished is not None
     assert (finished.state, finished.round, finished.accuracy, finished.error) == ("over", 3, 0.98, "")
+
+
+def test_the_status_of_an_ended_run_names_excluded_clients(tmp_path):
+    where = run_folder.create(tmp_path / "run", recipe(), "federation", 3, None, {})
+    refused = [{"client": 1, "why": "too late"}, {"client": 2, "why": "forged", "final": True}]
+    write_lines(where / "rounds.jsonl", [{"round": 1, "refused": refused}])
+    run_folder.record_stopped(where, RunError("stopped"))
+    labels, values = (column.cells for column in run_table(ended.status(where)).columns)
+    assert dict(zip(labels, values, strict=True))["excluded"] == "client 2"
