@@ -7,7 +7,7 @@ is one fold over its codecs, starting from `MessageProperties()`.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from math import inf
 
@@ -115,6 +115,7 @@ class MessageProperties:
     opens: Visibility = Visibility.INDIVIDUAL
     l2_bound: float = inf
     noisy: bool = False
+    _is_assumed: bool = field(default=False, compare=False, repr=False)  # a codec has not declared `summable`
 
 
 def require(condition: bool, problem: str, hint: str | None = None) -> None:

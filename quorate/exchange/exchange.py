@@ -358,12 +358,25 @@ class Exchange:
         self.require_finite(update, _with_global_rank(node, at))
         if share != 1:
             update.mul_(share)
+        self._require_summable(update)
         head, side, state = self.codec.encode(update, state, at)
         total = await self.collective(node, head)
         decoded = self.codec.decode(total, side, update, at)
         if checks_values():
             decoded = without_marks(self.layout, decoded)
         return decoded, state
+
+    def _require_summable(self, update: Tensor) -> None:
+        """Try a codec that has not declared its messages as summable, once for each length of updates."""
+        if self.properties._is_assumed and len(update) not in self._tried_lengths:
+            from quorate.exchange.codecs._linearity import require_linear
+
+            require_linear(self.codec, update)
+            self._tried_lengths.add(len(update))
+
+    @cached_property
+    def _tried_lengths(self) -> set[int]:
+        return set()
 
     async def _run_codec_collective(
         self, node: Node, update: Tensor, state: State, at: StepContext, share: float, weights: Weights
@@ -488,6 +501,8 @@ class Exchange:
         self.require_finite(update, named)
         if self.on_coding is not None:
             self.on_coding(encoding_seconds(self.codec, len(update)))
+        if self.properties.opens == Visibility.AGGREGATE_ONLY:
+            self._require_summable(update)
         like = self.emits(update)
         codec_state = state
         if self._is_stateful:

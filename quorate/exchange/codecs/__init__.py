@@ -143,7 +143,7 @@ class Plain:
 
         if before.summable and is_found_nonlinear(self):
             return replace(before, summable=False)
-        return before
+        return replace(before, _is_assumed=True)
 
     def laid_out(self, layout: Layout) -> Self:
         """Return the codec unchanged, since it does not depend on the parameter layout."""

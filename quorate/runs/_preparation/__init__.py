@@ -112,6 +112,7 @@ def prepare_run(
         recipe = inherit_settings(recipe)
     with readable():
         training = load(recipe)
+    _try_codecs(recipe, report)
     _require_possible(recipe, size, training, role)
     _check_continuation(recipe, training, role, report)
     if isinstance(role, Launcher):
@@ -171,6 +172,14 @@ def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role
     if isinstance(role, RemoteServer):  # a trial needs the data of all ranks
         return False
     return try_own_program(recipe, size, training, idle, lambda note: report("settings", note))
+
+
+def _try_codecs(recipe: Recipe, report: Report) -> None:
+    """Report or refuse common mistakes in the user's codecs."""
+    if "codec" in recipe._changed_settings:
+        from quorate.runs._preparation.codec_trial import try_own_codecs
+
+        try_own_codecs(recipe.exchange.codec, lambda note: report("settings", note))
 
 
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
