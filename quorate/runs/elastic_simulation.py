@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core import checkpoint
+from quorate.core._shared_state import compute_fingerprint
 from quorate.core.checkpoint import Checkpoint
 from quorate.core.cluster import Cluster
 from quorate.core.errors import QuorateError, RecipeError
@@ -37,7 +38,7 @@ from quorate.runs.engines._undeclared_programs import guard_shared_tensors
 from quorate.runs.open_run import Log, OpenRun, build_run_exchange
 from quorate.runs.recipe._partitions import divides_at_random
 from quorate.runs.recipe.recipe import Recipe
-from quorate.runs.recorder import RunRecorder, restore_rank_state
+from quorate.runs.recorder import _FINGERPRINTS, RunRecorder, restore_rank_state
 from quorate.runs.returned_model import model_at_step
 from quorate.training.elastic_sampler import ElasticTraining
 
@@ -154,6 +155,9 @@ class _EpochRecorder:
         if epoch.step:
             shared = epoch.committed[epoch.members[0]].shared
             own = {machine: each.own for machine, each in epoch.committed.items()}
+            if self._run.recipe._has_own_program and not resuming:
+                found = {str(rank): compute_fingerprint(each.shared) for rank, each in epoch.committed.items()}
+                facts = {**facts, _FINGERPRINTS: found}
             saved = Checkpoint(epoch.step, shared, own, [facts])
         members, began = epoch.members, list(self._trace.began)
         recipe, training = self._run.recipe, self._run.training

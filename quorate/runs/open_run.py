@@ -204,6 +204,7 @@ class OpenRun:
             "last": self.recipe.program.keywords.get("rounds", self.recipe.steps),
             **more,
             "stop": self.stop,
+            "_checks_program": self.recipe._has_own_program,
         }
         if ranks[0] == 0 and "best" not in more:
             options["best"] = make_best_model(self.recipe, self.training)

@@ -19,6 +19,7 @@ Programs add metrics of their own, such as the `period` between synchronisations
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
@@ -30,7 +31,7 @@ from torch import Tensor
 
 from quorate.core import checkpoint, state_names, stop_signals
 from quorate.core.checkpoint import Checkpoint
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.jsonl import Metrics, read_lines, write_lines
 from quorate.core.layout import Layout, PartOfModel
 from quorate.core.settings import RecordSettings
@@ -47,6 +48,7 @@ from quorate.runs.update_histogram import Histograms
 from quorate.training.prepared import PreparedTask
 
 if TYPE_CHECKING:
+    from quorate.core._shared_state import Fingerprint
     from quorate.runs.costs.energy_counters import EnergyCounters
     from quorate.runs.initial_parameters import InitialParameters
     from quorate.runs.stop_checkpoint import StopCheckpoint
@@ -54,6 +56,8 @@ if TYPE_CHECKING:
 Progress = Callable[[int, dict[str, float]], None]
 ModelAtStep = Callable[[int, Tree, Mapping[int, Tree]], Any]
 """(step, shared state, own state of each rank) -> the parameters (d,) that the run would return if it ended there."""
+_FINGERPRINTS = "shared_fingerprints"
+"""The key of a checkpoint's facts that holds each rank's fingerprint of its shared state, for a user's program."""
 
 
 @dataclass
@@ -67,6 +71,7 @@ class _Step:
     metrics: Mapping[str, float] = field(default_factory=dict)
     shared: Tree = field(default_factory=dict)
     own: dict[int, Tree] = field(default_factory=dict)
+    fingerprints: dict[str, Fingerprint] = field(default_factory=dict)
 
 
 class RunRecorder:
@@ -115,7 +120,10 @@ class RunRecorder:
         model: ModelAtStep | None = None,
         stop: StopCheckpoint | None = None,
         initial: InitialParameters | None = None,
+        _checks_program: bool = False,
     ) -> None:
+        self._checks_program = _checks_program
+        self._checks_shared = _checks_program and size > 1
         self._initial = initial
         self._writable: Tree | None = None
         self.restores_writable = initial is not None
@@ -270,6 +278,10 @@ class RunRecorder:
             if len(self._ranks) > 1:
                 own = state_names.copy_codec_state(own)
             commits.own[rank] = own
+        if self._checks_shared and self.should_checkpoint(step):
+            from quorate.core._shared_state import compute_fingerprint
+
+            commits.fingerprints[str(rank)] = compute_fingerprint(shared)
         committed_and_left = sum(other in commits.losses for other in self._left)
         if len(commits.losses) == self._present + committed_and_left:
             self._complete_step(step, self._steps.pop(step))
@@ -350,6 +362,11 @@ class RunRecorder:
             own = {rank: state_names.split(tree, layout) for rank, tree in own.items()}
         if self._best is not None and self._best.parameters is not None:
             facts["best"] = self._best.save(folder)
+        if commits.fingerprints:
+            from quorate.core._shared_state import warn_if_different
+
+            facts[_FINGERPRINTS] = commits.fingerprints
+            warn_if_different(commits.fingerprints)
         self._write(folder, step, self._writer, self._writers, commits.shared, own, facts)
 
     def _report_progress(self, step: int) -> None:
@@ -420,6 +437,12 @@ class RunRecorder:
         if self._writer == 0 and not isinstance(parameters, PartOfModel):
             if parameters is None:
                 raise QuorateError("the program has returned nothing", "end it with `return parameters`")
+            if self._checks_program and not self.steps:
+                text = (
+                    "no step was committed by all workers, so the run has no training loss and no checkpoint. Call"
+                    " `node.commit` on every worker after each step"
+                )
+                warnings.warn(QuorateWarning(text), stacklevel=2)
             untrained = self._training.untrained_state(parameters)
             run_folder.save_parameters(self._folder, parameters, self._training.layout, untrained)
         evaluated: dict[str, float] = {}
@@ -517,6 +540,11 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
         if mismatch is not None:
             problem, hint = mismatch
             raise QuorateError(f"the checkpoint of step {saved.step} does not fit the recipe: {problem}", hint)
+    for facts in saved.facts:
+        if _FINGERPRINTS in facts:
+            from quorate.core._shared_state import require_same
+
+            require_same(facts[_FINGERPRINTS].get(str(rank)), saved.shared, saved.step)
     gpus = [tensor.device for tree in (shared, own) for _, tensor in leaves(tree) if tensor.is_cuda]
     if gpus:
         saved_shared = map_tree(lambda tensor: tensor.to(gpus[0]), saved_shared)

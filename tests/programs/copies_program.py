@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 
+import pytest
 import torch
 from torch import distributed, nn
 
 import quorate
 from quorate.core import registry
+from quorate.core.errors import QuorateError
 from quorate.engines.own_loop.loop_state import RESUMABLE
 from quorate.runs.own_loop.settings import IN_LOOPS
 from tests.programs.copied_components import DATA, copy_component, task
@@ -37,6 +40,25 @@ def train(name, program):
     return nn.utils.parameters_to_vector(model.parameters())
 
 
+def resume_with_differing_shared_state():
+    source = Path(copy_component("program", "synchronous_sgd").partition(":")[0]).read_text()
+    wrong = Path("wrong.py")
+    if distributed.get_rank() == 0:
+        source = source.replace("**balancer.shared_state()", '"rank": torch.tensor(node.rank)')
+        wrong.write_text(f"{source}import torch")
+    distributed.barrier()
+    model = task().model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    with quorate.distributed(model, optimizer, f"{wrong}:synchronous_sgd") as loop:
+        x, y = (each[distributed.get_rank() :: 2] for each in DATA)
+        nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+        with loop.checkpoint():
+            saved = [loop.state_dict()]
+        distributed.broadcast_object_list(saved)
+        loop.load_state_dict(saved[0])
+
+
 def main():
     os.chdir(sys.argv[1])
     distributed.init_process_group("gloo")
@@ -44,6 +66,8 @@ def main():
         copy = train(name, copy_component("program", name))
         if name != "auto":  # which chooses by measured times
             assert torch.equal(copy, train(name, name)), name
+    with pytest.raises(QuorateError, match="commits `rank` as shared"):
+        resume_with_differing_shared_state()
     distributed.destroy_process_group()
     print("passed")
 

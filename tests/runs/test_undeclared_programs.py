@@ -1,6 +1,6 @@
 """A user's program and codec give the result of a plain loop, although they declare nothing."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 import torch
@@ -25,11 +25,13 @@ async def descend_in_place(node, training, exchange, *, steps: int = 3, batch: i
     parameters = training.initial() if mistake == "initial" else shared["parameters"]
     for step in range(start, steps):
         loss, gradient = await node.compute(training.gradient, parameters, training.batch(node.rank, step, batch))
+        total = await node.all_reduce(gradient.clone())
         if mistake != "shared":
-            gradient = await node.all_reduce(gradient)
+            gradient = total
         gradient /= node.size
         parameters -= 0.1 * gradient
-        node.commit(step + 1, loss, {"parameters": parameters}, {})
+        if mistake != "commit":
+            node.commit(step + 1, loss, {"parameters": parameters}, {})
     return None if mistake == "return" else parameters
 
 
@@ -70,6 +72,20 @@ def test_shared_state_that_differs_gets_a_warning(tmp_path):
         simulate(tmp_path, mistake="shared")
 
 
+def test_shared_state_that_differs_is_refused_when_members_change(tmp_path):
+    task = quorate.Task(build_model, nn.MSELoss(), (X, Y), (X, Y))
+    cluster = {"event": [{"at": "5 ms", "kind": "join", "ranks": [2]}]}
+    program = {"name": f"{__name__}:descend_in_place", "steps": 500, "batch": 2, "mistake": "shared"}
+    with pytest.raises(QuorateError, match="commits `parameters` as shared"):
+        quorate.simulate(task, workers=3, program=program, cluster=cluster, record={"checkpoint": 0}, out=tmp_path)
+
+
+def test_a_missing_commit_gets_a_warning(tmp_path):
+    with pytest.warns(QuorateWarning, match="no step was committed"):
+        simulate(tmp_path, mistake="commit")
+
+
+@pytest.mark.filterwarnings("ignore:the program commits")
 def test_a_run_too_large_for_copies_says_so(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.runs.engines._undeclared_programs._MAX_COPIED_ENTRIES", 0)
     with pytest.warns(QuorateWarning, match="share the tensors"), pytest.raises(QuorateError, match="has written to"):
@@ -94,3 +110,68 @@ class Power(Plain):
 @pytest.mark.parametrize(("codec", "is_linear"), [(Power(), True), (Power(0.5), False), (Power(is_scaled=True), False)])
 def test_messages_are_summed_only_if_decoding_is_linear(codec, is_linear):
     assert quorate.Exchange(codec).uses_all_reduce == is_linear
+
+
+@dataclass(frozen=True)
+class LatePower(Power):
+    """Sends updates unchanged until a step, and always if they have not the given length."""
+
+    first_step: int = 0
+    length: int | None = None
+
+    def _choose(self, x, at):
+        is_active = at.step >= self.first_step and self.length in (None, len(x))
+        return Power(self.exponent if is_active else 1.0)
+
+    def encode(self, x, state, at):
+        return self._choose(x, at).encode(x, state, at)
+
+    def decode(self, head, side, like, at):
+        return self._choose(like, at).decode(head, side, like, at)
+
+
+@dataclass(frozen=True)
+class ShapedPower(Plain):
+    exponent: float = 1.0
+
+    def encode(self, x, state, at):
+        return x.sign() * x.view(3).abs() ** self.exponent, (), state
+
+    def decode(self, head, side, like, at):
+        return head.sign() * head.abs() ** (1 / self.exponent)
+
+
+@dataclass(frozen=True)
+class DeclaredPower(ShapedPower):
+    def wire(self, before):
+        return replace(before, summable=False)
+
+
+def train_with(folder, name, tables=(), **settings):
+    data = (torch.ones(12, 3), torch.full((12, 1), 3.0))
+    task = quorate.Task(build_model, nn.MSELoss(), data, data)
+    tables = {"program": {"name": "synchronous_sgd", "steps": 5, "batch": 2}} | dict(tables)
+    codec = [{"name": f"{__name__}:{name}", **settings}]
+    return quorate.simulate(task, workers=3, optimizer={"name": "sgd", "lr": 0.1}, codec=codec, out=folder, **tables)
+
+
+def test_a_codec_that_is_linear_only_during_its_warm_up_is_gathered():
+    assert not quorate.Exchange(LatePower(0.5, first_step=100)).uses_all_reduce
+
+
+MASKED = {"program": {"name": "federated", "rounds": 1}, "privacy": {"secure_aggregation": "pairwise"}}
+
+
+@pytest.mark.parametrize(
+    ("name", "tables", "settings"),
+    [("ShapedPower", {}, {}), ("ShapedPower", MASKED, {}), ("LatePower", {}, {"length": 3})],
+)
+def test_a_codec_that_is_not_linear_for_the_real_length_is_refused(name, tables, settings, tmp_path):
+    with pytest.raises(QuorateError, match="would be summed before decoding"):
+        train_with(tmp_path, name, tables, exponent=0.5, **settings)
+
+
+@pytest.mark.parametrize(("name", "exponent"), [("ShapedPower", 1.0), ("DeclaredPower", 0.5)])
+def test_a_codec_that_needs_the_real_length_trains_if_it_is_linear_or_declared(name, exponent, tmp_path):
+    run = train_with(tmp_path, name, exponent=exponent)
+    torch.testing.assert_close(run.parameters["weight"], torch.full((1, 3), 1 - 0.4**5))

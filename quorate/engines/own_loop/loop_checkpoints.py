@@ -185,7 +185,11 @@ class LoopCheckpoints:
 
     def _is_worth_keeping(self, loop: OptimizerLoop) -> bool:
         """Return whether a loop's program is resumable, and has state of its own to save."""
-        return loop.traits.resumable_in_loop and (not loop.traits.equal_replicas or self.has_memory(loop))
+        if not loop.traits.resumable_in_loop:
+            return False
+        if loop_state._is_own_program(loop_state.describe_program(loop)):  # it may have state that it does not declare
+            return True
+        return not loop.traits.equal_replicas or self.has_memory(loop)
 
     def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
         """Return a snapshot of this process's state for one loop.

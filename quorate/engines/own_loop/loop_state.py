@@ -9,7 +9,7 @@ The state of one optimizer is `{"header": JSON text, "tensors": {name: tensor}}`
 - `is_exchanging`, whether an overlapping exchange was in transit, which is not stored.
 - `ranks`: for each process whose own state is there, `tensors`, their names, and `optimizer`, its state with
   `{"tensor": name}` in place of tensors, or null. `loaded`, if not null, names the parameters that the script had
-  loaded since the last step.
+  loaded since the last step. The gathered state of a user's program has `shared`, a fingerprint of the shared tensors.
 
 The names of tensors are `shared.NAME` for what is equal on all workers, and for rank R `R.own.NAME`, `R.model.NAME` and
 `R.optimizer.NUMBER`. The program's copy of the model's parameters is left out.
@@ -28,6 +28,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core import registry
+from quorate.core._shared_state import compute_fingerprint, require_same
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.trees import leaves, nest
 from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
@@ -47,6 +49,11 @@ _FREE = ("tau", "batch", "steps", "offload")
 def describe_program(loop: OptimizerLoop) -> dict[str, str | int]:
     """Return the names and whole-number settings of the program and the codec, on which their state depends."""
     return _describe("program", loop.program) | _describe("codec", loop.given_exchange.codec)
+
+
+def _is_own_program(description: Mapping[str, str | int]) -> bool:
+    """Return whether the result of `describe_program` names a user's program."""
+    return not registry.exists("program", str(description["program"]))
 
 
 def _describe(path: str, part: Any) -> dict[str, str | int]:
@@ -129,6 +136,9 @@ def gather(state: State, everyone: Replicas) -> State:
     header = json.loads(state["header"])
     tensors = dict(state["tensors"])
     own = {name: each for name, each in tensors.items() if not name.startswith("shared.")}
+    if _is_own_program(header["program"]):
+        shared = {name.removeprefix("shared."): each for name, each in tensors.items() if name not in own}
+        header["ranks"][str(everyone.node.rank)]["shared"] = compute_fingerprint(nest(shared))
     for ranks in everyone.gather_json(header["ranks"]):
         header["ranks"] |= ranks
     for received in everyone.gather_tensors(own):
@@ -256,7 +266,10 @@ class SavedState:
         held = loop.find_parameters()
         loaded = [name for each in header["ranks"].values() for name in each.get("loaded") or ()]
         self.loaded = loaded or None
+        shared = nest(self._tensors_with_prefix("shared."))
         if all(have_own):
+            for entry in header["ranks"].values():
+                require_same(entry.get("shared"), shared, header["step"])
             self.own_values = self._tensors_with_prefix(f"{rank}.model.")
             for name, value in self.own_values.items():
                 if name in model:
@@ -282,9 +295,7 @@ class SavedState:
         for parameter in frozen.values():  # the state has the earlier layout; they join at the next step
             parameter.requires_grad = False
         try:
-            loop.start(
-                ProgramState(header["step"], nest(self._tensors_with_prefix("shared.")), own), header["parameters"]
-            )
+            loop.start(ProgramState(header["step"], shared, own), header["parameters"])
         finally:
             for parameter in frozen.values():
                 parameter.requires_grad = True

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
 
-from quorate.core.errors import QuorateWarning
 from quorate.core.messages import Message
-from quorate.core.trees import Tree, leaves
 from quorate.engines.simulator.aliasing_checks import AliasingChecker, _clones
 from quorate.engines.simulator.event_loop import Future
 
 
 class Isolation(AliasingChecker):
     """Copies states and messages where the checker does, but allows writes to the copies."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._sums: dict[tuple[int, str], float] = {}
-        self._has_warned = False
 
     def copies(self, tree: Any) -> Any:
         if isinstance(tree, Mapping):
@@ -39,17 +31,3 @@ class Isolation(AliasingChecker):
 
     def copy_result(self, rank: int, future: Future[Any], result: Any) -> Any:
         return result
-
-    def _compare_shared(self, step: int, shared: Tree) -> None:
-        for name, tensor in leaves(shared):
-            if not tensor.is_floating_point():
-                continue
-            total = float(tensor.detach().abs().sum())
-            first = self._sums.setdefault((step, name), total)
-            if abs(total - first) > 1e-6 * first and not self._has_warned:
-                self._has_warned = True
-                text = (
-                    f"the program commits `{name}` as shared, but it differs between workers in step {step}. A resumed"
-                    " run gives all of them the value of rank 0. Commit and restore it as the worker's own state"
-                )
-                warnings.warn(QuorateWarning(text), stacklevel=2)

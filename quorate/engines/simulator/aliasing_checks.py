@@ -97,9 +97,6 @@ class AliasingChecker:
                     "clone it first, or give it to `compute(..., donate=True)`",
                 )
 
-    def _compare_shared(self, step: int, shared: Tree) -> None:
-        """Receive the state that a rank commits as shared at a checkpoint; see `Isolation`."""
-
     def _poison(self, rank: int, tensor: Tensor) -> None:
         """Overwrite a donated tensor with NaN, so that any later use shows, and stop watching it.
 

@@ -340,8 +340,6 @@ class SimulatedNode:
         now = self.now()
         if self.environment.checker:
             self.environment.checker.check(self.rank)
-            if self.environment.recorder.should_checkpoint(step):
-                self.environment.checker._compare_shared(step, shared)
         elif self.step == 0:
             track_origins(False)  # a forgotten await shows in the first step
         self.step = step

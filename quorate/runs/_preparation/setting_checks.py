@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from quorate.core import registry
 from quorate.core._program_traits import get_traits
 from quorate.core.log import Problem
 from quorate.runs import workloads
@@ -76,7 +75,7 @@ def try_own_program(
         RecipeError: If the program ends without having applied a table of its exchange.
     """
     program = recipe.tables["program"]["name"]
-    if registry.exists("program", program):
+    if not recipe._has_own_program:
         return False
     if get_traits(recipe.program).chooses_strategy:  # a trial would show only the choice for its own machines
         return False

@@ -358,6 +358,11 @@ class Recipe:
         return builders.build_exchange(tables, self.folder, self._adversary, privacy, self.cluster)
 
     @property
+    def _has_own_program(self) -> bool:
+        """Whether the program is the user's, so that no test of ours has verified it."""
+        return not registry.exists("program", self.tables["program"]["name"])
+
+    @property
     def chooses_codec(self) -> bool:
         """Whether the codec is `adaptive`: chosen for the machines of a run."""
         return is_placeholder(self.exchange.codec)

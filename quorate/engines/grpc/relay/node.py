@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+from quorate.core._shared_state import FingerprintFile
 from quorate.core._thread_count import initialize_thread_count
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.group_node import members, tag_offset
@@ -51,6 +52,7 @@ class RelayNode(RealRank, RelayCommunication):
         super().__init__(recorder, trace)
         self.endpoint, self._timeout, self.now = endpoint, timeout, now
         self._groups: dict[tuple[int, ...], RelayGroupNode] = {}
+        self._fingerprints: FingerprintFile | None = None
         self._init_communication(self, range(self.size))
 
     def among(self, ranks: Sequence[int]) -> Node:
@@ -93,8 +95,18 @@ class RelayNode(RealRank, RelayCommunication):
         self._step, shared, own = self._recorder.restore(self.rank, shared, own)
         if self._step and is_shared:
             shared = drive(broadcast_shared_state(self, shared))
+            if self._fingerprints is not None:
+                self._fingerprints.check(self._step, shared)
         shared, own = (map_tree(lambda tensor: tensor.clone(), tree) for tree in (shared, own))
         return self._step, shared, own
+
+    def commit(
+        self, step: int, loss: float, shared: Tree, own: Tree, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        """Commit a step; at a checkpoint, first store the fingerprint of the shared state if it is checked."""
+        if self._fingerprints is not None and self.should_checkpoint(step):
+            self._fingerprints.add(step, shared)
+        super().commit(step, loss, shared, own, metrics)
 
     def run(self, program: Coroutine[Any, Any, T]) -> T:
         """Run this rank's program to completion.

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._release_rules import ReleaseRules
+from quorate.core._shared_state import FingerprintFile
 from quorate.core.devices import check_options, resolve_device
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.log import Problem
@@ -225,6 +226,8 @@ def _run_rank_program(
         node = RelayNode(endpoint, recorder, trace, recipe.federation.answer, lambda: time.monotonic() - began)
         if _can_replace_ranks(recipe):
             recorder._node = node
+        if recipe._has_own_program:
+            node._fingerprints = FingerprintFile(folder)
         old_rules = run_folder.has_old_rules(run_folder.read(folder))
         parameters = node.run(build_program(recipe, recipe.workers, training, old_rules=old_rules)(node))
         run_folder.save_parameters(folder, parameters, training.layout, training.untrained_state(parameters))

@@ -6,17 +6,19 @@ It writes the same run folder as a simulation, except for the trained parameters
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, closing, nullcontext
 from functools import partial
 from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
+from quorate.core._shared_state import FingerprintFile
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.files import quote_path
 from quorate.engines.grpc.control_plane import ControlHandlers
 from quorate.engines.grpc.listener import listening
+from quorate.engines.grpc.relay.node import RelayNode
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.relay.servicer import RelayServicer
 from quorate.engines.grpc.server import Stopped
@@ -44,6 +46,7 @@ from quorate.runs.federation.server import metrics_for_clients, require_same_rec
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
+from quorate.training.prepared import PreparedTask
 
 Companion = Callable[[RelayServer], AbstractAsyncContextManager[object]]
 
@@ -176,7 +179,8 @@ async def run_server(
                     try:
                         start = await server.gather()
                         seen = await asyncio.to_thread(training_of_rank, recipe, task, start.samples)
-                        finished = await server.run(build_program(recipe, ranks.size, seen) if ranks.hosted else None)
+                        program = partial(_start_hosted_rank, run, seen) if ranks.hosted else None
+                        finished = await server.run(program)
                     except BaseException as error:
                         why = error.problem if isinstance(error, QuorateError) else "the server was stopped"
                         server.fail(RunError(why))
@@ -209,3 +213,10 @@ async def notify_waiting_clients(
         on_listening(port)
         log(f"the run is finished; clients that connect within {settings.reconnect_grace:g} seconds are informed of it")
         await server.end(metrics_for_clients(run_folder.recorded_result(where)), settings.reconnect_grace)
+
+
+def _start_hosted_rank(run: OpenRun, training: PreparedTask, node: RelayNode) -> Coroutine[Any, Any, Any]:
+    """Return the coroutine of the rank that runs in the server's process."""
+    if run.recipe._has_own_program:
+        node._fingerprints = FingerprintFile(run.where)
+    return build_program(run.recipe, run.size, training)(node)

@@ -26,6 +26,7 @@ from tests.commands import metrics
 from tests.engines.federation_lab import create_identities, run
 from tests.programs.split_tasks import TASK
 from tests.runs.federation.relay_lab import one_at_a_time, relay_lab
+from tests.runs.resuming.own_programs import write_momentum_recipe
 
 FAST = {"absence": 1.0, "keepalive": 0.5, "reconnect": 0.01, "chunk": 1024}
 
@@ -412,3 +413,22 @@ def test_a_loss_that_can_not_be_replaced_deletes_no_checkpoint(tmp_path, identit
     shutil.rmtree(tmp_path / "home-1")
     assert "missing at `c1`, and can't be replaced" in str(serve_until(tmp_path, recipe, identities)[0])
     assert [each.exists() for each in kept] == [True, True]
+
+
+@pytest.mark.parametrize("is_own", [False, True])
+def test_a_users_program_resumes_only_if_its_shared_state_was_equal(tmp_path, identities, is_own):
+    recipe = load(write_momentum_recipe(tmp_path, is_own, federation=FAST))
+
+    async def train():
+        async with relay_lab(tmp_path, recipe, identities) as it:
+            clients = [it.join(number) for number in range(2)]
+            return await asyncio.gather(it.running, *clients, return_exceptions=True)
+
+    assert all(isinstance(each, RunError) for each in run(train))
+    (tmp_path / "fail").unlink()
+    server, _, second = run(train)
+    if is_own:
+        assert server["parameters_sha256"] == runs.simulate(recipe, 2, tmp_path / "whole")["parameters_sha256"]
+    else:
+        assert isinstance(server, RunError)
+        assert "commits `momentum` as shared" in str(second)
