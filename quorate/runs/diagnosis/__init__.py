@@ -166,7 +166,10 @@ def _run_experiments(evidence: Evidence, experiments: Experiments, found: dict[s
             f" {'failed' if each['problem'] else show(each['value'])}"
             for each in experiments.done
         )
-        why = f"The experiments found no single cause of this weak result. The {label} with {listed}."
+        why = (
+            f"The experiments found no single cause of this weak result. The {label}, averaged over parts of the test"
+            f" data, with {listed}."
+        )
     found["why"] = f"{why} {caution}".strip()
     return ending
 
