@@ -150,7 +150,8 @@ class Node(Protocol):
         All workers call the collectives (`all_reduce`, `all_gather`) in the same order, with equal shapes and dtypes.
 
         Args:
-            scale: this worker's factor, applied before the sum; real processes multiply in place.
+            tensor: this worker's term. It may be overwritten, so pass a clone of a tensor that you still need.
+            scale: this worker's factor, applied before the sum.
         """
 
     def all_gather(self, message: Message, like: Message | None = None) -> Awaitable[list[Message]]:

@@ -549,7 +549,13 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
     if gpus:
         saved_shared = map_tree(lambda tensor: tensor.to(gpus[0]), saved_shared)
         saved_own = map_tree(lambda tensor: tensor.to(gpus[0]), saved_own)
-    return saved.step, saved_shared, saved_own
+    return saved.step, _add_empty_branches(shared, saved_shared), _add_empty_branches(own, saved_own)
+
+
+def _add_empty_branches(initial: Tree, saved: Tree) -> Tree:
+    """Return a saved state with the initial state's branches that have no tensors, which a checkpoint does not hold."""
+    empty = {name: each for name, each in initial.items() if isinstance(each, Mapping) and not list(leaves(each))}
+    return {**empty, **saved}
 
 
 def committed_parameters(shared: Tree, own: Tree) -> Tensor | None:

@@ -166,12 +166,14 @@ MASKED = {"program": {"name": "federated", "rounds": 1}, "privacy": {"secure_agg
     ("name", "tables", "settings"),
     [("ShapedPower", {}, {}), ("ShapedPower", MASKED, {}), ("LatePower", {}, {"length": 3})],
 )
+@pytest.mark.filterwarnings("ignore:the messages of")
 def test_a_codec_that_is_not_linear_for_the_real_length_is_refused(name, tables, settings, tmp_path):
     with pytest.raises(QuorateError, match="would be summed before decoding"):
         train_with(tmp_path, name, tables, exponent=0.5, **settings)
 
 
 @pytest.mark.parametrize(("name", "exponent"), [("ShapedPower", 1.0), ("DeclaredPower", 0.5)])
+@pytest.mark.filterwarnings("ignore:the messages of")
 def test_a_codec_that_needs_the_real_length_trains_if_it_is_linear_or_declared(name, exponent, tmp_path):
     run = train_with(tmp_path, name, exponent=exponent)
     torch.testing.assert_close(run.parameters["weight"], torch.full((1, 3), 1 - 0.4**5))

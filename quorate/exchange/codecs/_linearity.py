@@ -6,6 +6,7 @@ differently, or fail on them. So the trial is repeated with the real length wher
 
 from __future__ import annotations
 
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -47,6 +48,7 @@ def _is_linear(codec: Any, like: Tensor, step: int) -> bool | None:
     expected = torch.zeros_like(like)
     heads = []
     try:
+        codec = deepcopy(codec)  # it may cache something of its first update
         for rank, scale in enumerate((0.1, 0.3)):
             update = torch.randn(len(like), generator=generator).mul_(scale).to(like)
             at = StepContext(step, rank, 2, rand)

@@ -25,6 +25,7 @@ from quorate.runs.validation import check_study
 from quorate.tasks import Task
 from quorate.tasks.data import readable
 from quorate.training.prepared import PreparedTask
+from quorate.training.training import Training
 
 Topic = Literal["settings", "data", "effects", "loss", "model", "study", "self-check"]
 Report = Callable[[Topic, str], None]
@@ -130,6 +131,9 @@ def prepare_run(
     if is_tried:
         del training  # before the next one takes its memory
         training = load(recipe)
+    if _try_undeclared_program(recipe, size, training, role, report):
+        del training
+        training = load(recipe)
     checked = _compare_with_plain_loop(recipe, size, training, role)
     if checked.is_changed:
         del training  # before the next one takes its memory
@@ -174,12 +178,29 @@ def _check_idle_settings(recipe: Recipe, size: int, training: PreparedTask, role
     return try_own_program(recipe, size, training, idle, lambda note: report("settings", note))
 
 
+def _try_undeclared_program(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> bool:
+    """Warn of a mistake in a user's program without a `Plan`, and return whether the program was simulated."""
+    if not recipe._has_own_program or hasattr(recipe.program.func, "plan"):
+        return False
+    if not isinstance(role, Launcher) or type(training) is not Training or not _checks_settings(recipe, role):
+        return False
+    from quorate.runs._preparation.program_trial import find_mistake, is_affordable
+
+    if not is_affordable(size, training):
+        report("settings", "the run is too large to try whether its program resumes correctly; check a smaller one")
+        return False
+    mistake = find_mistake(recipe, size, training)
+    if mistake is not None:
+        report("settings", Problem(mistake))
+    return True
+
+
 def _try_codecs(recipe: Recipe, report: Report) -> None:
     """Report or refuse common mistakes in the user's codecs."""
     if "codec" in recipe._changed_settings:
         from quorate.runs._preparation.codec_trial import try_own_codecs
 
-        try_own_codecs(recipe.exchange.codec, lambda note: report("settings", note))
+        try_own_codecs(recipe.exchange, lambda note: report("settings", note))
 
 
 def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -12,20 +13,29 @@ from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.log import Problem
 from quorate.core.prng import Rand, StepContext
-from quorate.exchange.codecs import describe_codec
+from quorate.exchange.codecs import CollectiveCodec, describe_codec
 from quorate.exchange.codecs.chain import Chain
+from quorate.exchange.exchange import Exchange
 
 _ENTRIES = 1024
 
 
-def try_own_codecs(codec: Any, warn: Callable[[str], None]) -> None:
-    """Warn of the user's codecs in a chain that depend on global random generators.
+def try_own_codecs(exchange: Exchange, warn: Callable[[str], None]) -> None:
+    """Warn of the user's codecs that depend on hidden state, or whose messages are only assumed to be summable.
 
     Raises:
-        RecipeError: If an `encode` does not return a head, side information and a state.
+        RecipeError: If a method is missing, or `encode` does not return a head, side information and a state.
     """
-    for own in _list_own_codecs(codec):
+    if exchange.properties._is_assumed and exchange.uses_all_reduce:
+        text = (
+            f"the messages of {exchange.codec} may be summed before decoding, which only trials support. Add"
+            " a method `wire` that returns `before` if that is right in all steps, or `replace(before, summable=False)`"
+        )
+        warn(Problem(text))
+    for given in _list_own_codecs(exchange.codec):
+        _require_methods(given)
         try:
+            own = deepcopy(given)  # it may cache something of its first update
             encoded = [_encode(own, seed) for seed in (0, 1)]
         except Exception:  # it may need the model's size; the run reports any other failure
             continue
@@ -36,6 +46,31 @@ def try_own_codecs(codec: Any, warn: Callable[[str], None]) -> None:
                 " same model. Draw random numbers from `at.own.generator()`, and keep all state in `state`"
             )
             warn(Problem(text))
+        elif _decodes_from_attributes(own):
+            text = (
+                f"`decode` of {describe_codec(own)} depends on the last call of `encode`, so received messages are"
+                " decoded wrongly. Send all that `decode` needs as further tensors"
+            )
+            warn(Problem(text))
+
+
+def _require_methods(codec: Any) -> None:
+    for method, arguments in (("encode", "x, state, at"), ("decode", "head, side, like, at")):
+        if not hasattr(codec, method) and not isinstance(codec, CollectiveCodec):
+            raise RecipeError(f"{describe_codec(codec)} has no method `{method}`", f"def {method}(self, {arguments})")
+
+
+def _decodes_from_attributes(codec: Any) -> bool:
+    """Return whether a message is decoded differently once another update has been encoded."""
+    like = torch.linspace(-9, 5, _ENTRIES)
+    at = StepContext(0, 0, 2, Rand(0))
+    try:
+        head, side, _ = deepcopy(_encode(codec, 0))
+        before = codec.decode(head.clone(), side, like, at).clone()
+        codec.encode(like.clone(), codec.init(like), at)
+        return not torch.equal(before, codec.decode(head, side, like, at))
+    except Exception:  # the run reports it
+        return False
 
 
 def _list_own_codecs(codec: Any) -> Iterator[Any]:

@@ -6,7 +6,9 @@ import numpy as np
 import pytest
 import torch
 
+from quorate.core.errors import RecipeError
 from quorate.exchange.codecs import Plain
+from quorate.exchange.exchange import Exchange
 from quorate.runs._preparation.codec_trial import try_own_codecs
 from tests.commands import refusal, write_recipe
 
@@ -24,6 +26,9 @@ class Noisy(Plain):
     def decode(self, head, side, like, at):
         return head
 
+    def wire(self, before):
+        return before
+
 
 @dataclass(frozen=True)
 class WithoutState(Noisy):
@@ -34,7 +39,7 @@ class WithoutState(Noisy):
 @pytest.mark.parametrize(("source", "count"), [("run", 0), ("torch", 1), ("numpy", 1)])
 def test_global_random_numbers_get_a_warning(source, count):
     notes = []
-    try_own_codecs(Noisy(source), notes.append)
+    try_own_codecs(Exchange(Noisy(source)), notes.append)
     assert len(notes) == count
 
 
@@ -44,3 +49,37 @@ def test_two_return_values_are_refused_also_inside_a_chain(command, tmp_path, mo
     codec = [{"name": "error_feedback"}, {"name": "top_k", "ratio": 0.1}, {"name": f"{__name__}:WithoutState"}]
     recipe = write_recipe(tmp_path, {"codec": codec})
     assert "must return three values" in refusal(monkeypatch, capsys, command, recipe)
+
+
+class Remembering(Plain):
+    def encode(self, x, state, at):
+        self.scale = x.norm()
+        return x / self.scale, (), state
+
+    def decode(self, head, side, like, at):
+        return head * self.scale
+
+
+def test_decoding_from_attributes_gets_a_warning_and_trials_leave_the_codec_unchanged():
+    codec = Remembering()
+    notes = []
+    try_own_codecs(Exchange(codec), notes.append)
+    assert "depends on the last call of `encode`" in notes[0]
+    assert vars(codec) == {}
+
+
+def test_an_assumed_sum_gets_a_warning():
+    class Undeclared(Noisy):
+        wire = Plain.wire
+
+    notes = []
+    try_own_codecs(Exchange(Undeclared()), notes.append)
+    assert "only trials support" in notes[0]
+
+
+def test_a_missing_method_is_named():
+    class Empty(Plain):
+        pass
+
+    with pytest.raises(RecipeError, match="has no method `encode`"):
+        try_own_codecs(Exchange(Empty()), print)
