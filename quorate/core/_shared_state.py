@@ -10,7 +10,7 @@ import json
 import math
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
 
@@ -82,12 +82,16 @@ def warn_if_different(fingerprints: Mapping[str, Fingerprint]) -> None:
             return
 
 
-def require_same(committed: Fingerprint | None, restored: Tree, step: int) -> None:
-    """Raise `QuorateError` if a rank would continue with another shared state than the one that it has committed."""
-    if committed is None or os.environ.get(_OVERRIDE) == "1":
+def require_same(committed: Iterable[Fingerprint | None], restored: Tree, step: int) -> None:
+    """Raise `QuorateError` if one of some ranks would continue with another shared state than it has committed."""
+    known = [each for each in committed if each is not None]
+    if not known or os.environ.get(_OVERRIDE) == "1":
         return
-    difference = _describe_difference(committed, compute_fingerprint(restored))
-    if difference is not None:
+    found = compute_fingerprint(restored)
+    for fingerprint in known:
+        difference = _describe_difference(fingerprint, found)
+        if difference is None:
+            continue
         raise QuorateError(
             f"{difference}, and only the first worker's value of step {step} was kept",
             f"commit and restore it as the worker's own state, in a new run; or set {_OVERRIDE}=1 to give all workers"
@@ -110,7 +114,7 @@ class FingerprintFile:
 
     def check(self, step: int, restored: Tree) -> None:
         """Compare a restored state with the step's fingerprint, if there is one; see `require_same`."""
-        require_same(self._read().get(str(step)), restored, step)
+        require_same([self._read().get(str(step))], restored, step)
 
     def _read(self) -> dict[str, Fingerprint]:
         try:

@@ -544,7 +544,7 @@ def restore_rank_state(saved: Checkpoint, rank: int, shared: Tree, own: Tree, la
         if _FINGERPRINTS in facts:
             from quorate.core._shared_state import require_same
 
-            require_same(facts[_FINGERPRINTS].get(str(rank)), saved.shared, saved.step)
+            require_same([facts[_FINGERPRINTS].get(str(rank))], saved.shared, saved.step)
     gpus = [tensor.device for tree in (shared, own) for _, tensor in leaves(tree) if tensor.is_cuda]
     if gpus:
         saved_shared = map_tree(lambda tensor: tensor.to(gpus[0]), saved_shared)

@@ -23,14 +23,14 @@ VALUES = torch.randn(1 << 16, generator=torch.Generator().manual_seed(0))
 )
 def test_a_different_tensor_is_named(first, second):
     with pytest.raises(QuorateError, match=r"commits `a\.b` as shared"):
-        require_same(compute_fingerprint({"a": {"b": first}}), {"a": {"b": second}}, 1)
+        require_same([compute_fingerprint({"a": {"b": first}})], {"a": {"b": second}}, 1)
 
 
 def test_rounding_and_unusual_tensors_are_accepted():
     state = {"empty": torch.zeros(0), "best": torch.tensor(torch.inf), "mask": VALUES > 0, "values": VALUES}
     committed = compute_fingerprint(state)
     assert sorted(committed) == ["empty", "mask", "values"]
-    require_same(committed, state | {"values": VALUES.nextafter(2 * VALUES)}, 1)
+    require_same([committed], state | {"values": VALUES.nextafter(2 * VALUES)}, 1)
 
 
 def test_a_file_compares_with_the_step_that_is_restored(tmp_path):

@@ -268,8 +268,7 @@ class SavedState:
         self.loaded = loaded or None
         shared = nest(self._tensors_with_prefix("shared."))
         if all(have_own):
-            for entry in header["ranks"].values():
-                require_same(entry.get("shared"), shared, header["step"])
+            require_same([entry.get("shared") for entry in header["ranks"].values()], shared, header["step"])
             self.own_values = self._tensors_with_prefix(f"{rank}.model.")
             for name, value in self.own_values.items():
                 if name in model:
