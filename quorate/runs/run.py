@@ -264,6 +264,8 @@ def resume(
     recipe = run_folder.read_run_recipe(where)
     for table, values in tables.items():
         recipe = with_settings(recipe, table, **values)
+    if recipe._has_own_program:
+        log("only the state that your program has committed is restored; its other variables start anew")
 
     def load_again() -> PreparedTask:
         """Load the task again, and warn if its data have changed since the run began."""

@@ -22,6 +22,7 @@ def interrupt(folder, monkeypatch, capfd, is_own, flags):
 def test_a_correct_program_resumes_bitwise(tmp_path, monkeypatch, capfd, flags):
     recipe = interrupt(tmp_path, monkeypatch, capfd, True, flags)
     assert call(monkeypatch, "resume", tmp_path / "run") == 0
+    assert "only the state that your program has committed" in capfd.readouterr().err
     assert call(monkeypatch, "run", recipe, "--out", tmp_path / "whole") == 0
     resumed, whole = (run_folder.recorded_result(tmp_path / name) for name in ("run", "whole"))
     assert resumed["parameters_sha256"] == whole["parameters_sha256"]
