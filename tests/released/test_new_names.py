@@ -10,33 +10,7 @@ import pytest
 from quorate.core.moved import NAMES, find_new_path
 from tests.released import inventory
 
-ADDED = {
-    "quorate.DistributedLoop",
-    "quorate.core.errors.Diverged",
-    "quorate.exchange.codecs.int2",
-    "quorate.exchange.codecs.int2.EXAMPLES",
-    "quorate.exchange.codecs.int2.Int2",
-    "quorate.exchange.sparse_collectives.reduce_scatter",
-    "quorate.exchange.sparse_collectives.reduce_scatter.cost",
-    "quorate.exchange.sparse_collectives.reduce_scatter.reduce_scatter",
-    "quorate.exchange.codecs.int4",
-    "quorate.exchange.codecs.int4.EXAMPLES",
-    "quorate.exchange.codecs.int4.Int4",
-    "quorate.programs.streaming_sgd",
-    "quorate.programs.streaming_sgd.streaming_sgd",
-    "quorate.programs.ExchangeUse",
-    "quorate.programs.Messages",
-    "quorate.programs.Traits",
-    "quorate.programs.with_traits",
-    "quorate.runs.recipe.recipe.ProcessSettings",
-    "quorate.runs.recipe.recipe.RecordSettings",
-    "quorate.runs.recipe.recipe.SimulatorSettings",
-    "quorate.statistics.results.Exclusion",
-    "quorate.statistics.results.HypothesisTest",
-    "quorate.statistics.results.Risk",
-    "quorate.tasks.TaskProperties",
-    "quorate.tasks.partitions.divides",
-}
+ADDED: set[str] = set()
 """The public modules and names that the next release adds. Empty this set when that release is recorded."""
 
 
