@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from quorate.api import resume as resume
     from quorate.api import simulate as simulate
     from quorate.api import sweep as sweep
+    from quorate.engines.own_loop._loop import Loop as Loop
     from quorate.engines.own_loop.ddp_hook import ddp_hook as ddp_hook
     from quorate.engines.own_loop.overlap import Overlap as Overlap
     from quorate.engines.own_loop.overlap_tuning import Tuning as Tuning
@@ -45,6 +46,7 @@ _PUBLIC = {
     "DistributedLoop": "engines.own_loop.training_loop",
     "Driven": "engines.own_loop.training_loop",
     "Exchange": "exchange.exchange",
+    "Loop": "engines.own_loop._loop",
     "Overlap": "engines.own_loop.overlap",
     "Run": "runs.result",
     "Task": "tasks",

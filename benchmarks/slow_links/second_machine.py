@@ -7,7 +7,9 @@ shorter run of the first seed. Its time for a step is measured before and after 
 processes at once, so that the processor is equally busy. The GPT's learning rate is tuned on the first seed, for one
 machine and for two at 100 Mbit/s; the other scripts are not tuned. `second_machine_jobs` has the scripts, and
 QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs are kept, so that a series can continue.
-`--torchft N` adds the best of N settings of torchft's streaming DiLoCo.
+`--torchft N` adds the best of N settings of torchft's streaming DiLoCo. `--federation` instead compares three ways at
+the rate that is best for one machine: "auto" with `federation=`, through a server on a third such link, and without
+inbound connections if `--netlab` is given; "auto" in a process group; and torchft with the best of its settings.
 
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
 of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
@@ -29,7 +31,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.support import labs, network
+from benchmarks.support import labs, network, rented_forecast, rented_lab
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.paths import python_command
 from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch, fetch_pretrained
@@ -46,7 +48,8 @@ TITLES = {
 LENGTHS = (1.25, 1.85)  # of one machine's runs, relative to those of two
 RATES = {"gpt": (0.5, 0.71), "resnet": (1.0,), "lora": (1.0,)}
 TIMED = 33  # steps of one machine, before and after each run of two
-TORCHFT = ((3, 2, 0.0), (3, 2, 0.5), (6, 3, 0.0))  # see `Job.peer`
+TORCHFT = ((3, 2, 0.0), (3, 2, 0.5), (6, 3, 0.0))  # see `Job.peer`; the first is the best
+TORCHFT_RATE = 0.71  # 1.42 times the best rate of one machine, as `auto` raises it
 
 
 def work(job: Job) -> None:
@@ -54,7 +57,7 @@ def work(job: Job) -> None:
     torch.set_num_threads(1)
     watch = Stopwatch()
     loss = SCRIPTS[job.script](job, watch)
-    if os.environ.get("RANK", "0") == "0":
+    if os.environ.get("WORKER", os.environ.get("RANK", "0")) == "0":
         times = {"seconds": watch.seconds, "computing": watch.computing, "step": watch.step_seconds}
         print(json.dumps({"loss": loss, **times}), flush=True)
     os._exit(0)  # torchft's threads would keep the process alive
@@ -91,14 +94,18 @@ class Series:
                 fetch_pretrained()
                 os.environ["HF_HUB_OFFLINE"] = "1"
             before = self._step_seconds or self._time_step(job)
-            (result,) = labs.run(
-                __file__, [json.dumps(job)], size=2, link=LINKS[link], netlab=self._netlab, timeout=3600
-            )
+            (result,) = self._start_two(job, LINKS[link])
             self._step_seconds = self._time_step(job)
             return result | {"step_alone": [before, self._step_seconds]}
         command = [*python_command(__file__), "--worker", json.dumps(job)]
         environment = os.environ | {"OMP_NUM_THREADS": "1"}
         return json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout)
+
+    def _start_two(self, job: Job, link: labs.Link) -> list[Any]:
+        if job.way != "federation":
+            return labs.run(__file__, [json.dumps(job)], size=2, link=link, netlab=self._netlab, timeout=3600)
+        with rented_lab.start(self._netlab, __file__, [job] * 2, link) as machines:
+            return machines.finish()
 
     def _time_step(self, job: Job) -> float:
         """Return the seconds of a step on one machine, now."""
@@ -120,13 +127,11 @@ class OneMachine:
         trials = series.run_alone([Job(script, "alone", self._steps, 0, rate) for rate in RATES[script]])
         tuning = dict(zip(RATES[script], trials, strict=True))
         self.rate = min(tuning, key=tuning.__getitem__)
-        ideal = min(series.run_alone([Job(script, "ideal", steps, 0, rate) for rate in RATES[script]]))
         jobs = [Job(script, "alone", fewer, 0, self.rate)]
         jobs += [Job(script, "alone", self._steps, seed, self.rate) for seed in seeds]
         shorter, *self._losses = series.run_alone(jobs)
         self._slope = (self._losses[0] - shorter) / log(self._steps / fewer)
-        self.ideal_gain = self.count_steps(ideal, 0) / steps
-        more = {"seeds": self._losses, "shorter": shorter, "ideal": ideal, "tuning": tuning}
+        more = {"seeds": self._losses, "shorter": shorter, "tuning": tuning}
         figure(f"{script}: one machine's loss after {self._steps} steps", mean(self._losses), **more)
 
     def count_steps(self, loss: float, seed: int) -> float:
@@ -149,7 +154,8 @@ def compare(series: Series, options: argparse.Namespace) -> None:
     script, link, steps = options.script, options.link, options.steps
     seeds = range(options.seeds)
     one = OneMachine(series, script, steps, seeds)
-    ideal = one.ideal_gain
+    ideal_loss = min(series.run_alone([Job(script, "ideal", steps, 0, rate) for rate in RATES[script]]))
+    ideal = one.count_steps(ideal_loss, 0) / steps
     tuning = {rate: series.run(Job(script, "auto", steps, 0, rate), "100")["loss"] for rate in RATES[script]}
     rate = min(tuning, key=tuning.__getitem__)
     results = [series.run(Job(script, "auto", steps, seed, rate), link) for seed in seeds]
@@ -170,6 +176,38 @@ def compare(series: Series, options: argparse.Namespace) -> None:
         figure("time to the loss over torchft's", best / gains[0], 1.0, at_least=False)
 
 
+def compare_transports(series: Series, options: argparse.Namespace) -> None:
+    """Measure and record the GPT's gains with and without a server, and torchft's."""
+    link, steps = options.link, options.steps
+    seeds = range(options.seeds)
+    one = OneMachine(series, "gpt", steps, seeds)
+    ways = {"federation": (one.rate, None), "auto": (one.rate, None), "torchft": (TORCHFT_RATE, TORCHFT[0])}
+    runs = {way: [] for way in ways}
+    for seed in seeds:
+        for way, settings in ways.items():
+            runs[way].append(series.run(Job("gpt", way, steps, seed, *settings), link))
+    gains = {way: [one.find_gain(results[seed], seed) for seed in seeds] for way, results in runs.items()}
+    table = f"two machines; {LINKS[link].label}"
+    rows = {"federation": '`"auto"` with `federation=`', "auto": '`"auto"` in a process group', "torchft": "torchft"}
+    for way, row in rows.items():
+        place = {"table": table, "row": row}
+        text = f"{mean(gains[way]):.2f} ({min(gains[way]):.2f} to {max(gains[way]):.2f})"
+        target = 1.4 if way == "federation" else None
+        figure(f"{row}: gain", mean(gains[way]), target, column="gain", text=text, runs=runs[way], **place)
+        for column, key, unit in (("held-out loss", "loss", ""), ("time", "seconds", "s")):
+            figure(f"{row}: {column}", mean(each[key] for each in runs[way]), column=column, unit=unit, **place)
+    if options.simulate:
+        real = runs["federation"][: options.simulate]
+        jobs = [
+            ("gpt", 2, steps, seed, 1e-3 * one.rate, mean(each["step_alone"]), LINKS[link])
+            for seed, each in enumerate(real)
+        ]
+        rented_forecast.compare("two machines", jobs, real)
+    ours = mean(gains["federation"])
+    figure("gain with a server, over that of a process group", ours / mean(gains["auto"]), 0.9)
+    figure("time to the loss with a server, over torchft's", mean(gains["torchft"]) / ours, 0.8, at_least=False)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="60 steps and one seed")
@@ -178,14 +216,16 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=600, help="of the two machines")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--torchft", type=int, nargs="?", const=len(TORCHFT), help="settings of torchft to try")
+    parser.add_argument("--federation", action="store_true", help="compare the GPT with and without a server")
+    parser.add_argument("--simulate", type=int, default=0, help="seeds of --federation that are simulated, too")
     parser.add_argument("--store", type=Path, help="file that keeps the finished runs of this commit and machine")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     parser.add_argument("--worker", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.worker:
         work(Job(*json.loads(options.worker)))
-    if options.torchft and options.script != "gpt":
-        parser.error("--torchft needs --script gpt")
+    if (options.torchft or options.federation) and options.script != "gpt":
+        parser.error("--torchft and --federation need --script gpt")
     if options.quick:
         options.steps = 60
         options.seeds = 1
@@ -195,7 +235,7 @@ def main() -> None:
     data = data_folder()
     if data is None or not all((data / each).exists() for each in (TEXT, IMAGES)):
         skip(f"needs {TEXT} and {IMAGES} in the folder that QUORATE_DATA names")
-    compare(Series(netlab, options.store), options)
+    (compare_transports if options.federation else compare)(Series(netlab, options.store), options)
 
 
 if __name__ == "__main__":

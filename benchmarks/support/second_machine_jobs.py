@@ -34,7 +34,7 @@ class Job(NamedTuple):
 
     Args:
         way: "alone", "timed" (the same without an evaluation), "ideal" (one process with both machines' batches),
-            "auto", or "torchft".
+            "auto", "federation" (the same through a server), or "torchft".
         rate: The factor of the script's learning rate.
         peer: torchft's steps between two fragments, their delay, and the outer momentum.
     """
@@ -128,13 +128,18 @@ def train_gpt(job: Job, watch: Stopwatch) -> float:
     optimizer = torch.optim.AdamW(model.parameters(), 1e-3 * job.rate, betas=(0.9, 0.95), fused=True)
     optimizer.register_step_post_hook(watch.stop)  # before the hooks that communicate
     schedule = make_schedule(optimizer, job.steps)
-    draws = torch.Generator().manual_seed(2 * job.seed + int(os.environ.get("RANK", 0)))
+    draws = torch.Generator().manual_seed(2 * job.seed + int(os.environ.get("WORKER", os.environ.get("RANK", 0))))
     context: Any = contextlib.nullcontext()
     if job.way == "auto":
         import quorate
 
         torch.distributed.init_process_group("gloo")
         context = quorate.distributed(model, optimizer, "auto")
+    elif job.way == "federation":
+        import quorate
+
+        settings = {"federation": os.environ["INVITATION"], "steps": job.steps, "workers": 2}
+        context = quorate.distributed(model, optimizer, "auto", **settings)
     elif job.way == "torchft":
         from benchmarks.peers.torchft_peer import stream_diloco
 

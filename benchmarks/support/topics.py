@@ -122,6 +122,7 @@ _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
     *("slow_links.frameworks", "slow_links.hot_path", "slow_links.selection"),
     *("slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
+    "slow_links.eight_machines",
     *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
     "processes.loop_cost",

@@ -21,10 +21,10 @@ import torch.distributed as dist
 from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
+from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.own_loop.loop_checkpoints import KEY
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
-from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 require("Lightning strategies", "lightning")
@@ -82,12 +82,12 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             timeout=timedelta(seconds=seconds),
             start_method=start_method,
         )
-        self._distributed: Callable[..., AbstractContextManager[DistributedLoop | None]] = partial(
+        self._distributed: Callable[..., AbstractContextManager[Loop | None]] = partial(
             distributed, program=program, codec=codec, timeout=seconds, federation=federation, **settings
         )
         self._is_federated = federation is not None
         self._steps = settings.get("steps")
-        self.loop: DistributedLoop | None = None
+        self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
         self._training = ExitStack()
         self._validation: ExitStack | None = None
@@ -241,7 +241,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""
-        if trainer.strategy._is_federated and trainer.strategy.loop.is_over:
+        if trainer.strategy.loop is not None and trainer.strategy.loop.is_over:
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
 
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
@@ -253,7 +253,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
             _average_copies(trainer.strategy.loop, trainer)
 
 
-def _average_copies(loop: DistributedLoop, trainer: Trainer) -> None:
+def _average_copies(loop: Loop, trainer: Trainer) -> None:
     """Average, across workers, the model copies that Lightning's weight averaging callbacks keep.
 
     They are linear in the workers' models, so they can keep the average: their later mean is the same up to rounding.

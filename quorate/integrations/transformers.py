@@ -19,7 +19,7 @@ from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attribute
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.engines.own_loop._hooks import replace_attributes
-from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.engines.own_loop._loop import Loop
 from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
@@ -204,14 +204,14 @@ def _run_within(context: Callable[[], AbstractContextManager[Any]], method: Call
 class QuorateCallback(TrainerCallback):  # type: ignore[misc]
     """Runs `quorate.distributed` from the beginning of a trainer's training to its end. `distribute` adds it."""
 
-    start: Callable[..., AbstractContextManager[DistributedLoop | None]]
+    start: Callable[..., AbstractContextManager[Loop | None]]
     """`quorate.distributed` with the program and its settings bound."""
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._stack = trainer, ExitStack()
         self._is_federated = False
         self._steps: int | None = None
-        self.loop: DistributedLoop | None = None
+        self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training on several processes, and None at other times."""
 
     def on_train_begin(self, *args: Any, **kwargs: Any) -> None:
@@ -226,8 +226,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""
-        loop: Any = self.loop
-        if self._is_federated and loop is not None and loop.is_over:
+        if self.loop is not None and self.loop.is_over:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
 

@@ -90,7 +90,7 @@ class LoadBalancer:
         """Count a synchronisation, and return whether the workers should compare their times after it."""
         if not self._active:
             return False
-        if self._training.in_loop and self._training.smallest_batch > self._total:  # it does not divide its batches
+        if self._training.as_loop and self._training.smallest_batch > self._total:  # it does not divide its batches
             del self._seconds[:-_RAREST]
             return False
         self._waits -= 1

@@ -24,17 +24,18 @@ needs.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Literal, cast
+from typing import Annotated, Any, Literal, cast
 
 from torch import Tensor
 
 from quorate.core._precision import widen
 from quorate.core.node import Node
+from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
 from quorate.programs._auto.choice import Choice, Chooser
-from quorate.programs._auto.handover import GroupTraining, HandoverNode, OwnDataTraining
+from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
 from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
@@ -95,6 +96,7 @@ async def auto(
     steps: int,
     batch: int | Literal["full"] = 32,
     learning_rate: LearningRate = constant,
+    as_loop: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of steps.
 
@@ -103,17 +105,21 @@ async def auto(
         batch: the mean number of samples per worker and step; "full": all samples. The total per step stays the same
             however the samples are split, even if one worker trains alone.
         learning_rate: factor of the optimizer's learning rate.
+        as_loop: choose as in `quorate.distributed`, to forecast a script. A script's loop leaves no worker out, keeps
+            its batches, computes no further gradient, and does not tell its length.
 
     Returns:
         The parameters (d,), bitwise equal on all workers.
     """
     done, shared, own = node.restore({}, {"parameters": training.initial()})
     total = training.samples if batch == "full" else batch * node.size
-    if not (training.any_data or training.in_loop or batch == "full"):
+    if as_loop and not training.as_loop:
+        training = cast("Training", LoopLikeTraining(training))
+    if not (training.any_data or training.as_loop or batch == "full"):
         training = cast("Training", OwnDataTraining(training, batch))
     handover = HandoverNode(node, training, optimizer, total, done, shared, own)
     # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
-    overlaps = not training.in_loop and not optimizer.has_momentum(training.layout)
+    overlaps = not training.as_loop and not optimizer.has_momentum(training.layout)
     chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer)
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed

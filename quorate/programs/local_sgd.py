@@ -10,25 +10,26 @@ algorithm 1, where the codec is in `error_feedback`.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Annotated, Literal
 
+import torch
 from torch import Tensor
 
-from quorate.core._flat_views import get_template, move_state, read_slice
+from quorate.core._flat_views import get_template, materialize, move_state
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
-from quorate.core.prng import StepContext
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codecs.identity import Identity
-from quorate.exchange.exchange import Exchange, Weights
+from quorate.exchange.exchange import Exchange
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
-from quorate.programs._delayed_average import DelayedAverage, initial_average_state, require_valid_overlap
 from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
+from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
+from quorate.programs._local_steps.merges import KeepProgress
+from quorate.programs._local_steps.worker import LocalSteps, require_valid_overlap
 from quorate.programs._sync_statistics import LocalStepTimer, measure_sync_statistics
-from quorate.programs._transfer import Transfer, assign, choose_state_device, make_buckets
+from quorate.programs._transfer import Transfer, choose_state_device, make_buckets
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -60,25 +61,55 @@ async def _average(
     batch: int | Literal["full"],
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters, after a step without a synchronisation."""
-    weights = weights_at(training, shared, batch, node.size)
+    device = leaf(own, "parameters").device
+    average = None
+    if "average" in shared:
+        average = materialize(leaf(shared, "average"))
+        device = average.device
+    averager = _make_averager(node, training, exchange, own, average, device, overlaps=False)
+    averager.weights = weights_at(training, shared, batch, node.size)
+    await averager.average([0], step)
+    return averager.local
+
+
+def _make_averager(
+    node: Node,
+    training: Training,
+    exchange: Exchange,
+    own: Tree,
+    average: Tensor | None,
+    device: torch.device,
+    overlaps: bool,
+) -> AllReduceAverager:
+    """Return the averager of the whole model, with the codec's state on `device`."""
     parameters = leaf(own, "parameters")
-    transfer = Transfer(make_buckets(node, exchange, parameters), branch(own, "exchange"))
-    if "average" not in shared:
-        return await _replace_by_mean(node, training, transfer, parameters, step, weights)
-    average = DelayedAverage(node, training, transfer, 0, leaf(shared, "average").device, shared, own)
-    average.start(parameters, step, weights)
-    return await average.apply_if_due(parameters, step, now=True)
+    transfer = Transfer(make_buckets(node, exchange, parameters), move_state(branch(own, "exchange"), device))
+    whole = Fragment(slice(0, len(parameters)), transfer, training.rand)
+    buffers = training.layout.buffers
+    return AllReduceAverager(node, [whole], parameters, average, buffers, KeepProgress(), overlaps=overlaps)
 
 
-async def _replace_by_mean(
-    node: Node, training: Training, transfer: Transfer, parameters: Tensor, done: int, weights: Weights
-) -> Tensor:
-    """Return the mean (d,) of the workers' parameters, which are donated."""
-    context = StepContext(done - 1, node.rank, node.size, training.rand)
-    transfer.start(partial(read_slice, parameters), context, weights)
-    async for place, mean in transfer:
-        parameters = await assign(node, parameters, place, mean)
-    return parameters
+def _restore_round(averager: AllReduceAverager, shared: Tree, own: Tree, device: torch.device) -> dict[int, int]:
+    """Restore an average that had arrived at a checkpoint; return the step at which it was sent, for fragment 0."""
+    saved = branch(shared, "coming")
+    if not saved:
+        return {}
+    averager.merge.sent[0] = leaf(own, "sent").to(device)
+    averager.fragments[0].transfer.restore(leaf(saved, "change"))
+    return {0: int(leaf(saved, "step"))}
+
+
+def _gather_average_state(averager: AllReduceAverager, worker: LocalSteps, overlap: int) -> Tree:
+    """Return the last average, and the next one if it has arrived; both are equal on all workers."""
+    if averager.common is None:
+        return {}
+    if not overlap:
+        return {"average": averager.common}
+    transfer = averager.fragments[0].transfer
+    coming = {}
+    if transfer.has_arrived:
+        coming = {"step": torch.tensor(worker.in_transit[0]), "change": transfer.join()}
+    return {"average": averager.common, "coming": coming}
 
 
 @with_traits(
@@ -131,21 +162,21 @@ async def local_sgd(
     shared: Tree = {"period": period.init()}
     own: Tree = {"parameters": initial, "optimizer": {}, "exchange": exchange.init(get_template(initial, device))}
     if sends_changes:
-        shared = {**shared, **initial_average_state(initial, overlap)}
+        shared = {**shared, "average": initial}
+    if overlap:
+        shared = {**shared, "coming": {}}
     if is_timed:
         own = {**own, "watch": LocalStepTimer().state()}
     start, shared, own = node.restore(shared, own)
 
-    parameters = leaf(own, "parameters")
     optimizer_state = branch(own, "optimizer")
-    transfer = Transfer(make_buckets(node, exchange, parameters), move_state(branch(own, "exchange"), device))
-    average = None
-    if sends_changes:
-        average = DelayedAverage(node, training, transfer, overlap, device, shared, own)
+    average = materialize(leaf(shared, "average"), device) if sends_changes else None
+    averager = _make_averager(node, training, exchange, own, average, device, overlaps=overlap > 0)
+    worker = LocalSteps(averager, overlap, _restore_round(averager, shared, own, device) if overlap else {})
     period_state: Tree = map_tree(Tensor.cpu, branch(shared, "period"))
     timer = LocalStepTimer.from_state(branch(own, "watch"))
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
-    del shared, own  # their tensors may be replaced
+    del shared, own, average  # their tensors may be replaced
 
     for step in range(start, steps):
         if period.over(period_state):
@@ -154,32 +185,32 @@ async def local_sgd(
         began = node.now()
         factor = learning_rate(step, node.size)
         samples = balancer.batch(step)
-        loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
-        parameters, optimizer_state = await node.compute(
-            update.at(step), parameters, gradient, optimizer_state, factor, donate=True
+        loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
+        averager.local, optimizer_state = await node.compute(
+            update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )
         del gradient  # it is as large as the model
         seconds = node.now() - began
         timer.add_step(seconds)
         balancer.add_step(seconds)
 
-        synchronises = done == steps or period.due(period_state, done)
-        if average is not None:
-            parameters = await average.apply_if_due(parameters, done, synchronises)
-        if synchronises:
+        await worker.merge_due(done)
+        if done == steps or period.due(period_state, done):
+            await worker.merge_all(done)
             began = node.now()
             weights = balancer.weights
-            local = parameters.clone() if period.needs else None
-            if average is None:
-                parameters = await _replace_by_mean(node, training, transfer, parameters, done, weights)
-            else:
-                if overlap and balancer.due():  # while no collective is in progress
-                    await balancer.balance(done)
-                average.start(parameters, done, weights)
-                parameters = await average.apply_if_due(parameters, done, done == steps)
+            averager.weights = weights
+            local = averager.local.clone() if period.needs else None
+            if overlap and balancer.due():  # while no collective is in progress
+                await balancer.balance(done)
+            await worker.begin_round(0, done)
+            if done == steps:
+                await worker.finish(done)
+            await worker.merge_due(done)
             timer.seconds += node.now() - began
             if local is not None:
                 known = Statistics(done, steps, optimizer.lr * factor)
+                parameters = averager.local
                 size = exchange.message_bytes(parameters)
                 measured = await measure_sync_statistics(
                     node, training, period.needs, local, parameters, balancer.batch(done), timer, known, size, weights
@@ -189,24 +220,24 @@ async def local_sgd(
             if not overlap and balancer.due():
                 await balancer.balance(done)
 
-        if average is not None and (node.should_checkpoint(done) or node.evaluates(done)):
-            await average.wait_for_average()  # an evaluation averages parameters, too
+        if overlap and (node.should_checkpoint(done) or node.evaluates(done)):
+            await averager.wait()  # an evaluation averages parameters, too
         node.commit(
             done,
             loss,
             {
                 "period": period_state,
-                **({} if average is None else average.shared_state()),
+                **_gather_average_state(averager, worker, overlap),
                 **balancer.shared_state(),
             },
             {
-                "parameters": parameters,
+                "parameters": averager.local,
                 "optimizer": optimizer_state,
-                "exchange": transfer.state,
-                **({} if average is None else average.own_state()),
+                "exchange": averager.fragments[0].transfer.state,
+                **({"sent": averager.merge.sent[0]} if averager.merge.sent else {}),
                 **({"watch": timer.state()} if is_timed else {}),
                 **balancer.own_state(),
             },
             period.metrics(period_state) or None,
         )
-    return parameters
+    return averager.local

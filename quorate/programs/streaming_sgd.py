@@ -18,19 +18,19 @@ from __future__ import annotations
 from functools import partial
 from typing import Literal
 
-import torch
 from torch import Tensor
 
 from quorate.core._flat_views import materialize
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
-from quorate.core.trees import Tree, branch, leaf, leaves
+from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators._properties import is_mean
-from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._stream import Stream, find_stretch
+from quorate.programs._local_steps.all_gather import AllGatherAverager
+from quorate.programs._local_steps.change_buckets import find_stretch, require_suitable_codec
+from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -61,26 +61,10 @@ def _plan(
             f"`lookahead` is a number of steps from 0 to `fragments` + `overlap`; got {lookahead}", "lookahead = 1"
         )
     if exchange is not None:
-        _require_suitable(exchange)
+        if not is_mean(exchange.aggregator):
+            raise RecipeError("`streaming_sgd` takes the mean of the changes", "use `local_sgd` for another aggregator")
+        require_suitable_codec(exchange)
     return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
-
-
-def _require_suitable(exchange: Exchange) -> None:
-    """Refuse an exchange that is no mean of single messages, or whose codec does not fit the built-in feedback."""
-    codec = exchange.codec
-    if not is_mean(exchange.aggregator):
-        raise RecipeError("`streaming_sgd` takes the mean of the changes", "use `local_sgd` for another aggregator")
-    names = {name for name, _ in leaves(codec.init(torch.zeros(8)))} - {"residual"}
-    if exchange.runs_own_collective or names or getattr(codec, "decay", 1) != 1:
-        raise RecipeError(
-            f"{codec} needs a state between steps, but `streaming_sgd` keeps none for a codec",
-            'use the codec "int4", or the program `local_sgd`',
-        )
-    if not keeps_residual(codec) and codec.bound(1 << 20) > 1:
-        raise RecipeError(
-            f"the error of {codec} may exceed the change, and would grow from step to step in `streaming_sgd`",
-            'use the codec "int4", or put "error_feedback" first, which scales the messages',
-        )
 
 
 async def _average(
@@ -98,9 +82,11 @@ async def _average(
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters; it includes the changes that are in transit."""
     stretch = find_stretch(fragments, overlap, lookahead)
-    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), leaf(shared, "average"), stretch)
-    await stream.average_all(step, weights_at(training, shared, batch, node.size))
-    return stream.local
+    average = leaf(shared, "average")
+    averager = AllGatherAverager(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
+    averager.weights = weights_at(training, shared, batch, node.size)
+    await averager.finish(step, ())
+    return averager.local
 
 
 @with_traits(
@@ -157,41 +143,46 @@ async def streaming_sgd(
     stretch = find_stretch(fragments, overlap, lookahead)
     if training.in_loop:
         training.stretch = stretch  # type: ignore[attr-defined]
-    stream = Stream(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
-    stream.send_again(shared, own)
+    averager = AllGatherAverager(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
+    worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
     loss = float("nan")
     del shared, own, average  # their tensors may be replaced
 
     def commit(done: int) -> None:
-        shared = {**stream.shared_state(), **balancer.shared_state()}
-        node.commit(done, loss, shared, {**stream.own_state(), "optimizer": optimizer_state, **balancer.own_state()})
+        shared = {**averager.shared_state(), **balancer.shared_state()}
+        node.commit(done, loss, shared, {**averager.own_state(), "optimizer": optimizer_state, **balancer.own_state()})
 
     async def average_now(done: int) -> None:
-        await stream.average_all(done, balancer.weights)
+        averager.weights = balancer.weights
+        await worker.finish(done)
         commit(done)
 
     for step in range(start, steps):
         done = step + 1
-        stream.send(step % fragments, step, balancer.weights)
+        averager.weights = balancer.weights
+        await worker.begin_round(step % fragments, step)
         if training.in_loop:  # which may end after any step
             training.offer_average(partial(average_now, step))  # type: ignore[attr-defined]
 
         began = node.now()
         factor = stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
-        loss, gradient = await node.compute(training.gradient, stream.local, samples, samples=samples.size)
-        stream.local, optimizer_state = await node.compute(
-            update.at(step), stream.local, gradient, optimizer_state, factor, donate=True
+        loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
+        averager.local, optimizer_state = await node.compute(
+            update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )
         del gradient  # it is as large as the model
         balancer.add_step(node.now() - began)
 
-        await stream.merge(sent_until=done if done == steps else done - overlap)
-        if done == steps and not getattr(node, "hands_over", False):  # otherwise the next program continues
-            await stream.average_all(done, balancer.weights)
+        await worker.merge_due(done)
+        if done == steps:
+            await worker.merge_all(done)
+            if not getattr(node, "hands_over", False):  # otherwise the next program continues
+                averager.weights = balancer.weights
+                await worker.finish(done)
         if (done < _BALANCING or done % _BALANCING == 0) and balancer.due():
             await balancer.balance(done)
         commit(done)
-    return stream.local
+    return averager.local

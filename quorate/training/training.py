@@ -74,6 +74,8 @@ class Training:
     """
     in_loop: ClassVar[bool] = False
     """Whether the user's own loop computes gradients and updates, so that a program can't run trials of them."""
+    as_loop: ClassVar[bool] = False
+    """Whether `auto` decides with only what a user's own loop knows and can do: in a loop, or to forecast one."""
     has_common_batches: ClassVar[bool] = True
     """Whether each worker can compute the gradient of the first worker's first batch, with the whole model."""
     old_rules = False

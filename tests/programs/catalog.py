@@ -22,7 +22,7 @@ from quorate.training.sync_periods.every import every
 STEPS = 7
 FOUND = {name: registry.find("program", name) for name in sorted(registry.names("program"))}
 # Not all ranks train the whole model: their own tests have their laws.
-WITH_SERVER = {"blind_vote", "pipeline", "sparse_server", "split_learning", "vertical_split_learning"}
+WITH_SERVER = {"blind_vote", "pipeline", "server_rounds", "sparse_server", "split_learning", "vertical_split_learning"}
 NAMES = [name for name, each in FOUND.items() if "node" in signature(each).parameters and name not in WITH_SERVER]
 ADAM = Optimizer("adam", {"lr": 0.05})
 PARTS = {Optimizer: ADAM, Period: partial(every, tau=3), Topology: ring, Code: Repetition(0)}

@@ -56,6 +56,7 @@ PROGRAMS: dict[str, dict[str, Any]] = {
     "parameter_server": TOP_K,
     "pipeline": GPT | {"activation_codec": [{"name": "int8"}]},
     "push_sum": RING,
+    "server_rounds": {},
     "sharded_sgd": {"program": {"shards": "states"}},
     "sharded_sgd, gradients": {"program": {"shards": "gradients"}},
     "sharded_sgd, parameters": {"program": {"shards": "parameters"}},

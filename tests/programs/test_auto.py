@@ -89,6 +89,18 @@ def test_eight_workers_keep_synchronous_steps_where_two_stream():
     assert str(choose(8)).startswith("synchronous_sgd, int4, reduce_scatter; local steps")
 
 
+def test_as_loop_chooses_like_a_script():
+    # As in a real loop: a stream from the first step, the fewest fragments that fit, and no worker that trains alone.
+    ways = run(cluster(1e5, 1e-3), 12, as_loop=True)[2]
+    assert (ways[0].streams, ways[0].period, ways[0].until) == (True, 16, 3)
+    assert (ways[-1].streams, ways[-1].lookahead) == (True, 1)
+    unequal = cluster(1.25e9, 1e-4, speeds=(1e-3, 1e-1))
+    assert run(unequal, 8)[2][-1].alone == 0
+    seconds, _, ways = run(unequal, 8, as_loop=True)
+    assert ways[-1].uses_all
+    assert seconds == pytest.approx(8 * 16 * 1e-1, rel=0.01)
+
+
 def test_on_a_slow_network_less_is_sent():
     seconds, _, ways = run(cluster(4e5, 10e-3), 200)
     assert ways[-1].alone < 0

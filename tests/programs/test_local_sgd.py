@@ -13,7 +13,8 @@ from quorate.core.errors import RecipeError
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
-from quorate.programs._delayed_average import DelayedAverage, initial_average_state
+from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
+from quorate.programs._local_steps.merges import KeepProgress
 from quorate.programs._transfer import Transfer, make_buckets
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer
@@ -96,9 +97,13 @@ def test_a_running_variance_that_shrinks_while_the_average_travels_stays_positiv
 
     async def program(node):
         transfer = Transfer(make_buckets(node, Exchange(), initial), {})
-        average = DelayedAverage(node, made, transfer, 2, initial.device, initial_average_state(initial, 2), {})
-        average.start(torch.full_like(initial, 4.0 * node.rank), 1, None)
-        return await average.apply_if_due(torch.full_like(initial, 0.5 * node.rank), 3, False)
+        whole = Fragment(slice(0, len(initial)), transfer, made.rand)
+        sent = torch.full_like(initial, 4.0 * node.rank)
+        averager = AllReduceAverager(node, [whole], sent, initial, buffers, KeepProgress(), overlaps=True)
+        averager.send(0, 1)
+        averager.local = torch.full_like(initial, 0.5 * node.rank)
+        await averager.receive(0, 1, 3)
+        return averager.local
 
     ends = Simulator(2).run(program)
     assert ends[0].tolist() == [2.0] * made.layout.numel

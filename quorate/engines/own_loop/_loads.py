@@ -51,7 +51,7 @@ class Loads:
         self._when_saved: dict[int, tuple[int, int]] = {}
         self._writes: dict[OptimizerLoop, dict[str, int]] = {}  # as counted at the end of the last step
         self._has_warned = False
-        self._shortened = {loop: ShortenedWrites(loop) for loop in loops}
+        self._shortened = {loop: _watch_writes(loop) for loop in loops}
         for loop in loops:
             loop._before_update = partial(self.warn_of_shortened_writes, loop)
             loop.after_step.append(partial(self._count_writes, loop))
@@ -201,3 +201,7 @@ class Loads:
         for loop in self._loops:
             if loop.traits.equal_replicas:
                 loop.copy_from_model(statistics=True)
+
+
+def _watch_writes(loop: OptimizerLoop) -> ShortenedWrites:
+    return ShortenedWrites(lambda: loop.trained, lambda: loop.training.stretch)

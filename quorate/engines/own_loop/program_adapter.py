@@ -29,6 +29,11 @@ UNLIMITED = 1 << 62
 _ADAPTIVE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop)
 
 
+def _is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer is one of PyTorch's that divide by the size of past gradients, as Adam does."""
+    return type(optimizer) in _ADAPTIVE
+
+
 class LoopRequest:
     """An awaitable for a computation of the loop: a gradient, or a step of the optimizer."""
 
@@ -167,6 +172,7 @@ class LoopTraining:
     """
 
     in_loop: ClassVar[bool] = True
+    as_loop: ClassVar[bool] = True
     old_rules: ClassVar[bool] = False
     any_data: ClassVar[bool] = False
 
@@ -278,7 +284,7 @@ class LoopTraining:
     @property
     def adaptive(self) -> bool:
         """Whether the optimizer is one of PyTorch's that divide by the size of past gradients, as Adam does."""
-        return type(self._optimizer) in _ADAPTIVE
+        return _is_adaptive(self._optimizer)
 
     @property
     def _beta1(self) -> float:

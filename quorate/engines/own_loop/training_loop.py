@@ -17,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._loads import Loads
+from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop._outside_state import OPEN_LOOPS, BufferSync
 from quorate.engines.own_loop._uneven_inputs import Event, UnevenInputs
 from quorate.engines.own_loop.loop_checkpoints import LoopCheckpoints
@@ -45,7 +46,7 @@ def _remembers_parameters(loop: OptimizerLoop) -> bool:
     return overlaps or LoopCheckpoints.has_memory(loop) or not loop.traits.steps_locally
 
 
-class DistributedLoop:
+class DistributedLoop(Loop):
     """Trains a model by a distributed program in the user's own loop; a context manager.
 
     The loop may clip gradients, accumulate them over several `backward()`, use a `GradScaler`, call
@@ -156,6 +157,11 @@ class DistributedLoop:
     def steps(self) -> int:
         """The number of gradients that have been exchanged; the maximum over all optimizers."""
         return max(loop.steps for loop in self._loops)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the context has ended."""
+        return self._has_ended
 
     @property
     def is_sharded(self) -> bool:

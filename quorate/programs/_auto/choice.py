@@ -32,6 +32,8 @@ from quorate.programs._auto.ways import (
     CAUTION,
     COMPRESSION_ERROR,
     FINAL_LOSS,
+    FIRST_FRAGMENTS,
+    HEAVY_MOMENTUM,
     LOW_RANK,
     NO_REASON,
     PERIODS,
@@ -52,8 +54,6 @@ _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
 _LOOP_STEPS = 1000  # steps that a user's own loop is assumed to have left, when trials are weighed against savings
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
-_HEAVY = 0.85  # momentum of Adam, from which on a lookahead of one step damps it, and does not overshoot
-_FIRST_FRAGMENTS = 16  # with which a loop begins on a slower link
 
 
 @dataclass(frozen=True)
@@ -138,17 +138,17 @@ class Chooser:
     async def check(self, before: Choice) -> Choice:
         """Take the drift and speed measurements that are due after a synchronisation, and choose the next strategy."""
         node, done, timings, way = self.node, self.node.done, before.timings, before.way
-        if self.training.in_loop and not done:
+        if self.training.as_loop and not done:
             return await self._begin_loop(before)
         drift, taken, limits = Drift(), way.seconds, before.limits
-        is_first_of_loop = self.training.in_loop and timings is not None and not timings.alone
+        is_first_of_loop = self.training.as_loop and timings is not None and not timings.alone
         if timings is not None and not is_first_of_loop:
             if way.alone < 0:
                 drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
             limits = limits.adapt_to_drift(drift, way, done, self.training.any_data)
-            if self.training.in_loop:  # where the growth of gradients, which would show too high a rate, is unknown
+            if self.training.as_loop:  # where the growth of gradients, which would show too high a rate, is unknown
                 limits = replace(limits, boost=before.limits.boost)
-            if self.steps - done < _LAST_SHARE * self.steps:
+            if not self.training.as_loop and self.steps - done < _LAST_SHARE * self.steps:
                 limits = limits.at_most(before.limits)
         is_due = timings is None or done >= before.speeds_due
         as_forecast = way.uses_all and way.seconds / _DIFFERS <= taken <= _DIFFERS * way.seconds
@@ -194,8 +194,8 @@ class Chooser:
         computing = min(await gather_scalar(node, training, await self.node.time_next_gradient()))
         if exchanging <= computing / 2:
             return choice
-        way = Way(period=_FIRST_FRAGMENTS, codec=STREAMED, overlap=_TIMED, until=_TIMED)
-        return replace(choice, way=way, limits=Limits(period=_FIRST_FRAGMENTS))
+        way = Way(period=FIRST_FRAGMENTS, codec=STREAMED, overlap=_TIMED, until=_TIMED)
+        return replace(choice, way=way, limits=Limits(period=FIRST_FRAGMENTS))
 
     def _steps_to_drift_check(self, choice: Choice, drift: Drift, is_new: bool) -> int:
         """Return after how many steps the drift is checked: soon after a change, and then less and less often."""
@@ -211,7 +211,9 @@ class Chooser:
             return fewest
         if self.training.any_data and drift.is_calm and not is_low_rank and way.reason != CAUTION:
             return max(fewest, 8 * done)
-        return max(fewest, done if is_exact else min(done // 2, self.steps // 8))
+        if is_exact:
+            return max(fewest, done)
+        return max(fewest, done // 2 if self.training.as_loop else min(done // 2, self.steps // 8))
 
     @property
     def _may_leave_out(self) -> bool:
@@ -224,8 +226,9 @@ class Chooser:
         The length of a user's own loop is unknown.
         """
         done = self.node.done
-        steps = max(2 * done, _LOOP_STEPS) if self.training.in_loop else self.steps
-        return min(longest_period(steps, len(timings.members)), max(1, self.steps - done))
+        if self.training.as_loop:
+            return longest_period(max(2 * done, _LOOP_STEPS), len(timings.members))
+        return min(longest_period(self.steps, len(timings.members)), max(1, self.steps - done))
 
     def _forecaster(self, timings: Timings) -> Forecaster:
         """Build a `Forecaster` of each training strategy's step time from measured timings."""
@@ -240,7 +243,7 @@ class Chooser:
     async def _measure(self, known: Timings | None, limits: Limits, way: Way) -> Timings:
         """Measure machines and links, and leave out the workers without whom the others are clearly faster."""
         node, training, total = self.node.worker, self.training, self.total
-        if training.in_loop:
+        if training.as_loop:
             return await self._measure_loop(known, way)
         rates = () if known is None else known.rates
         timings = await measure_speeds(node, training, self.node.parameters, self.node.done, total, rates)
@@ -295,10 +298,10 @@ class Chooser:
         """Return the best strategy within the limits, noting why no faster one is allowed, and the updated timings."""
         forecaster, longest, done = self._forecaster(timings), self._longest_period(timings), self.node.done
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
-        left = _LOOP_STEPS if self.training.in_loop else self.steps - done
+        left = _LOOP_STEPS if self.training.as_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)
         way, timings = forecaster.best(*allowed), forecaster.timings
-        if way.streams and self.optimizer._beta1 >= _HEAVY:
+        if way.streams and self.optimizer._beta1 >= HEAVY_MOMENTUM:
             way = replace(way, lookahead=1.0)
         cost = options.cost(way)
         if self._may_leave_out and 0 < timings.alone < _MARGIN * self._best_future_cost(timings, limits):

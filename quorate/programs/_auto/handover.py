@@ -17,7 +17,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import DriftMonitor
 from quorate.programs._auto.ways import CHOICE, LOW_RANK, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, weights_at
-from quorate.programs._stream import Stream, find_stretch
+from quorate.programs._local_steps.all_gather import AllGatherAverager
+from quorate.programs._local_steps.change_buckets import find_stretch
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer
@@ -64,6 +65,20 @@ class OwnDataTraining:
     def __init__(self, training: Training, batch: int) -> None:
         """Wrap a `Training`, raising its smallest batch size to at least half of `batch`."""
         self._training, self.smallest_batch = training, max(training.smallest_batch, batch // 2)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._training, name)
+
+
+class LoopLikeTraining:
+    """A view of `Training` that hides what a user's own loop does not tell, and allows only what such a loop can do."""
+
+    as_loop = True
+    any_data = False
+    smallest_batch = 1 << 62  # all batches keep their size
+
+    def __init__(self, training: Training) -> None:
+        self._training = training
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._training, name)
@@ -146,17 +161,21 @@ class HandoverNode:
         self._steps, self._before, self._began = 0.0, 0.0, self.worker.now()
 
     async def time_next_gradient(self) -> float:
-        """Return the seconds of a loop's next gradient, which the program that runs next gets."""
+        """Return the seconds of the next gradient; a loop can't repeat it, so the program that runs next gets it."""
         began = self.worker.now()
-        batch = self._training.batch(self.worker.rank, self.done, 0)
-        self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
+        batch = self._training.batch(self.worker.rank, self.done, self._total // self.worker.size)
+        if self._training.in_loop:
+            self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
+        else:
+            trial = batch._replace(is_trial=True)
+            await self.worker.compute(self._training.gradient, self.parameters, trial, samples=batch.size)
         return self.worker.now() - began
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
             return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
-        if donate and self._training.in_loop and self._way.period == 1:
+        if donate and self._training.as_loop and self._way.period == 1:
             self.exchange_seconds = min(self.exchange_seconds, self.worker.now() - self._gradient_time)
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
             self.monitor.add_aggregate(args[1], self.weight)
@@ -197,7 +216,7 @@ class HandoverNode:
 
     def _needs_comparison(self) -> bool:
         """Return whether the monitor needs a gradient at the average, for the check after this step."""
-        if self._training.in_loop:  # which computes no further gradient
+        if self._training.as_loop:  # which computes no further gradient
             return False
         return bool(self._way.overlap) and self.done == self._way.until and self._last_batch is not None
 
@@ -305,10 +324,11 @@ class HandoverNode:
         exchange = way.exchange(Exchange(), training.layout)
         average = leaf(self.shared, "average")
         stretch = find_stretch(**way.stream_settings)
-        stream = Stream(self.worker, training, exchange, way.period, self.parameters, average, stretch)
+        averager = AllGatherAverager(self.worker, training, exchange, way.period, self.parameters, average, stretch)
         group: Any = GroupTraining(training, way.members(self.worker.size), self._total)
-        await stream.average_all(self.done, weights_at(group, self.shared, "full", self.worker.size))
-        self.own["parameters"] = stream.local
+        averager.weights = weights_at(group, self.shared, "full", self.worker.size)
+        await averager.finish(self.done, ())
+        self.own["parameters"] = averager.local
 
     async def average_all(self) -> None:
         """Average the parameters and optimizer state over all workers.

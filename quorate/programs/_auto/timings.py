@@ -27,7 +27,7 @@ from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.ways import SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
-from quorate.programs._stream import can_stream
+from quorate.programs._local_steps.change_buckets import can_stream
 from quorate.programs._transfer import Transfer, make_buckets
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -142,7 +142,7 @@ class Forecaster:
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
             is_measured = each.uses_all_reduce and each.collective is backend
             self._hopes.append(travelling[-1] if is_measured else rounds * timings.latency / size + transfer)
-            if training.in_loop and not on_gpus and not isinstance(each.codec, Identity):
+            if training.as_loop and not on_gpus and not isinstance(each.codec, Identity):
                 self._hopes[-1] += _ONE_PASS * len(like)
         computing = timings.step_seconds(total, training.smallest_batch)
         self.options = Options(
@@ -178,7 +178,7 @@ class Forecaster:
             if way.streams:  # its exchanges hide behind steps, which a trial does not have
                 return
             number = next(number for number, other in enumerate(options.ways) if other.has_same_exchange(way))
-            if self._training.in_loop and not number and isinstance(self._exchanges[0].codec, Identity):
+            if self._training.as_loop and not number and isinstance(self._exchanges[0].codec, Identity):
                 return  # the rate is that of this exchange
             if self.timings.timed[number] >= 0 or hopes[number] == inf:
                 return
@@ -316,7 +316,7 @@ async def _time_all_reduces(node: Node, training: Training) -> list[float]:
     await time_all_reduce(1)  # after which all workers begin at the same time
     most = len(like)
     count = min(most, _ENTRIES)
-    if training.in_loop:  # which is long enough for measurements that no single delay can spoil
+    if training.as_loop:  # which is long enough for measurements that no single delay can spoil
         most = min(most, _MOST_IN_LOOP)
         (latency,) = await slowest(min([await time_all_reduce(1) for _ in range(_ATTEMPTS)]))
         enough = max(_STEADY * latency, _QUICK)

@@ -36,13 +36,18 @@ _MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", STREAMED), 1.0)
 _MORE_STEPS["int4"] = 1.03
 _MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
 _LOCAL = 1.05  # more steps that local steps need with the shortest period
-# The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `Options.count_steps`.
+# The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
 _HALF_AGE = 20.0
 _HALF_AGE_ADAPTIVE = 8.0
 _NOTICEABLE = 1.25  # times the steps, from which on a run of a given length ends with a clearly worse model
 _WORTH_LOSS = 3.0  # times as fast to the same loss, which a strategy must be to justify that
 _LOW_RANK_ADAPTIVE = 1.4  # more steps that Adam needs with low-rank gradients, compared with SGD
-_RESERVE = 1.15  # of a fragment's transfer time, since steps and transfers vary
+RESERVE = 1.15
+"""The factor of a fragment's transfer time that is planned for, since steps and transfers vary."""
+FIRST_FRAGMENTS = 16
+"""The number of fragments with which a loop begins on a slow or unknown link."""
+HEAVY_MOMENTUM = 0.85
+"""The momentum of Adam from which on a lookahead of one step damps it, and does not overshoot."""
 # Checkpoints hold positions in these two tuples, so new names are appended.
 _CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", "int4", STREAMED)
 _COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling", SCATTERED)
@@ -68,6 +73,16 @@ def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> f
         mixed: whether all workers draw from the same data, so that their models drift apart by noise alone.
     """
     return _MORE_STEPS[codec] * (1.0 if period == 1 else 1 + (0.015 if mixed else 0.02) * period)
+
+
+def count_stale_steps(age: float, workers: int, is_adaptive: bool) -> float:
+    """Return the forecast local steps that make the progress of one synchronous step.
+
+    It grows from 1 to the number of workers with the `age`, in steps, of what a worker knows of the others. The curve
+    is fitted to small transformers, convolutional networks and MLPs on two and eight workers.
+    """
+    half_age = _HALF_AGE_ADAPTIVE if is_adaptive else _HALF_AGE
+    return float(workers ** (age / (age + half_age)))
 
 
 @dataclass(frozen=True)
@@ -262,16 +277,11 @@ class Options:
     workers: int = 2
 
     def count_steps(self, way: Way) -> float:
-        """Return the forecast steps that a strategy needs to make the progress of one synchronous step.
-
-        With local steps, it grows from 1 to the number of workers with the age of what a worker knows of the others.
-        The curve is fitted to small transformers, convolutional networks and MLPs on two and eight workers.
-        """
+        """Return the forecast steps that a strategy needs to make the progress of one synchronous step."""
         steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
         if way.period > 1:
             age = way.period / 2 + way.overlap
-            half_age = _HALF_AGE_ADAPTIVE if self.is_adaptive else _HALF_AGE
-            steps = max(steps * _LOCAL, self.workers ** (age / (age + half_age)))
+            steps = max(steps * _LOCAL, count_stale_steps(age, self.workers, self.is_adaptive))
         if way.codec in LOW_RANK and self.is_adaptive:
             steps *= _LOW_RANK_ADAPTIVE
         return steps
@@ -323,10 +333,10 @@ class Options:
         latency, transfer, coding, per_step = self.stream
         ways = []
         for fragments in (each for each in _FRAGMENTS if each <= longest):
-            travelling = _RESERVE * transfer / fragments
+            travelling = RESERVE * transfer / fragments
             busy = max(self.computing + per_step + coding / fragments, travelling)
             latest = max(1, fragments // (4 if self.has_momentum else 2))
-            overlap = min(latest, ceil(_RESERVE * (latency + travelling) / busy))
+            overlap = min(latest, ceil(RESERVE * (latency + travelling) / busy))
             seconds = max(busy, (latency + travelling) / overlap)
             ways.append(Way(period=fragments, codec=STREAMED, seconds=seconds, overlap=overlap))
         return min(ways, key=self.cost, default=None)

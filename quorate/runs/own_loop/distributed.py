@@ -10,13 +10,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
 from pathlib import Path
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
+from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.own_loop.split_batches import split_batches as split_batches
@@ -78,7 +79,7 @@ def distributed(
     accelerator: Any = None,
     federation: str | os.PathLike[str] | None = None,
     **settings: Any,
-) -> Iterator[DistributedLoop | None]:
+) -> Iterator[Loop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
 
     A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
@@ -99,13 +100,14 @@ def distributed(
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
             `DistributedLoop.checkpoint`.
         federation: The path of an invitation from `quorate federation invite`. This script, with all processes of its
-            process group, is then one worker of "diloco", which connects only to the federation's server, and may join
-            or leave at any time. The default codec is then "int8", and `timeout` also limits the wait for a server.
+            process group, is then one worker, which connects only to the federation's server, and may join or leave
+            at any time. The program must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then
+            compressed by default, and `timeout` also limits the wait for a server.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
             `aggregator="median"`, `seed=1`. `period` may be a number of steps.
 
     Yields:
-        The loop; None in a single process without a process group or a federation, where the loop runs as it is.
+        The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
 
     Raises:
         QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
@@ -135,16 +137,28 @@ def distributed(
         with ExitStack() as stack:
             group = None
             if _count_processes() > 1:
-                group = stack.enter_context(distributed(model, optimizer, device=device, timeout=timeout))
+                synchronous = LoopSettings("synchronous_sgd", None, {})
+                group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
             worker = FederatedLoop(model, optimizer, chosen, Path(federation), group, timeout or _TIMEOUT)
             stack.enter_context(worker)
             if accelerator is not None:
                 stack.enter_context(wrap_saving(accelerator, worker.checkpoint))
-            yield cast(DistributedLoop, worker)
+            yield worker
         return
     if not is_distributed():
         yield None
         return
+    with _run_in_group(model, optimizer, chosen, device, timeout) as loop, ExitStack() as stack:
+        if accelerator is not None:
+            stack.enter_context(wrap_saving(accelerator, loop.checkpoint))
+        yield loop
+
+
+@contextmanager
+def _run_in_group(
+    model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None
+) -> Iterator[DistributedLoop]:
+    """Run a program on the processes of the script's process group."""
     found = next((each.device for each in unwrap_model(model).parameters()), torch.device("cpu"))
     with ExitStack() as stack:
         node = stack.enter_context(join_processes(found, device or found.type, timeout))
@@ -155,6 +169,4 @@ def distributed(
         loop = DistributedLoop(model, optimizer, chosen.program, node, exchange=chosen.exchange, seed=chosen.seed)
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
-        if accelerator is not None:
-            stack.enter_context(wrap_saving(accelerator, loop.checkpoint))
         yield loop

@@ -21,7 +21,7 @@ from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.exchange import Exchange
-from quorate.programs._change_buckets import ChangeBucket, CompiledBucket, make_bucket
+from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, make_bucket
 from tests.tiny import randn
 
 pytestmark = pytest.mark.integration  # Numba compiles

@@ -77,6 +77,7 @@ REFUSED = {
     "fed_buff",
     "federated",
     "regression",
+    "server_rounds",
     "sparse_server",
     "volunteers",
 }

@@ -11,7 +11,7 @@ from torch.utils.data import Sampler
 
 from quorate.core.prng import Rand
 from quorate.engines.own_loop.wrappers import _find_instances
-from quorate.runs.own_loop._federation.messages import compute_crc
+from quorate.programs._rounds.messages import compute_crc
 
 _SEEDS = ("seed", "initial_seed")  # of `DistributedSampler`, and of Accelerate's `SeedableRandomSampler`
 

@@ -1,11 +1,12 @@
-"""A script's loop as a worker of a federation: hooks on its optimizer, and the processes of one worker."""
+"""A script's loop as a worker of a federation: the hooks on its optimizers."""
 
 from __future__ import annotations
 
 import secrets
 import warnings
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
@@ -13,29 +14,39 @@ from typing import Any, NoReturn
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
+from quorate.core.tensor_files import write_tensors
+from quorate.engines.own_loop._boost import Boost
 from quorate.engines.own_loop._hooks import LoadHook
+from quorate.engines.own_loop._loop import Loop
+from quorate.engines.own_loop._shortened_writes import ShortenedWrites
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.same_batches import FirstBatch
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.own_loop.wrappers import unwrap_model, unwrap_optimizers
+from quorate.engines.processes.coroutines import drive
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.programs._rounds import messages
+from quorate.programs._rounds.averager import OtherRun
+from quorate.programs._rounds.choice import describe_pace
+from quorate.programs._rounds.messages import PARAMETERS, Hello, State
+from quorate.programs._rounds.worker import PacedWorker
 from quorate.runs.own_loop._federation import draws
-from quorate.runs.own_loop._federation.link import Link
-from quorate.runs.own_loop._federation.messages import Instruction, Introduction, compute_crc
+from quorate.runs.own_loop._federation.link import GrpcLink
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.schedules import Schedules
 from quorate.runs.own_loop._federation.setup import Settings
-from quorate.runs.own_loop._federation.worker import Worker
+from quorate.runs.own_loop._federation.storage import to_worker
+from quorate.runs.own_loop._federation.team import Team
 
 
 class _RunEnded(BaseException):
     """Leaves a loop that has more steps than the run; the `with` catches it, and `except Exception` does not."""
 
 
-class FederatedLoop:
+class FederatedLoop(Loop):
     """Trains a model with the other workers of a federation; a context manager.
 
     Args:
@@ -43,7 +54,7 @@ class FederatedLoop:
         timeout: The seconds without a server after which to give up.
     """
 
-    _instruction: Instruction
+    _state: State
 
     def __init__(
         self,
@@ -57,14 +68,16 @@ class FederatedLoop:
         self._model = unwrap_model(model)
         self._optimizers = unwrap_optimizers(optimizer)
         self._settings = settings
-        self._group = group
+        self._team = Team(group)
         self._parts = ModelParts(self._model, self._optimizers, settings)
-        self._worker: Worker | None = None
+        self._worker: PacedWorker | None = None
         self._schedules: Schedules | None = None
         self._step = 0
         self._made = 0
-        self._nonce = -1
-        self._batch = 0
+        self._is_over = False
+        self._news = 0  # how often the first process has had a new state or model for the others
+        self._first_batch_checksum = 0
+        self._samples = 0
         self._before_load: int | None = None
         self._warned: set[str] = set()
         self._script_reads_steps = False
@@ -72,6 +85,8 @@ class FederatedLoop:
         self._has_left = False
         self._interrupts = True
         self._known_pace: dict[str, float] = {}
+        self._boosts = [Boost(each) for each in self._optimizers]
+        self._writes = ShortenedWrites(lambda: self._parts.trained, lambda: self._state.pace.stretch)
         identity = ClientIdentity.load(invitation)
         with ExitStack() as stack:
             self._join(identity, timeout, stack)
@@ -87,7 +102,33 @@ class FederatedLoop:
     @property
     def is_over(self) -> bool:
         """Whether the run has ended, and the model is its last one."""
-        return self._instruction.is_last
+        return self._is_over
+
+    @property
+    def is_sharded(self) -> bool:
+        """False, since a federation refuses sharded models."""
+        return False
+
+    @property
+    def shares(self) -> Sequence[int]:
+        """How much of a batch each of this worker's processes should get, relative to the others."""
+        return [1] if self._team.loop is None else self._team.loop.shares
+
+    def set_batch_sizes(self, sizes: Sequence[int]) -> None:
+        """Weight this worker's processes by their numbers of samples, and the worker by their sum."""
+        if len(sizes) != len(self.shares) or min(sizes) < 0:
+            raise QuorateError(
+                f"`sizes` needs a count for each of this worker's {len(self.shares)} processes, got {sizes}",
+                "loop.set_batch_sizes([len(batch)])",
+            )
+        self._samples = int(sum(sizes))
+        if self._team.loop is not None:
+            self._team.loop.set_batch_sizes(sizes)
+
+    def exchange(self, is_scaled: bool = False) -> None:
+        """Exchange the gradients between this worker's processes now; a single process has nothing to exchange."""
+        if self._team.loop is not None:
+            self._team.loop.exchange(is_scaled)
 
     def adapt_to_framework(self, schedules_each_step: bool = False) -> bool:
         """Leave it to a framework to end its loop when `is_over`; return whether the samplers have got new seeds."""
@@ -98,32 +139,27 @@ class FederatedLoop:
 
     def _join(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
-        if self._group is not None and len(set(self._group._model.everyone.gather_json(identity.name))) > 1:
+        if len(set(self._team.gather(identity.name))) > 1:
             raise QuorateError(
                 "the processes of one process group are one worker, but have different invitations",
                 "start each worker by itself, with `python` or `torchrun --standalone`",
             )
-        if self._group is None or self._group._node.rank == 0:
-            model = self._parts.read()
-            introduction = Introduction(
-                process=secrets.randbits(52),
-                checksum=compute_crc(model),
-                generator=draws.describe_generator(),
-                samplers=draws.describe_samplers(),
-            )
-            link = Link(identity, self._parts.setup, model, introduction, timeout, print_event)
-            stack.callback(link.close)
-            self._worker = Worker(self._parts, link, self._describe)
+        repeats = None
+        if self._team.is_first:
+            self._worker = self._connect(identity, timeout, stack)
+            self._run(self._worker.begin())
+            welcome = self._worker.averager.welcome
+            repeats = (welcome.same_generator, welcome.same_samplers)
+        same_generator, same_samplers = self._team.gather(repeats)[0]
         self._follow_worker()
         rand = Rand(self._settings.seed).fold("worker", identity.number, self._step)
-        self._has_new_seeds = self._instruction.same_generator or self._instruction.same_samplers
-        if self._instruction.same_generator:
+        self._has_new_seeds = bool(same_generator or same_samplers)
+        if same_generator:
             draws.reseed_generators(rand)
-        if self._instruction.same_samplers:
+        if same_samplers:
             draws.reseed_samplers(rand)
         if self._worker is not None:
-            note = f"step {self._step}: `{identity.name}` has the run's model"
-            note += f"; period {self._settings.period}, codec {self._settings.codec}"
+            note = f"step {self._step}: `{identity.name}` has the run's model; {self._settings.describe()}"
             if self._has_new_seeds:
                 note += "; it has new seeds, since another process has used the script's"
             print_event(note)
@@ -133,51 +169,97 @@ class FederatedLoop:
                 " run, start the server with another --out, and use one `with` for all epochs"
             )
 
+    def _connect(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> PacedWorker:
+        model = self._parts.read()
+        hello = Hello(
+            process=secrets.randbits(52),
+            checksum=messages.compute_checksum(model[PARAMETERS]),
+            crc=messages.compute_crc(model),
+            generator=draws.describe_generator(),
+            samplers=draws.describe_samplers(),
+        )
+        link = GrpcLink(identity, self._parts.setup, hello, timeout, print_event)
+        stack.callback(link.close)
+        method = self._parts.setup.make_method()
+        return PacedWorker(method, link, to_worker(identity.number), self._parts, model, self._describe)
+
+    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a call of the worker; if the server has an older or another run, save the model that it would replace."""
+        assert self._worker is not None
+        try:
+            with torch.no_grad():
+                drive(coroutine)
+        except OtherRun as error:
+            averager = self._worker.averager
+            path = Path(f"quorate-{averager.training:x}-step-{averager.state.step}.safetensors").resolve()
+            write_tensors(path, self._parts.setup.split_by_name(averager.common))
+            hint = "start the server with the run's own folder; if that is lost, begin a new run from the weights in"
+            raise RunError(error.problem, f"{hint} {path}") from None
+
     def _add_hooks(self, stack: ExitStack) -> None:
-        optimizer = self._optimizers[0]
-        stack.enter_context(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
-        stack.enter_context(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+        untraced: Any = torch.compiler.disable
+        first = self._optimizers[0]
+        stack.enter_context(first.register_step_pre_hook(untraced(self._before_step)))
+        for optimizer, boost in zip(self._optimizers, self._boosts, strict=True):
+            stack.callback(boost.undo)
+            stack.enter_context(optimizer.register_step_pre_hook(untraced(partial(self._begin_update, boost))))
+            stack.enter_context(
+                optimizer.register_step_post_hook(untraced(partial(self._end_update, optimizer, boost)))
+            )
         self._first_batch = FirstBatch(self._model, lambda wrapper: None)
         stack.callback(self._first_batch.close)
         hook = LoadHook(self._note_load)
         for module in self._model.modules():
             stack.enter_context(nn.Module._register_load_state_dict_pre_hook(module, hook, with_module=True))
 
-    def _describe(self) -> Mapping[str, float]:
-        pace = {} if self._schedules is None else self._schedules.pace
-        return {"batch": self._batch, **pace}
+    def _describe(self) -> Mapping[str, Any]:
+        schedulers = {} if self._schedules is None else self._schedules.pace
+        return {"first_batch": self._first_batch_checksum, "samples": self._samples, "schedulers": schedulers}
 
     def _follow_worker(self) -> None:
-        """Give all processes the step of the first one, and its model if that has merged another."""
-        nonce = self._nonce
+        """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
+        before = getattr(self, "_state", None)
+        news = self._news
+        places: list[slice] = []
         if self._worker is not None:
+            averager = self._worker.averager
+            places, averager.changed = averager.changed, []
+            news += bool(places) or averager.state is not before
             self._step = self._worker.step
-            self._instruction = self._worker.offer.instruction
-            nonce = self._instruction.nonce
-        if self._group is not None:
-            everyone = self._group._model.everyone
-            self._step, nonce = everyone.gather_numbers([self._step, nonce])[0]
-            if nonce != self._nonce:
-                numbers = None if self._worker is None else self._instruction.to_numbers()
-                self._instruction = Instruction.model_validate(everyone.gather_json(numbers)[0])
-                self._broadcast_model()
-        self._nonce = nonce
-        if self._instruction.same_batch:
+            self._state = averager.state
+            self._is_over = self._worker.is_over
+        self._step, news = self._team.follow_numbers([self._step, news])
+        if news != self._news and self._team.loop is not None:
+            self._share_news(places)
+        self._news = news
+        if self._worker is not None and self._settings.program == "auto":
+            choice = describe_pace(self._state.pace)
+            if before is None or choice != describe_pace(before.pace):
+                print_event(f"step {self._step + 1}: {choice}")
+        if self._state.same_batch:
             self._warn(
                 "another process has begun with the same batch, so they may duplicate each other's work; shuffle by a"
                 " sampler that exists before the `with`, or by the global generators within it"
             )
 
-    def _broadcast_model(self) -> None:
-        if self._group is not None:
-            self._group._model.everyone.broadcast(self._parts.list_tensors())
-            for loop in self._group._loops:
-                loop.copy_from_model(statistics=True)
+    def _share_news(self, places: Sequence[slice]) -> None:
+        own = None
+        if self._worker is not None:
+            state = self._state.model_dump(mode="json", include=set(State.model_fields))
+            own = (state, self._is_over, [(each.start, each.stop) for each in places])
+        state, self._is_over, ends = self._team.gather(own)[0]
+        if self._worker is None:
+            self._state = State.model_validate(state)
+        self._team.follow_tensors(self._parts.list_tensors([slice(*each) for each in ends]))
+
+    def _follow_model(self) -> None:
+        if self._team.loop is not None:
+            self._team.follow_tensors(self._parts.list_tensors([slice(0, len(self._parts.parameters))]))
 
     def _load_servers_model(self) -> None:
         if self._worker is not None:
-            self._parts.write(self._worker.offer.model)
-        self._broadcast_model()
+            self._parts.write(self._worker.averager.common)
+        self._follow_model()
 
     def _before_step(self, *_: Any) -> None:
         if self.is_over:
@@ -190,7 +272,7 @@ class FederatedLoop:
         if self._schedules is None:
             self._schedules = Schedules(self._optimizers, self._step == 0, self._warn)
         skipped = self._step - self._made
-        self._schedules.catch_up(self._made, skipped, (self._instruction.model_extra or {}) | self._known_pace)
+        self._schedules.catch_up(self._made, skipped, self._state.schedulers | self._known_pace)
         if skipped and not self._script_reads_steps:
             self._schedules.warn_if_set_by_hand()
             if self._settings.steps is None:
@@ -201,18 +283,31 @@ class FederatedLoop:
         if skipped and self._interrupts and self._schedules.are_exhausted():
             raise _RunEnded
 
-    def _after_step(self, *_: Any) -> None:
-        if self.is_over:
+    def _begin_update(self, boost: Boost, *_: Any) -> None:
+        """Raise an optimizer's learning rates for its step, as far as the pace wants."""
+        if not self.is_over:
+            self._writes.compare(self._made)
+            boost.apply(self._state.pace.boost, self._state.pace.stretch)
+
+    def _end_update(self, optimizer: torch.optim.Optimizer, boost: Boost, *_: Any) -> None:
+        boost.undo()
+        if self.is_over:  # the last model stays, whichever optimizer steps
             self._load_servers_model()
             return
+        if optimizer is self._optimizers[0]:
+            self._count_step()
+        self._writes.remember()
+
+    def _count_step(self) -> None:
         if not self._made:
-            self._batch = self._first_batch._compute_checksum(self._model.parameters()) % (1 << 52)
+            self._first_batch_checksum = self._first_batch._compute_checksum(self._model.parameters()) % (1 << 52)
         self._made += 1
         if self._worker is not None:
-            self._worker.finish_step()
+            self._run(self._worker.after_step())
         self._follow_worker()
 
     def _note_load(self, *_: Any) -> None:
+        self._writes.forget()
         if self._before_load is None and not self.is_over and not self._shows_average:
             self._before_load = compute_checksum(self._model.parameters())
 
@@ -244,29 +339,49 @@ class FederatedLoop:
         finally:
             self._shows_average = False
             self._parts.write(own)
-        self._broadcast_model()
+        self._follow_model()
 
-    checkpoint = averaged
+    def checkpoint(self) -> AbstractContextManager[None]:
+        """Return `averaged`, since the server keeps the state of the run."""
+        return self.averaged()
 
     def begin_batch(self) -> None:
         """See `DistributedLoop.begin_batch`."""
-        if self._group is not None:
-            self._group.begin_batch()
+        if self._team.loop is not None:
+            self._team.loop.begin_batch()
 
-    def _refuse(self, *_: Any) -> NoReturn:
+    def synchronize(self) -> None:
+        """Raise a `QuorateError`."""
+        self._refuse("synchronize")
+
+    def average_copy(self, model: nn.Module) -> None:
+        """Raise a `QuorateError`."""
+        self._refuse("average_copy")
+
+    def state_dict(self) -> dict[str, Any]:
+        """Raise a `QuorateError`."""
+        self._refuse("state_dict")
+
+    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
+        """Raise a `QuorateError`."""
+        self._refuse("load_state_dict")
+
+    def _refuse(self, name: str) -> NoReturn:
         raise QuorateError(
             "the workers of a federation don't wait for each other, and its server keeps the state of the run",
-            "leave out this call; `with loop.averaged():` loads the server's last model",
+            f"leave out `loop.{name}()`; `with loop.averaged():` loads the server's last model",
         )
-
-    synchronize = average_copy = state_dict = load_state_dict = _refuse
 
     def _finish(self) -> None:
         """Send the last steps, and load the last model."""
         self._has_left = True
         self._require_no_load()
+        for boost in self._boosts:
+            boost.undo()
+        if not self.is_over:
+            self._writes.compare(self._made, is_last=True)
         if self._worker is not None:
-            self._worker.finish()
+            self._run(self._worker.finish())
         self._follow_worker()
         if not self.is_over:
             self._warn(

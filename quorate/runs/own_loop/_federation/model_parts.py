@@ -1,4 +1,4 @@
-"""A script's model as three flat tensors in host memory: trained parameters, running statistics, and other buffers."""
+"""A script's model as three flat parts: trained parameters, running statistics, and other buffers."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
+from quorate.core._flat_views import materialize
 from quorate.core.errors import QuorateError
+from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop._outside_state import Slot, is_statistic
+from quorate.engines.own_loop.program_adapter import _is_adaptive
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
+from quorate.programs._auto.ways import HEAVY_MOMENTUM
+from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
 from quorate.runs.own_loop._federation.setup import Settings, Setup
+from quorate.training.optimizer import _get_beta1
 
 
 class ModelParts:
@@ -21,24 +27,30 @@ class ModelParts:
     def __init__(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], settings: Settings) -> None:
         self._model = model
         self._optimizers = optimizers
-        self._trained = self._find_trained()
-        if not self._trained:
+        self.trained = self._find_trained()
+        if not self.trained:
             raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
-        for name, each in self._trained.items():
+        for name, each in self.trained.items():
             if is_sharded(each) or each.is_complex() or nn.parameter.is_lazy(each):
                 raise QuorateError(
                     f"`{name}` is sharded, complex or not initialised, which a loop in a federation does not support",
                     "use DDP in place of FSDP, real parameters, and one forward pass before the `with`",
                 )
         statistics, buffers = self._find_buffers()
+        chooses = settings.program == "auto"
         self.setup = Setup(
             settings=settings,
-            dtype="float64" if any(each.dtype == torch.float64 for each in self._trained.values()) else "float32",
-            parameters=tuple((name, tuple(each.shape)) for name, each in self._trained.items()),
+            dtype="float64" if any(each.dtype == torch.float64 for each in self.trained.values()) else "float32",
+            parameters=tuple((name, tuple(each.shape)) for name, each in self.trained.items()),
             statistics=tuple((name, tuple(each.shape)) for name, each in statistics.items()),
             buffer_bytes=sum(each.nbytes for each in buffers),
             frozen=self.compute_frozen_checksum(),
+            is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
+            has_heavy_momentum=chooses and all(_get_beta1(each) >= HEAVY_MOMENTUM for each in optimizers),
         )
+        self._templates = self.setup.make_templates()
+        self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
+        """The trained parameters as one vector (d,), without a copy."""
 
     def _find_trained(self) -> dict[str, Tensor]:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
@@ -60,18 +72,29 @@ class ModelParts:
 
     def compute_frozen_checksum(self) -> int:
         """Return the checksum of the parameters that are not sent."""
-        trained = {id(each) for each in self._trained.values()}
+        trained = {id(each) for each in self.trained.values()}
         return compute_checksum(each for each in self._model.parameters() if id(each) not in trained)
 
-    def list_tensors(self) -> list[Tensor]:
-        """Return all tensors that are sent."""
+    def list_tensors(self, places: Sequence[slice]) -> list[Tensor]:
+        """Return the parameters that overlap with some slices of (d,), and all buffers that are sent."""
+        positions = sorted({piece.position for place in places for piece in self.parameters.find_pieces(place)})
         statistics, buffers = self._find_buffers()
-        return [each.data for each in (*self._trained.values(), *statistics.values(), *buffers)]
+        parameters = [self.parameters.parameters[each] for each in positions]
+        return [each.data for each in (*parameters, *statistics.values(), *buffers)]
 
     def read(self) -> dict[str, Tensor]:
-        """Return a flat copy of each part, or raise if the model no longer fits its setup."""
+        """Return a flat copy of each part in host memory."""
+        return {PARAMETERS: materialize(self.parameters, torch.device("cpu")), **self.read_extras()}
+
+    def write(self, flat: Mapping[str, Tensor]) -> None:
+        """Load all parts."""
+        self.parameters.write(slice(0, len(self.parameters)), flat[PARAMETERS])
+        self.write_extras(flat)
+
+    def read_extras(self) -> dict[str, Tensor]:
+        """Return flat copies of the running statistics and the other buffers, or raise if the model has changed."""
         statistics, buffers = self._find_buffers()
-        new = [name for name, each in self._find_trained().items() if self._trained.get(name) is not each]
+        new = [name for name, each in self._find_trained().items() if self.trained.get(name) is not each]
         if new:
             raise QuorateError(
                 f"`{new[0]}` has become trainable, but the parameters of a federation are fixed",
@@ -79,35 +102,34 @@ class ModelParts:
             )
         if sum(each.nbytes for each in buffers) != self.setup.buffer_bytes:
             raise QuorateError("a buffer of the model has changed its size", "register it with `persistent=False`")
-        flat = {name: each.new_empty(each.shape) for name, each in self.setup.make_templates().items()}
-        for tensor, piece in (*_pair(self._trained, flat["parameters"]), *_pair(statistics, flat["statistics"])):
+        flat = {name: self._templates[name].new_empty(self._templates[name].shape) for name in (STATISTICS, BUFFERS)}
+        for tensor, piece in _pair(statistics, flat[STATISTICS]):
             piece.copy_(tensor)
-        for buffer, piece in zip(buffers, flat["buffers"].split([each.nbytes for each in buffers]), strict=True):
+        for buffer, piece in zip(buffers, flat[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
             piece.copy_(buffer.detach().contiguous().view(-1).view(torch.uint8))
         return flat
 
-    def write(self, flat: Mapping[str, Tensor], anchor: Tensor | None = None) -> None:
-        """Load all parts; the parameters keep their progress since they had the values `anchor` (d,)."""
+    def write_extras(self, extras: Mapping[str, Tensor]) -> None:
+        """Load the running statistics, the other buffers, or both."""
         statistics, buffers = self._find_buffers()
-        anchors = None if anchor is None else _pair(self._trained, anchor)
-        for parameter, piece in _pair(self._trained, flat["parameters"]):
-            if anchors is not None:
-                piece = piece + (parameter.to(piece) - next(anchors)[1].to(parameter.dtype))
-            parameter.copy_(piece)
-        for buffer, piece in _pair(statistics, flat["statistics"]):
-            buffer.copy_(piece if buffer.is_floating_point() else piece.round())
-        for buffer, piece in zip(buffers, flat["buffers"].split([each.nbytes for each in buffers]), strict=True):
+        if STATISTICS in extras:
+            for buffer, piece in _pair(statistics, extras[STATISTICS]):
+                buffer.copy_(piece if buffer.is_floating_point() else piece.round())
+        if BUFFERS not in extras:
+            return
+        for buffer, piece in zip(buffers, extras[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
             values = piece.clone().view(buffer.dtype).view(buffer.shape).to(buffer.device)
             if not torch.equal(buffer, values):  # a constant may be an expanded tensor, which can't be written
                 buffer.data.copy_(values)
 
-    def compute_update(self, start: Tensor, now: Tensor) -> Tensor:
-        """Return `start` (d,), rounded as the model has held it, less `now` (d,)."""
-        update = start.clone()
-        for parameter, piece in _pair(self._trained, update):
-            if parameter.dtype != piece.dtype:
-                piece.copy_(piece.to(parameter.dtype))
-        return update.sub_(now)
+    def round_values(self, place: slice, values: Tensor) -> Tensor:
+        """Return values (n,) for a slice of the parameters, rounded as the model would hold them."""
+        pieces = self.parameters.find_pieces(place)
+        dtypes = [self.parameters.parameters[each.position].dtype for each in pieces]
+        if all(each == values.dtype for each in dtypes):
+            return values
+        parts = values.split([each.stop - each.start for each in pieces])
+        return torch.cat([part.to(dtype).to(values.dtype) for part, dtype in zip(parts, dtypes, strict=True)])
 
 
 def _pair(tensors: Mapping[str, Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

@@ -1,369 +1,208 @@
-"""The server's rounds.
-
-The fastest worker sets the pace. When it sends its update, the others are told to send what they have, and then skip
-to its step. Where f workers may lie, each such decision needs f + 1 of them.
-"""
+"""Runs the server's rounds on real connections, with the real clock and a run folder."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
-
-from pydantic import BaseModel, ValidationError
 
 from quorate.core.errors import Stopped
-from quorate.core.files import to_json
-from quorate.core.jsonl import append_line
-from quorate.core.log import Problem
-from quorate.core.messages import Message
-from quorate.engines.grpc.broadcast import Broadcast
-from quorate.engines.grpc.protocol import End, RequestState
-from quorate.engines.grpc.server_storage import ServerStore, StoredReply
-from quorate.engines.grpc.sessions import ClientSessions, SessionRules
-from quorate.exchange.aggregators import configured_f
-from quorate.federated import Request
+from quorate.core.trees import Tree
+from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.network.serialization import Blob
-from quorate.runs.own_loop._federation.members import Member, Members
-from quorate.runs.own_loop._federation.messages import (
-    CONFIGURATION,
-    DUE,
-    MODEL,
-    SCHEDULERS,
-    TIMEOUTS,
-    UPDATE,
-    Instruction,
-    Report,
-)
-from quorate.runs.own_loop._federation.outer_model import Contribution, OuterModel
+from quorate.programs._rounds.messages import Arrival, Farewell, Hello, InvalidMessage
+from quorate.programs._rounds.server import Record, Server, Summary
+from quorate.runs.own_loop._federation.connections import Connection, Connections, Event
 from quorate.runs.own_loop._federation.setup import Setup
+from quorate.runs.own_loop._federation.storage import RoundLog, Saved, StateWriter, load_run, to_worker
+from quorate.runs.own_loop._federation.wire import TIMEOUTS, Rejected
 
-_TICK = 0.05  # seconds between two looks at uploads and deadlines
-_SHORTEST_GRACE = 1.0  # seconds that a round waits for the updates that it has called for; or half its duration
-_PATIENCE = 10.0  # seconds until slow workers are called, if a fixed `overlap` asks for a repeatable result
-_RETURN_SECONDS = 5.0  # for running workers to find a server that has just started
+_LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
 _REMIND_SECONDS = 60.0
-_OLDEST_UPDATE = 16  # rounds
-_REMEMBERED = 1000  # checksums of generators, samplers and batches
-
-
-class Record(BaseModel):
-    """The state of a run besides its tensors.
-
-    Args:
-        training: A random number that tells this training's models from those of others.
-        workers: The numbers of those that were connected at the end of the last round.
-        pace: The pace of the workers' schedulers.
-        checksums: Those of generators, samplers and first batches, each with the first process that had it.
-    """
-
-    setup: Setup
-    training: int
-    step: int
-    seconds: float = 0.0
-    is_over: bool = False
-    workers: list[int] = []
-    pace: dict[str, float] = {}
-    checksums: dict[str, int] = {}
+_SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
 
 
 class Rounds:
-    """Runs the rounds on the event loop; decoding and the outer step take a thread."""
-
-    record: Record
-    model: OuterModel
+    """Passes the events of the connections to a `Server`, and observes it."""
 
     def __init__(self, where: Path, store: ServerStore, identity: ServerIdentity, log: Callable[[str], None]) -> None:
-        self.rules = SessionRules(store.run, CONFIGURATION, self._make_limits, TIMEOUTS, log)
-        self.sessions = ClientSessions(len(identity.registry.clients), self.rules, store.reply_path)
-        self.members = Members(self.sessions, identity, self._record_event)
+        self.log = log
         self.stopped: Stopped | None = None
-        self._where = where
-        self._store = store
-        self._log = log
+        self.saved = load_run(store)
+        """The newest state, whether it is on the disk or not."""
+        self.connections = Connections(identity, self.saved and self.saved.setup, log)
         self._started = time.monotonic()
+        self._clock_start: float | None = None  # at which the run's clock would have begun without any downtime
+        self._server: Server | None = None
+        self._setup: Setup | None = None
+        self._joined: dict[int, Connection] = {}
+        self._left: dict[int, float] = {}
+        self._names: dict[int, str] = {}
+        self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
+        self._writer = StateWriter(store)
+        self._round_log = RoundLog(where, log)
         self._reminder = ("", 0.0)
-        self._contributions: dict[int, Contribution] = {}
-        self._blobs: dict[int, Blob] = {}
-        self._grace = _SHORTEST_GRACE
-        self._count_liars = cache(lambda size: configured_f(self.record.setup.settings.build_aggregator(size)))
-        saved = store.checkpoint()
-        if saved is not None:
-            self.record = Record.model_validate(saved.facts)
-            self.record.setup.settings.require_valid()
-            self.model = OuterModel(self.record.setup, saved.state, saved.round)
-            self.members.setup = self.record.setup
-            self.members.has_begun = True
-            log(f"the run has done {saved.round} rounds and {self.record.step} steps")
+        self._handling: asyncio.Future[None] | None = None
+        self._is_intact = True  # a round that fails may have changed a part of the model
+        self._is_small = False
+        if self.saved is not None:
+            self._start_server(self.saved.setup, (self.saved.record, self.saved.state))
+            log(f"the run has done {self.saved.record.version} rounds and {self.saved.record.step} steps")
 
     async def train(self) -> None:
         """Run all rounds that are left, or raise `Stopped`."""
-        if not self.members.has_begun:
-            await self._begin()
-        while not self.record.is_over:
-            began = time.monotonic()
-            await self._collect_updates()
-            await self._finish_round(began)
+        while self.saved is None or not self.saved.record.is_over:
+            await self._take_turn()
 
     async def deliver_last_model(self) -> None:
         """Send all workers the last model; one that has been away for `reconnect_grace` seconds is given up."""
-        for number in self.members.known:
-            self.sessions.drop_request(number, "the training has ended")
-        while any(map(self._lacks_last_model, range(len(self.sessions.clients)))):
-            await self._send_models()
-            await self._wait()
+        while not self.connections.is_empty or self.connections.events or self._expects_worker():
+            await self._take_turn()
 
-    def _lacks_last_model(self, number: int) -> bool:
-        session = self.sessions.clients[number]
-        if session.stream is not None:
-            return True
-        member = self.members.known.get(number)
-        is_expected = number in self.record.workers if member is None else not member.has_last_model
-        return is_expected and time.monotonic() < session.disconnected_at + TIMEOUTS.reconnect_grace
+    async def close(self) -> None:
+        """Wait for the thread, and store the newest state."""
+        if self._handling is not None and not self._handling.done():
+            await asyncio.wait([self._handling])
+            self._is_intact = self._handling.exception() is None
+        try:
+            if self.saved is not None and self._is_intact:
+                self._writer.store(self.saved)
+        finally:
+            self._writer.close()
 
-    async def _wait(self) -> None:
-        """Wait a moment for an event, and process all that have happened."""
-        timer = asyncio.get_running_loop().call_later(_TICK, self.sessions.changed.set)
-        await self.sessions.changed.wait()
-        timer.cancel()
-        self.sessions.changed.clear()
+    def _expects_worker(self) -> bool:
+        assert self._server is not None
+        since = time.monotonic() - TIMEOUTS.reconnect_grace
+        workers = {*self._server.record.workers, *self._left}
+        return any(
+            self._server.lacks_last_model(each) and self._left.get(each, self._started) > since for each in workers
+        )
+
+    async def _take_turn(self) -> None:
+        """Wait for an event or a deadline, and handle all that has happened."""
+        connections = self.connections
+        pause = _LONGEST_PAUSE
+        if self._server is not None:
+            pause = min(pause, self._server.find_pause(time.monotonic()))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause):
+                await connections.changed.wait()
+        connections.changed.clear()
         if self.stopped is not None:
             raise self.stopped
-        self.members.refresh()
-        while self.sessions.replies:
-            reply = self.sessions.replies.popleft()
-            if isinstance(reply, StoredReply):
-                await self._receive(reply)
+        events = [connections.events.popleft() for _ in range(len(connections.events))]
+        # Packets that arrive meanwhile wait for the next turn, so no deadline may pass for them in this one.
+        await self._run(partial(self._handle, events, time.monotonic()))
+        for event in events:
+            event.connection.events -= 1
+        while self._actions:
+            self._actions.pop(0)()
+        if self.saved is None and connections.is_empty and not connections.events:
+            connections.setup = None  # the next worker decides anew
 
-    async def _begin(self) -> None:
-        """Get the first model from the worker that has the newest, or else the lowest number."""
-        while not self.members.has_begun:
-            present = self.members.present
-            if self.members.setup is not None and present and not self.sessions.expects_reply():
-                first = max((present[each] for each in sorted(present)), key=lambda each: each.version)
-                missing = self.members.setup.settings.workers - len(present)
-                if first.version < 0 and missing > 0:
-                    self._remind(f"the run begins when {missing} more of its `workers` have joined")
-                elif first.version < 0 or time.monotonic() > self._started + _RETURN_SECONDS:
-                    self._send(first, MODEL, Blob({}, TIMEOUTS.chunk), 0)
-            await self._wait()
-        await asyncio.to_thread(self._commit)
-
-    def _adopt_model(self, member: Member, reply: StoredReply) -> str | None:
-        """Begin the run with a worker's model, or return why that is not possible."""
-        setup = self.members.setup
-        tensors = {spec.name: reply.message(spec.name)[0] for spec in reply.specs}
-        if setup is None or self.members.has_begun:
-            return None
-        if tensors.keys() != setup.make_templates().keys() or not tensors["parameters"].isfinite().all():
-            return "its model is incomplete or not finite"
-        own = member.introduction
-        self.model = OuterModel(setup, {"model": tensors}, max(0, own.version))
-        self.record = Record(setup=setup, training=own.training or secrets.randbits(52) + 1, step=own.step)
-        self.members.has_begun = True
-        self._log(f"the run begins with the model of `{member.session.name}`; {setup.settings}")
-        if own.step:
-            self._log(Problem(f"that model has step {own.step}; the outer optimizer's state was lost, and is reset"))
-        return None
-
-    async def _collect_updates(self) -> None:
-        """Wait until the round can end."""
-        settings = self.record.setup.settings
-        needed = settings.count_needed_updates()
-        patience = 0.0 if settings.overlap is None else _PATIENCE
-        began = time.monotonic()
-        call_at = end_at = float("inf")
-        while True:
-            await self._send_models()
-            await self._wait()
-            now = time.monotonic()
-            missing = [each for number, each in self.members.present.items() if number not in self._contributions]
-            size = len(missing) + len(self._contributions)
-            arrived = sum(self._ends_round(each.reply.numbers) for each in self._contributions.values())
-            uploads = [each.session.reply for each in missing if each.session.reply is not None]
-            arriving = sum(self._ends_round(each.header.numbers) for each in uploads)
-            if arrived + arriving > self._count_liars(size):
-                call_at = min(call_at, now + patience)
-            if arrived > self._count_liars(size) and end_at == float("inf"):
-                self._grace = max(_SHORTEST_GRACE, (now - began) / 2)
-                end_at = max(now, call_at) + self._grace
-            if now >= call_at:
-                self._call_for_updates(missing)
-            if size < needed:
-                self._remind(f"step {self.record.step}: waiting for workers; a round needs {needed}, and has {size}")
-            if len(self._contributions) < needed or self._expects_returns():
-                continue
-            is_due = end_at < float("inf") and not any(each.is_punctual for each in missing)
-            if not missing or is_due or now > end_at:
-                self._call_for_updates(missing)
-                return
-
-    def _expects_returns(self) -> bool:
-        """Return whether workers may still be looking for this server after its restart."""
-        is_new = time.monotonic() < self._started + _RETURN_SECONDS
-        return is_new and any(each not in self.members.known for each in self.record.workers)
-
-    def _ends_round(self, numbers: Mapping[str, float]) -> bool:
-        """Return whether a reply comes from a worker that has made all steps of this round."""
-        settings = self.record.setup.settings
-        if settings.steps is None and numbers.get("is_done"):
-            return True
-        return numbers.get("step", 0) >= settings.find_next_boundary(self.record.step)
-
-    def _call_for_updates(self, members: Sequence[Member]) -> None:
-        for member in members:
-            session = member.session
-            if member.called_at is None and session.stream is not None and session.request is not None:
-                member.called_at = time.monotonic()
-                session.stream.send(RequestState(id=session.request.id, state="open", why=DUE))
-
-    async def _finish_round(self, began: float) -> None:
-        """Update the model, and write it to the disk before any worker sees it."""
-        record = self.record
-        settings = record.setup.settings
-        used = [self._contributions[number] for number in sorted(self._contributions)]
-        reports = [each.report for each in used]
-        late = [each for number, each in self.members.present.items() if number not in self._contributions]
-        for member in late:
-            member.is_punctual = False
-        liars = self._count_liars(len(used))
-        reached = sorted((each.report.step for each in used), reverse=True)[liars]
-        step = min(max(reached, record.step), settings.find_next_boundary(record.step))
-        is_whole_period = step > record.step and step % settings.period == 0
-        await asyncio.to_thread(self.model.update, used, is_whole_period)
-        done = sum(each.is_done for each in reports)
-        record.is_over = step == settings.steps or (done > liars and (settings.steps is None or not is_whole_period))
-        record.step = step
-        record.seconds += time.monotonic() - began
-        record.workers = sorted(self.members.present)
-        record.pace |= _find_median_pace(used, liars)
-        await asyncio.to_thread(self._commit)
-        self._log_round(used, late)
-        for each in used:
-            self.sessions.clients[each.reply.client].rounds += 1
-            each.reply.path.unlink(missing_ok=True)
-        self._contributions.clear()
-        self._blobs.clear()
-
-    def _commit(self) -> None:
-        self._store.commit(self.model.version, self.model.get_state(), (), self.record.model_dump(mode="json"))
-        self._store.flush()
-
-    async def _send_models(self) -> None:
-        """Send the model to each worker that has neither a request nor an update in this round."""
-        record = self.record
-        for number, member in sorted(self.members.present.items()):
-            if member.session.request is not None or number in self._contributions or member.has_last_model:
-                continue
-            own = member.introduction
-            version = member.version
-            if own.checksum == self.model.checksum:
-                version = self.model.version
-            if version not in self._blobs:
-                self._blobs[version] = Blob(self.model.select_messages(version), TIMEOUTS.chunk)
-                await asyncio.to_thread(getattr, self._blobs[version], "chunks")  # which hashes them
-            self._note_checksum(member, "generator", own.generator)
-            self._note_checksum(member, "samplers", own.samplers)
-            numbers = record.pace | {f"same_{name}": each for name, each in member.repeats.items()}
-            numbers |= {"training": record.training, "step": record.step, "is_last": record.is_over}
-            self._send(
-                member, UPDATE, self._blobs[version], self.model.version, checksum=self.model.checksum, **numbers
-            )
-
-    def _send(self, member: Member, kind: str, blob: Blob, version: int, **numbers: Any) -> None:
-        instruction = Instruction(process=member.introduction.process, nonce=secrets.randbits(52), **numbers)
-        request = Request(version, {}, instruction.to_numbers(), kind)
-        member.called_at = None
-        self.sessions.send_request(member.session.number, Broadcast.from_request(request, blob))
-
-    def _note_checksum(self, member: Member, name: str, checksum: int) -> None:
-        """Find out once whether another process has begun with the same generator, samplers or batch."""
-        if checksum and name not in member.repeats:
-            process = member.introduction.process
-            seen = self.record.checksums
-            member.repeats[name] = seen.setdefault(f"{name} {checksum}", process) != process
-            if len(seen) > _REMEMBERED:
-                seen.popitem()
-
-    def _make_limits(self, kind: str) -> Mapping[str, Message]:
-        """Return the largest tensors of a reply."""
-        setup = self.members.setup
-        if setup is None:
-            return {}
-        limits: dict[str, Message] = {name: (each,) for name, each in setup.make_templates().items()}
-        if kind == UPDATE:
-            uplink, _ = setup.settings.build_exchanges(setup.make_layout())
-            limits[UPDATE] = uplink.emits(*limits.pop("parameters"))
-        return limits
-
-    async def _receive(self, reply: StoredReply) -> None:
-        """Accept or refuse a reply."""
-        member = self.members.known[reply.client]
-        if reply.kind == MODEL:
-            problem = self._adopt_model(member, reply)
+    async def _run(self, handle: Callable[[], None]) -> None:
+        """Call a function, in a thread if it may take long enough to hold up the connections."""
+        self._is_intact = False
+        if self._is_small:
+            handle()
         else:
-            problem = await self._add_update(member, reply)
-        if problem is None:
-            self.sessions.notify_accepted(reply)
+            self._handling = asyncio.get_running_loop().run_in_executor(None, handle)
+            await asyncio.shield(self._handling)
+        self._is_intact = True
+
+    # In the thread.
+
+    def _start_server(self, setup: Setup, saved: tuple[Record, Tree] | None = None) -> None:
+        self._setup = setup
+        self._is_small = setup.count_bytes() < _SMALL
+        self._method = setup.make_method()
+        self._server = Server(self._method, self, self._started, secrets.randbits(52) + 1, saved)
+
+    def _handle(self, events: Sequence[Event], now: float) -> None:
+        for connection, content in events:
+            worker = to_worker(connection.peer.number)
+            if isinstance(content, Hello):
+                self._join(worker, connection, content)
+            elif self._joined.get(worker) is connection:
+                self._handle_event(worker, connection, content)
+        if self._server is not None:
+            for worker, packet in self._server.advance(now):
+                self._actions.append(partial(self._joined[worker].packets.put_nowait, packet))
+
+    def _join(self, worker: int, connection: Connection, hello: Hello) -> None:
+        if connection.setup is not self._setup:
+            self._start_server(connection.setup)
+        assert self._server is not None
+        if worker in self._joined:
+            self._leave(worker)
+        self._joined[worker] = connection
+        self._names[worker] = connection.peer.name
+        self._server.join(worker, hello)
+        self._add_event("joined", worker)
+
+    def _leave(self, worker: int) -> None:
+        assert self._server is not None
+        del self._joined[worker]
+        self._left[worker] = time.monotonic()
+        self._server.leave(worker)
+        if not self._server.has_model or self._server.lacks_last_model(worker):
+            self._add_event("left", worker)
+
+    def _handle_event(self, worker: int, connection: Connection, content: object) -> None:
+        assert self._server is not None
+        if content is None:
+            self._leave(worker)
+        elif not isinstance(content, Arrival):
+            self._server.announce(worker, content)  # type: ignore[arg-type]
         else:
-            self.sessions.notify_refused(reply, problem, violation=True)
-        if member.has_last_model and member.session.stream is not None:
-            member.session.stream.send(End(measures={}))
-        if reply.client not in self._contributions:
-            reply.path.unlink(missing_ok=True)
+            try:
+                self._server.receive(worker, content)
+            except InvalidMessage as error:
+                self.note_violation(worker, error.problem)
+                self._leave(worker)
+                rejected = Rejected(why=f"it has sent {error.problem}"[:500], is_final=False)
+                self._actions.append(partial(connection.close, rejected))
+            if isinstance(content.packet.header, Farewell):
+                self._actions.append(connection.close)
 
-    async def _add_update(self, member: Member, reply: StoredReply) -> str | None:
-        """Keep a worker's update for this round, or return why it is invalid."""
-        try:
-            contribution = Contribution(reply, Report.model_validate(reply.numbers))
-        except ValidationError:
-            return "its numbers are out of range"
-        member.version = contribution.report.version
-        member.has_last_model = self.record.is_over and member.version == self.model.version
-        if self.record.is_over or not contribution.has(UPDATE):
-            return None
-        self._note_checksum(member, "batch", contribution.report.batch)
-        age = self.model.version - reply.round
-        member.is_punctual = not age or time.monotonic() - (member.called_at or 0.0) < self._grace
-        if age > _OLDEST_UPDATE:
-            self._log(Problem(f"the update of `{member.session.name}` is {age} rounds late, and is not used"))
-            return None
-        problem = await asyncio.to_thread(self.model.find_problem, reply)
-        if problem is None:
-            self._contributions[reply.client] = contribution
-        return problem
+    def _add_event(self, event: str, worker: int) -> None:
+        step = 0 if self.saved is None else self.saved.record.step
+        self._round_log.add_event(step, event, self.name(worker), len(self._joined))
 
-    def _log_round(self, used: Sequence[Contribution], late: Sequence[Member]) -> None:
-        steps = {self.sessions.clients[each.reply.client].name: each.report.steps for each in used}
-        line = {"round": self.model.version, "step": self.record.step, "clock_seconds": self.record.seconds}
-        append_line(self._where / "metrics.jsonl", to_json(line | {"worker_steps": steps}), drop_torn=True)
-        parts = [f"{count} steps of `{name}`" for name, count in steps.items()]
-        parts += [f"`{each.session.name}` is late" for each in late]
-        self._log(f"round {self.model.version}, step {self.record.step}: {', '.join(parts)}")
+    # As the server's observer, in the thread.
 
-    def _record_event(self, event: str, name: str) -> None:
-        step = self.record.step if self.members.has_begun else 0
-        append_line(self._where / "events.jsonl", to_json({"step": step, event: name}), drop_torn=True)
-        self._log(f"step {step}: `{name}` has {event}; workers now: {len(self.members.present)}")
+    def name(self, worker: int) -> str:
+        """Return the name of a worker's invitation."""
+        return self._names[worker]
 
-    def _remind(self, text: str) -> None:
+    def note_waiting(self, text: str) -> None:
         """Log why the run waits, but the same reason only once a minute."""
         if text != self._reminder[0] or time.monotonic() > self._reminder[1] + _REMIND_SECONDS:
             self._reminder = (text, time.monotonic())
-            self._log(text)
+            self.log(text)
 
+    def note_violation(self, worker: int, problem: str) -> None:
+        """Count a violation of the worker's invitation."""
+        self._actions.append(partial(self.connections.count_violation, self._joined[worker].peer, problem))
 
-def _find_median_pace(used: Sequence[Contribution], liars: int) -> dict[str, float]:
-    """Return the median of each number that enough workers report about their schedulers."""
-    pace = {}
-    for name in (f"{kind} {number}" for kind in ("rate", "origin") for number in range(SCHEDULERS)):
-        values = [each.reply.numbers[name] for each in used if 0 <= each.reply.numbers.get(name, -1) < 1 << 53]
-        if len(values) > 2 * liars:
-            pace[name] = statistics.median_low(values)
-    return pace
+    def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
+        """Store the state if that is due, and record the round."""
+        assert self._setup is not None
+        if self._clock_start is None:
+            self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
+        if self.saved is None:
+            self.log(f"its settings: {self._setup.settings.describe()}")
+        self.saved = Saved(self._setup, record, state, time.monotonic() - self._clock_start)
+        if record.is_over:
+            self._writer.store(self.saved)
+        else:
+            self._writer.store_if_due(self.saved, self._method.streams)
+        if summary is not None:
+            for worker in summary.steps.keys() & self._joined.keys():
+                self._joined[worker].peer.rounds += 1
+            steps = {self.name(worker): count for worker, count in summary.steps.items()}
+            self._round_log.add(self.saved, steps, [self.name(each) for each in summary.late], self._method.streams)

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from quorate.engines.own_loop.wrappers import _INNER_OPTIMIZERS, _find_instances
-from quorate.runs.own_loop._federation.messages import SCHEDULERS
+from quorate.programs._rounds.scripts import SCHEDULERS
 
 
 def _find_schedulers(optimizers: Sequence[Optimizer]) -> list[Any]:

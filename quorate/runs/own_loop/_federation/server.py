@@ -13,19 +13,20 @@ from typing import Any
 from quorate.core.errors import RunError, Stopped
 from quorate.core.files import quote_path, write_json
 from quorate.core.tensor_files import write_tensors
+from quorate.core.trees import branch, leaf
 from quorate.core.version import VERSION
 from quorate.engines.grpc.control_plane import ControlHandlers, Status
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.engines.grpc.servicer import Servicer
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log
-from quorate.runs.federation.operators import ENGINE, Ports, _disconnect_revoked, control_port, listening_log
-from quorate.runs.own_loop._federation.messages import TIMEOUTS
+from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log
 from quorate.runs.own_loop._federation.rounds import Rounds
+from quorate.runs.own_loop._federation.storage import Saved
+from quorate.runs.own_loop._federation.wire import TIMEOUTS
 
 _LATER_WORKERS = 16  # that the port has room for, besides those that are invited at the start
 
@@ -44,7 +45,7 @@ def serve(identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> dict
     with run_folder.lock_folder(where), closing(ServerStore(where / "federation")) as store:
         run_folder.update(where, {"id": store.run, "status": "running", "error": None})
         try:
-            run_until_signal(_serve(Rounds(where, store, identity, log), identity, where, ports, log))
+            run_until_signal(_serve(store, identity, where, ports, log))
         except (Stopped, KeyboardInterrupt) as error:
             if not run_folder.is_over(where):
                 run_folder.record_stopped(where, error)
@@ -62,55 +63,56 @@ def _create_folder(where: Path) -> None:
     write_json(where / "run.json", facts | dict.fromkeys(("recipe", "recipe_folder", "data", "result")))
 
 
-async def _serve(rounds: Rounds, identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> None:
+async def _serve(store: ServerStore, identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> None:
     def stop() -> None:
         rounds.stopped = Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}")
 
-    sessions = rounds.sessions
+    rounds = Rounds(where, store, identity, log)
+    connections = rounds.connections
     address, _ = ports.resolve_addresses(identity)
-    servicer = Servicer(sessions, identity, rounds.rules)
-    size = len(sessions.clients) + _LATER_WORKERS
-    handlers = ControlHandlers(partial(_describe_status, rounds), stop)
+    size = len(identity.registry.clients) + _LATER_WORKERS
+    handlers = ControlHandlers(partial(_describe_status, rounds, store.run), stop)
     async with (
-        listening(servicer.serve, size, identity, TIMEOUTS, address, rounds.members.answer) as port,
-        control_port(where, identity, ports, handlers, partial(_disconnect_revoked, sessions, identity), log),
+        listening(connections.serve, size, identity, TIMEOUTS, address, connections.refuse_question) as port,
+        control_port(where, identity, ports, handlers, connections.disconnect_revoked, log),
     ):
         listening_log(identity, address, log)(port)
-        timeouts = start_task(sessions.enforce_timeouts(), "client timeouts", log)
+        timeouts = start_task(connections.disconnect_silent(), "client timeouts", log)
         try:
             await rounds.train()
-            await asyncio.to_thread(_write_result, rounds, where)
+            assert rounds.saved is not None
+            await asyncio.to_thread(_write_result, rounds.saved, where)
             log(f"the training has ended; absent workers have {TIMEOUTS.reconnect_grace:g} seconds to get the model")
             await rounds.deliver_last_model()
         finally:
             timeouts.cancel()
+            await rounds.close()
 
 
-def _describe_status(rounds: Rounds) -> Status:
-    clients = rounds.sessions.status()
+def _describe_status(rounds: Rounds, run: str) -> Status:
+    clients = rounds.connections.describe()
     state = "running" if rounds.stopped is None else "stopping"
-    if not rounds.members.has_begun:
-        return Status(rounds.rules.run, state, 0, None, 0.0, None, None, clients)
-    record = rounds.record
-    settings = record.setup.settings
+    if rounds.saved is None:
+        return Status(run, state, 0, None, 0.0, None, None, clients)
+    setup, record, _, seconds = rounds.saved
+    steps = setup.settings.steps
     total = None
     seconds_left = None
-    if settings.steps is not None and record.step:
-        total = rounds.model.version + math.ceil((settings.steps - record.step) / settings.period)
-        seconds_left = record.seconds * (settings.steps / record.step - 1)
+    if steps is not None and record.step:
+        total = record.version + math.ceil((steps - record.step) / record.pace.period)
+        seconds_left = seconds * (steps / record.step - 1)
     if record.is_over:
         state = "over"
-    return Status(rounds.rules.run, state, rounds.model.version, total, record.seconds, seconds_left, None, clients)
+    return Status(run, state, record.version, total, seconds, seconds_left, None, clients)
 
 
-def _write_result(rounds: Rounds, where: Path) -> None:
-    record = rounds.record
-    tensors = rounds.model.tensors
-    write_tensors(where / run_folder.parameters_name(0), record.setup.split_by_name(tensors))
+def _write_result(saved: Saved, where: Path) -> None:
+    tensors = {name: leaf(branch(saved.state, "model"), name) for name in saved.setup.make_templates()}
+    write_tensors(where / run_folder.parameters_name(0), saved.setup.split_by_name(tensors))
     result = {
-        "steps": record.step,
-        "rounds": rounds.model.version,
-        "clock_seconds": record.seconds,
+        "steps": saved.record.step,
+        "rounds": saved.record.version,
+        "clock_seconds": saved.seconds,
         "parameters_sha256": run_folder.sha256(tensors["parameters"]),
         "run": str(where),
     }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -15,11 +16,22 @@ from torch import Tensor
 from quorate.core import registry
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.layout import Layout
-from quorate.core.prng import Rand, StepContext
+from quorate.core.prng import Rand
 from quorate.engines.own_loop.overlap import bucket_layout
-from quorate.exchange.aggregators import Aggregator, configured_f, is_robust, max_byzantine, trusted_argument
+from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.network.frames import Count
+from quorate.programs._local_steps.change_buckets import require_suitable_codec
+from quorate.programs._local_steps.merges import MergeName
+from quorate.programs._rounds.method import (
+    RULES,
+    Method,
+    Weighting,
+    choose_streamed_codec,
+    complete_settings,
+    count_needed_updates,
+    make_pace,
+)
 from quorate.runs.own_loop.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.runs.recipe import builders
 from quorate.training.outer_optimizers import OuterOptimizer
@@ -28,7 +40,7 @@ _Positive = Annotated[int, Field(ge=1, lt=1 << 53, strict=True)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
-_MOST_WORKERS = 4096
+_OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
 class Settings(BaseModel):
@@ -36,8 +48,14 @@ class Settings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
+    program: Literal["auto", "streaming_sgd", "local_sgd", "diloco"] = "diloco"
     steps: _Positive | None = None
     period: _Positive = 50
+    fragments: _Positive = 1
+    lookahead: Annotated[float, Field(ge=0)] = 0.0
+    merge: MergeName = "keep_progress"
+    keep: Annotated[float, Field(ge=0, le=1)] = 0.5
+    weighting: Weighting = "samples"
     workers: _Positive = 1
     overlap: Count | None = None
     codec: _Table | list[_Table] = "int8"
@@ -54,43 +72,70 @@ class Settings(BaseModel):
         if isinstance(program, Mapping):
             values = {**program, **values}
             program = values.pop("name", None)
-        if program != "diloco":
+        if not isinstance(program, str) or program not in RULES:
+            names = ", ".join(f'"{each}"' for each in RULES)
             raise RecipeError(
-                f'the loops of a federation train by "diloco", not by {program!r}',
-                'name "diloco" as the program; with `outer_optimizer="sgd"`, it averages as "local_sgd" does',
+                f"the workers of a federation don't wait for each other, so they can't run {program!r}",
+                f'name one of {names} as the program, as in `quorate.distributed(model, optimizer, "auto", ...)`',
             )
         if codec is not None:
             values["codec"] = codec
         for name, value in values.items():
-            if name not in cls.model_fields:
+            if name not in cls.model_fields or name == "program":
                 raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, cls.model_fields))
             if name in _COMPONENTS and value is not None and not _is_table(value):
                 raise RecipeError(f"`{name}` is an object, which the server can't build", "give its name or its table")
+        if "outer_optimizer" in values and program != "diloco":
+            raise RecipeError(f'"{program}" has no setting `outer_optimizer`', 'leave it out, or use "diloco"')
         try:
-            settings = cls(**values)
+            settings = cls.model_validate({**values, "program": program})
         except ValidationError as error:
             first = error.errors()[0]
             raise RecipeError(f"`{first['loc'][0]}` is {first['input']!r}", first["msg"].lower()) from None
+        own = complete_settings(program, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
+        settings = settings.model_copy(update=own)
+        if settings.streams and "codec" not in values:
+            settings._require_built_in()
+            settings = settings.model_copy(update={"codec": choose_streamed_codec(settings.build_aggregator(1))})
         settings.require_valid()
         return settings
 
+    @property
+    def streams(self) -> bool:
+        """Whether the rule is that of `streaming_sgd`."""
+        return "period" not in RULES[self.program]
+
+    def describe(self) -> str:
+        """Return the program and the settings that it uses, in words."""
+        own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
+        others = self.model_dump(exclude={"program", "period", "fragments", "codec"}, exclude_defaults=True)
+        own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
+        return ", ".join([self.program, *own])
+
     def require_valid(self) -> None:
         """Raise a `RecipeError` unless all components are built in, and work with a server."""
+        self._require_built_in()
+        make_pace(self.program, dict(self))
+        for exchange in self.build_exchanges(None):
+            if exchange.runs_own_collective:
+                raise RecipeError(f"{exchange.codec} needs connections between all workers", 'codec="int4"')
+            if self.streams:
+                require_suitable_codec(exchange)
+        aggregator = self.build_aggregator(1)
+        if trusted_argument(aggregator) is not None:
+            raise RecipeError("this aggregator trusts one worker, which may leave", 'aggregator="multi_krum"')
+        if is_robust(aggregator) and self.weighting != "samples":
+            raise RecipeError("a robust aggregator takes no weights, since workers could lie", "leave out `weighting`")
+        self.build_outer_optimizer()
+        count_needed_updates(aggregator)
+
+    def _require_built_in(self) -> None:
         for kind in _COMPONENTS:
             for table in _to_tables(getattr(self, kind) or []):
                 if any(":" in str(each) for each in table.values()):
                     raise RecipeError(
                         f"`{kind}` names a file, but the server runs no user's code", "use a built-in one"
                     )
-        if self.overlap is not None and self.overlap >= self.period:
-            raise RecipeError(f"`overlap` is {self.overlap}, but must be below `period`, {self.period}", "leave it out")
-        for exchange in self.build_exchanges(None):
-            if exchange.runs_own_collective:
-                raise RecipeError(f"{exchange.codec} needs connections between all workers", 'codec="int4"')
-        if trusted_argument(self.build_aggregator(1)) is not None:
-            raise RecipeError("this aggregator trusts one worker, which may leave", 'aggregator="multi_krum"')
-        self.build_outer_optimizer()
-        self.count_needed_updates()
 
     def build_exchanges(self, layout: Layout | None) -> tuple[Exchange, Exchange]:
         """Return the exchanges that encode the workers' updates, and the server's changes."""
@@ -98,9 +143,11 @@ class Settings(BaseModel):
         downlink = replace(uplink, codec=_build_codec("codec", self.downlink or self.codec))
         return uplink.laid_out(layout), downlink.laid_out(layout)
 
-    def build_outer_optimizer(self) -> OuterOptimizer:
-        """Return the server's optimizer."""
-        table = {"name": "momentum"} | _to_table(self.outer_optimizer)
+    def build_outer_optimizer(self) -> OuterOptimizer | None:
+        """Return the server's optimizer; None for the rule of `streaming_sgd`."""
+        if self.streams:
+            return None
+        table = {"name": "momentum"} | _to_table(self.outer_optimizer if self.program == "diloco" else "sgd")
         optimizer: OuterOptimizer = _build_part("outer_optimizer", table)
         return optimizer
 
@@ -113,24 +160,6 @@ class Settings(BaseModel):
         tables = {"aggregator": table, "pre_aggregator": _to_tables(self.pre_aggregator)}
         return builders.build_aggregator(tables, Path.cwd())
 
-    def count_needed_updates(self) -> int:
-        """Return the fewest updates with which the aggregator keeps its promise."""
-        aggregator = self.build_aggregator(1)
-        for count in range(1, _MOST_WORKERS):
-            if max_byzantine(aggregator, count) >= configured_f(aggregator):
-                return count
-        raise RecipeError(f"the aggregator would need over {_MOST_WORKERS} workers", "a smaller `f`")
-
-    def find_next_boundary(self, step: int) -> int:
-        """Return the step at which the round ends that begins after `step`."""
-        boundary = (step // self.period + 1) * self.period
-        return min(boundary, self.steps or boundary)
-
-    def make_context(self, version: int, worker: int | None = None) -> StepContext:
-        """Return the context in which a worker, or else the server, encodes its change of a version of the model."""
-        rank = 0 if worker is None else worker + 1
-        return StepContext(version, rank, rank + 1, Rand(self.seed))
-
 
 class Setup(BaseModel):
     """A worker's description of its training.
@@ -140,6 +169,8 @@ class Setup(BaseModel):
         statistics: Those of the running statistics.
         buffer_bytes: The size of all other buffers of the model's `state_dict`.
         frozen: A checksum of the parameters that are not trained, which are never sent.
+        is_adaptive: For "auto", whether the optimizers divide by the size of past gradients, as Adam does.
+        has_heavy_momentum: For "auto", whether they are Adam with a momentum that a lookahead damps.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -150,6 +181,31 @@ class Setup(BaseModel):
     statistics: _Shapes
     buffer_bytes: Count
     frozen: int
+    is_adaptive: bool = False
+    has_heavy_momentum: bool = False
+
+    def make_method(self) -> Method:
+        """Return the rule for the rounds, with its components."""
+        settings = self.settings
+        layout = self.make_layout()
+        uplink, downlink = settings.build_exchanges(layout)
+        return Method(
+            layout=layout,
+            templates=self.make_templates(),
+            uplink=uplink,
+            downlink=downlink,
+            build_aggregator=cache(settings.build_aggregator),
+            rand=Rand(settings.seed),
+            pace=make_pace(settings.program, dict(settings)),
+            outer_optimizer=settings.build_outer_optimizer(),
+            is_adaptive=self.is_adaptive,
+            lookahead=float(self.has_heavy_momentum),
+            **settings.model_dump(include={"steps", "workers", "overlap", "merge", "keep", "weighting"}),
+        )
+
+    def count_bytes(self) -> int:
+        """Return the size of the whole model."""
+        return sum(each.nbytes for each in self.make_templates().values())
 
     def make_layout(self, part: str = "parameters") -> Layout:
         """Return the layout of the "parameters" or the "statistics"."""
@@ -182,6 +238,8 @@ class Setup(BaseModel):
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
             if ours != theirs:
                 return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
+        if (other.is_adaptive, other.has_heavy_momentum) != (self.is_adaptive, self.has_heavy_momentum):
+            return "it has another kind of optimizer, for which `auto` would choose other local steps"
         return None
 
 

@@ -46,21 +46,21 @@ class Module(lightning.LightningModule):
         return [self.adam], [{"scheduler": self.schedule, "interval": "step"}]
 
 
-def fit_lightning(module, data, shuffle, **settings):
-    strategy = QuorateStrategy("diloco", **settings)
+def fit_lightning(module, data, shuffle, program="diloco", **settings):
+    strategy = QuorateStrategy(program, **settings)
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = lightning.Trainer(max_epochs=1, devices=1, strategy=strategy, use_distributed_sampler=shuffle, **quiet)
     trainer.fit(module, DataLoader(data, 16, shuffle=shuffle))
 
 
-def fit_trainer(module, data, shuffle, **settings):
+def fit_trainer(module, data, shuffle, program="diloco", **settings):
     quiet = {"use_cpu": True, "report_to": [], "disable_tqdm": True}
     arguments = TrainingArguments("out", num_train_epochs=1, per_device_train_batch_size=16, max_grad_norm=0, **quiet)
     rows = [{"x": each} for each in data]
     trainer = Trainer(module, arguments, train_dataset=rows, optimizers=(module.adam, module.schedule))
     if not shuffle:
         trainer._get_train_sampler = lambda *_: SequentialSampler(rows)
-    distribute(trainer, "diloco", **settings)
+    distribute(trainer, program, **settings)
     trainer.train()
 
 
@@ -85,11 +85,11 @@ def case_both_equal_diloco_by_hand(folder):
 def case_a_newcomer_draws_other_data_and_ends_with_the_run(folder):
     for fit in (fit_lightning, fit_trainer):
         with Federation(folder / fit.__name__) as net:
-            settings = {"fit": fit, "count": 300, "period": 10, "stop": net.folder / "stop"}
+            settings = {"fit": fit, "count": 300, "program": "auto", "stop": net.folder / "stop"}
             workers = []
             for number in range(2):
                 workers.append(net.join(train, number, **settings))
-                net.await_rounds(2, f"w{number}")
+                net.await_rounds(2 - number, f"w{number}")
             settings["stop"].touch()
             states, batches, positions = zip(*(each.result() for each in workers), strict=True)
             require_same(states)

@@ -8,14 +8,13 @@ import signal
 
 import pytest
 import torch
-from safetensors.torch import load_file
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from tests import emulated_gpu
-from tests.commands import until
 from tests.integrations.launch import run_cases
+from tests.runs.own_loop.federation import scripts
 from tests.runs.own_loop.federation.machines import (
     Federation,
     compute_loss,
@@ -26,32 +25,22 @@ from tests.runs.own_loop.federation.machines import (
     take_step,
     train_by_hand,
 )
+from tests.runs.own_loop.federation.scripts import create_plain
 
 EXACT = {"period": 4, "overlap": 0, "codec": "identity"}
 ENDLESS = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}
 
 
-def train(number, count=10, pause=0.0, width=8, dtype=torch.float64, lr=0.01, **settings):
+def train(number, program="diloco", count=10, pause=0.0, width=8, dtype=torch.float64, lr=0.01, **settings):
     model, optimizer = create(dtype, width)
     optimizer.param_groups[0]["lr"] = lr
-    with quorate.distributed(model, optimizer, "diloco", **settings) as loop:
+    with quorate.distributed(model, optimizer, program, **settings) as loop:
         for step in range(count):
             take_step(model, optimizer, make_batch(number, step), pause)
             if step == 5:
                 with loop.averaged():  # which changes nothing
                     pass
     return model.state_dict()
-
-
-def case_three_workers_equal_diloco_by_hand(folder):
-    for count, steps in ((10, None), (8, None), (100, 10)):
-        with Federation(folder / f"{count}") as net:
-            workers = [net.join(train, each, count=count, steps=steps, workers=3, **EXACT) for each in range(3)]
-            expected = train_by_hand(3, steps or count, 4)
-            require_same([each.result() for each in workers], expected)
-            assert "Warning" not in workers[1].log
-            assert f"finished after {steps or count} steps" in net.server.wait()
-            torch.testing.assert_close(load_file(net.run / "parameters.safetensors"), dict(expected), check_dtype=False)
 
 
 def case_a_worker_on_a_gpu_equals_one_on_the_cpu(folder):
@@ -68,34 +57,6 @@ def case_a_worker_on_a_gpu_equals_one_on_the_cpu(folder):
     with Federation(folder) as net:
         workers = [net.join(each, at, workers=2, **EXACT) for at, each in enumerate((train_on_gpu, train))]
         require_same([each.result() for each in workers], train_by_hand(2, 10, 4))
-
-
-def case_the_median_withstands_a_worker_that_climbs(folder):
-    def step_of(model, optimizer, worker, step):
-        optimizer.param_groups[0]["lr"] = rates[worker]
-        take_step(model, optimizer, make_batch(worker, step))
-
-    rates = (0.01, -1.0, 0.01)
-    with Federation(folder) as net:
-        workers = [net.join(train, each, lr=rates[each], aggregator="median", **EXACT) for each in range(3)]
-        expected = train_by_hand(3, 10, 4, lambda changes: changes.median(0).values, step_of)
-        require_same([each.result() for each in workers], expected)
-
-
-def case_overlap_loses_no_step_and_counts_none_twice(folder):
-    def descend(number, **settings):
-        model = nn.Linear(1, 1, bias=False)
-        nn.init.zeros_(model.weight)
-        optimizer = torch.optim.SGD(model.parameters(), 1.0)
-        with quorate.distributed(model, optimizer, "diloco", outer_optimizer="sgd", workers=2, **settings):
-            for _ in range(13):
-                model.weight.grad = torch.full((1, 1), 1.0 + 2 * number)
-                optimizer.step()
-        return model.weight.item()
-
-    with Federation(folder) as net:
-        workers = [net.join(descend, each, **EXACT | {"overlap": 3}) for each in range(2)]
-        assert [each.result() for each in workers] == [-26, -26]
 
 
 def case_codecs_leave_the_same_model_everywhere(folder):
@@ -181,7 +142,7 @@ def case_nobody_waits_for_a_slow_frozen_or_refused_worker(folder):
 
 def case_an_empty_or_stale_folder_of_the_server_replaces_no_progress(folder):
     with Federation(folder) as net:
-        worker = net.join(train, 0, **ENDLESS)
+        net.join(train, 0, **ENDLESS)
         net.await_rounds(3)
         net.server.kill()
         reached = net.rounds()[-1]["step"]
@@ -194,17 +155,36 @@ def case_an_empty_or_stale_folder_of_the_server_replaces_no_progress(folder):
         shutil.rmtree(net.run)
         (folder / "backup").rename(net.run)
         net.serve()
-        assert "an older state of this run" in worker.wait()
-        (saved,) = worker.folder.glob("*.safetensors")
-        create()[0].load_state_dict(load_file(saved))
+        net.await_rounds(2)
+        assert "the run continues with the model of `w0`, which is newer" in net.server.log
+        assert net.rounds()[-1]["step"] > reached + 15
+
+
+def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):
+    def train_part(number, rank, size, **settings):
+        if size > 1:
+            torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=size)
+        model, optimizer = create_plain()
+        if size == 1:
+            emulated_gpu.install(pytest.MonkeyPatch())
+            optimizer = torch.optim.AdamW(model.cuda().parameters(), 0.01, weight_decay=0.3)
+        own = {"fragments": 3, "overlap": 2, "lookahead": 0.7, "codec": "identity", "steps": 13, "workers": 2}
+        with quorate.distributed(model, optimizer, "streaming_sgd", **own, **settings):
+            for step in range(15):
+                take_step(model, optimizer, make_batch(number, step)[rank::size])
+        return model.cpu().state_dict()
+
+    port = find_port()
+    with Federation(folder) as net:
+        workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
+        workers.append(net.join(train_part, 1, rank=0, size=1))
+        states = [each.result() for each in workers]
+        require_same(states)
+        expected = scripts.train_by_hand(2, 13, period=1, fragments=3, overlap=2, first=1, stretch=1.2)
+        torch.testing.assert_close(scripts.flatten(states[0]), expected, rtol=0, atol=1e-10)
 
 
 def case_a_worker_may_be_two_processes_under_ddp(folder):
-    def create_plain():
-        model, _ = create()
-        del model[1]
-        return model, torch.optim.Adam(model.parameters(), 0.01)
-
     def train_part(number, rank, size, **settings):
         torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{ports[number]}", rank=rank, world_size=size)
         model, optimizer = create_plain()
@@ -219,21 +199,6 @@ def case_a_worker_may_be_two_processes_under_ddp(folder):
         workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
         workers.append(net.join(train_part, 1, rank=0, size=1))
         require_same([each.result() for each in workers], train_by_hand(2, 10, 4, create=create_plain))
-
-
-def case_loads_are_refused_and_equal_batches_are_reported(folder):
-    def load(number, **settings):
-        model, optimizer = create()
-        with quorate.distributed(model, optimizer, "diloco", steps=10**6, period=5, **settings):
-            model.load_state_dict(create()[0].state_dict())
-            take_step(model, optimizer, make_batch(0, 0))
-
-    with Federation(folder) as net:
-        net.join(train, 0, **ENDLESS)
-        net.await_rounds(2)
-        assert "weights were loaded" in net.join(load, 1).wait()
-        twin = net.join(lambda _, **settings: train(0, **settings), 1, **ENDLESS)
-        until(lambda: "the same batch" in twin.log, 60)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ from quorate.cli.commands import main
 from quorate.core.errors import QuorateWarning
 from quorate.core.jsonl import read_lines
 from quorate.network.identity import provisioning
-from quorate.runs.own_loop._federation import messages
+from quorate.runs.own_loop._federation import wire
 from tests.commands import until
 
 _OF_TORCHRUN = ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "MASTER_PORT", "TORCHELASTIC_RUN_ID")
@@ -83,7 +83,7 @@ class Federation:
         self._machines = []
         folder.mkdir(parents=True)
         provisioning.init(folder / "net", "test", ["127.0.0.1"], port=find_port(), control_port=find_port())
-        object.__setattr__(messages.TIMEOUTS, "reconnect_grace", 2.0)
+        object.__setattr__(wire.TIMEOUTS, "reconnect_grace", 2.0)
         self.serve()
 
     def serve(self):

@@ -1,11 +1,184 @@
 from __future__ import annotations
 
-import pytest
+import inspect
 
+import pytest
+import torch
+from torch import nn
+
+import quorate
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.runs.own_loop._federation.loop import FederatedLoop
 from tests.integrations.launch import require_cases_pass
+from tests.runs.own_loop.federation import machines
+from tests.runs.own_loop.federation.machines import create, make_batch, require_same, take_step
+from tests.runs.own_loop.federation.scripts import train
+
+EXACT = {"period": 4, "overlap": 0, "codec": "identity", "workers": 2}
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["loop_cases", "framework_cases"])
 def test_scripts_train_as_workers_of_a_federation(tmp_path, module):
     require_cases_pass(module, tmp_path, package="runs.own_loop.federation", ranks=1)
+
+
+@pytest.mark.processes
+@pytest.mark.engine_run
+def test_real_processes_survive_failures(tmp_path):
+    require_cases_pass("quick_cases", tmp_path, package="runs.own_loop.federation", ranks=1)
+
+
+def test_both_kinds_of_loop_have_one_type_with_all_members():
+    public = {name for name in dir(quorate.DistributedLoop) if not name.startswith("_")} - {"divided"}  # an old name
+    assert public == quorate.Loop.__abstractmethods__
+    for kind in (quorate.DistributedLoop, FederatedLoop):
+        assert issubclass(kind, quorate.Loop)
+        assert not inspect.isabstract(kind)
+
+
+def test_members_work_or_are_refused_with_a_reason(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "auto", steps=1, **settings) as loop:
+            assert (loop.is_sharded, loop.shares, loop.steps, loop.is_over) == (False, [1], 0, False)
+            loop.exchange()
+            for call in (loop.synchronize, loop.state_dict, lambda: loop.average_copy(model)):
+                with pytest.raises(QuorateError, match="don't wait for each other"):
+                    call()
+            with pytest.raises(QuorateError, match="each of this worker's 1 processes"):
+                loop.set_batch_sizes([4, 4])
+            take_step(model, optimizer, make_batch(0, 0))
+            return loop.steps, loop.is_over
+
+    world.start(script, 0)
+    assert world.run() == [(1, True)]
+
+
+def test_averaged_shows_the_last_rounds_model_and_changes_nothing(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "diloco", **EXACT, **settings) as loop:
+            for step in range(10):
+                take_step(model, optimizer, make_batch(machine.number, step))
+                if step == 5:
+                    with loop.checkpoint():
+                        shown = {name: each.clone() for name, each in model.state_dict().items()}
+                        with pytest.raises(QuorateError, match="would be undone"):
+                            optimizer.step()
+        return shown, model.state_dict()
+
+    for number in range(2):
+        world.start(script, number)
+    shown, last = zip(*world.run(), strict=True)
+    require_same(shown, machines.train_by_hand(2, 4, 4))
+    require_same(last, machines.train_by_hand(2, 10, 4))
+
+
+@pytest.mark.parametrize(("program", "settings"), [("auto", {}), ("diloco", {"period": 5})])
+def test_slow_and_late_workers_have_the_rate_of_the_runs_step_and_end_with_it(world, program, settings):
+    def script(machine, seconds, **own):
+        model, optimizer = create()
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100)
+        world.schedulers.append(schedule)
+        rates = {}
+        with quorate.distributed(model, optimizer, program, steps=40, **settings, **own) as loop:
+            for step in range(40):
+                machine.sleep(seconds)
+                before = loop.steps
+                take_step(model, optimizer, make_batch(machine.number, step))
+                rates[before] = optimizer.param_groups[0]["lr"]
+                schedule.step()
+        return model.state_dict(), rates
+
+    for number, (at, seconds) in enumerate([(0, 0.1), (0, 0.33), (2, 0.1)]):
+        world.start(script, number, at=at, seconds=seconds)
+    states, rates = zip(*world.run(), strict=True)
+    require_same(states)
+    assert len(rates[0]) == 40
+    assert len(rates[1]) < 15
+    assert min(rates[2]) >= 15
+    for own in (rates[0], rates[2], dict(list(rates[1].items())[2:])):
+        assert own == pytest.approx({step: 0.01 * (1 - step / 100) for step in own})
+
+
+def test_a_second_optimizer_gets_the_same_factor_and_keeps_the_last_model(world):
+    def script(machine, **settings):
+        model = nn.Linear(1, 1, dtype=torch.float64)
+        optimizers = [torch.optim.SGD([nn.init.zeros_(each)], 1.0) for each in model.parameters()]
+        own = {"steps": 10, "fragments": 2, "lookahead": 1, "codec": "identity", "workers": 2}
+        with quorate.distributed(model, optimizers, "streaming_sgd", **own, **settings):
+            for _ in range(10):
+                machine.sleep(0.1)
+                for parameter, optimizer in zip(model.parameters(), optimizers, strict=True):
+                    parameter.grad = torch.full_like(parameter, -1.0 - 2 * machine.number)
+                    optimizer.step()
+        return model.weight.item(), model.bias.item()
+
+    for number in range(2):
+        world.start(script, number)
+    first, second = world.run()
+    assert first == second == pytest.approx((20, 18))  # the run ends with the first optimizer's step
+
+
+def test_loaded_weights_are_refused_and_shortened_writes_are_reported(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "auto", steps=100, **settings):
+            take_step(model, optimizer, make_batch(0, 0))
+            model[0].weight.data.clamp_(-0.1, 0.1)
+            take_step(model, optimizer, make_batch(0, 1))
+            model.load_state_dict(create()[0].state_dict())
+            take_step(model, optimizer, make_batch(0, 2))
+
+    world.start(script, 0)
+    with pytest.warns(QuorateWarning, match="`0.weight` was changed"), pytest.raises(QuorateError, match="were loaded"):
+        world.run()
+
+
+def test_equal_first_batches_are_reported(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        batch = make_batch(0, 0)
+        with quorate.distributed(model, optimizer, "auto", steps=4, workers=2, **settings):
+            for _ in range(4):
+                machine.sleep(0.1)
+                take_step(model, optimizer, batch)
+
+    for number in range(2):
+        world.start(script, number)
+    with pytest.warns(QuorateWarning, match="the same batch") as caught:
+        world.run()
+    assert len(caught) == 1
+
+
+def test_the_rounding_of_bfloat16_is_no_progress(world):
+    def create_still():
+        model, _ = create(torch.bfloat16)
+        return model, torch.optim.SGD(model.parameters(), 0.0)
+
+    def shift(packet):
+        if "parameters" in packet.tensors:  # so that the common model lies between the values of bfloat16
+            return packet._replace(tensors={**packet.tensors, "parameters": (packet.tensors["parameters"][0] * 1.001,)})
+        return packet
+
+    world.start(train, 0, create=create_still, period=2, codec="identity").tamper = shift
+    world.run()
+    initial = nn.utils.parameters_to_vector(create_still()[0].parameters()).float()
+    assert torch.equal(world.stored[1]["model"]["parameters"], initial * 1.001)
+
+
+def test_other_buffers_get_one_workers_values(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        model.register_buffer("table", torch.zeros(3, dtype=torch.int32))
+        with quorate.distributed(model, optimizer, "streaming_sgd", steps=6, workers=2, **settings):
+            model.table += 7 * machine.number
+            for step in range(6):
+                machine.sleep(0.1)
+                take_step(model, optimizer, make_batch(machine.number, step))
+        return model.table.tolist()
+
+    for number in range(2):
+        world.start(script, number)
+    assert world.run() == [[7, 7, 7]] * 2

@@ -1,8 +1,12 @@
 from __future__ import annotations
 
 import pytest
+import torch
+from torch import nn
 
 from quorate.core.errors import RecipeError
+from quorate.programs._rounds.method import count_needed_updates
+from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.setup import Settings
 
 
@@ -18,15 +22,61 @@ from quorate.runs.own_loop._federation.setup import Settings
         ({"outer_optimizer": {"name": "os:system"}}, "runs no user's code"),
         ({"aggregator": max}, "is an object"),
         ({"aggregator": "fltrust"}, "trust"),
+        ({"keep": 0.3}, 'only with merge="blend"'),
+        ({"lookahead": 1}, '"diloco" has no setting `lookahead`'),
+        ({"weighting": "equal", "aggregator": "median"}, "takes no weights"),
+        ({"weighting": "steps"}, "`weighting` is 'steps'"),
+        ({"name": "auto", "period": 8}, '"auto" has no setting `period`'),
+        ({"name": "local_sgd", "outer_optimizer": "sgd"}, "no setting `outer_optimizer`"),
+        ({"name": "streaming_sgd", "overlap": 5}, "from 1 to `fragments`, 4"),
+        ({"name": "streaming_sgd", "lookahead": 6}, "`lookahead` is 6"),
+        ({"name": "streaming_sgd", "fragments": 5000}, "at most 1024"),
+        ({"name": "auto", "codec": ["momentum", "int8"]}, "needs a state"),
+        ({"name": "synchronous_sgd"}, "can't run 'synchronous_sgd'"),
     ],
 )
 def test_wrong_settings_are_refused(given, says):
     with pytest.raises(RecipeError, match=says):
-        Settings.from_arguments("diloco", None, given)
+        Settings.from_arguments({"name": "diloco", **given}, None, {})
 
 
 @pytest.mark.parametrize(
     ("aggregator", "needed"), [("mean", 1), ("median", 3), ("multi_krum", 5), ({"name": "bulyan", "f": 2}, 11)]
 )
 def test_a_round_needs_as_many_workers_as_the_aggregators_theorem(aggregator, needed):
-    assert Settings(aggregator=aggregator).count_needed_updates() == needed
+    assert count_needed_updates(Settings(aggregator=aggregator).build_aggregator(1)) == needed
+
+
+@pytest.mark.parametrize(
+    ("program", "given", "text"),
+    [
+        ("diloco", {}, "diloco, period 50, fragments 1, codec int8"),
+        ("streaming_sgd", {"steps": 9}, "streaming_sgd, fragments 4, codec int2, steps 9"),
+        ("auto", {"aggregator": "median"}, "auto, codec int4, aggregator median"),
+    ],
+)
+def test_each_program_has_its_defaults(program, given, text):
+    assert Settings.from_arguments(program, None, given).describe() == text
+
+
+@pytest.mark.parametrize(
+    ("settings", "layers", "optimizer", "says"),
+    [
+        (
+            {},
+            nn.Linear(2, 3),
+            torch.optim.AdamW,
+            "`weight` of shape [3, 2], where the run has `weight` of shape [2, 2]",
+        ),
+        ({}, nn.Linear(2, 2).double(), torch.optim.AdamW, "sent as float64"),
+        ({"weighting": "equal"}, nn.Linear(2, 2), torch.optim.AdamW, "its `weighting` is 'equal'"),
+        ({}, nn.Linear(2, 2), torch.optim.SGD, "another kind of optimizer"),
+    ],
+)
+def test_a_worker_that_differs_is_told_how(settings, layers, optimizer, says):
+    def describe(settings, model, kind):
+        return ModelParts(model, [kind(model.parameters(), 0.1)], Settings.from_arguments("auto", None, settings)).setup
+
+    ours = describe({}, nn.Linear(2, 2), torch.optim.AdamW)
+    assert ours.describe_difference(describe({}, nn.Linear(2, 2), torch.optim.Adam)) is None
+    assert says in ours.describe_difference(describe(settings, layers, optimizer))

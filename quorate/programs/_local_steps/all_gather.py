@@ -1,29 +1,25 @@
-"""The fragments of a model that a worker of `streaming_sgd` has in transit."""
+"""The averager of `streaming_sgd` between workers: each gathers the messages of all others."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import pairwise
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import FlatView, materialize, write_slice
+from quorate.core._flat_views import materialize, write_slice
 from quorate.core._precision import widen
-from quorate.core.errors import QuorateError
 from quorate.core.messages import Message
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernels
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.programs._change_buckets import ChangeBucket, make_bucket
+from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.training.training import Training
-
-_BUCKET = 1 << 21  # entries, at most; this bounds the memory of a codec without kernels
 
 
 class _InTransit(NamedTuple):
@@ -39,23 +35,7 @@ class _InTransit(NamedTuple):
     gathered: list[Awaitable[list[Message]]]
 
 
-def can_stream(parameters: Tensor) -> bool:
-    """Return whether each entry of the parameters (d,) has memory of its own, so that a merge changes it once."""
-    return not (isinstance(parameters, FlatView) and parameters.has_shared_entries)
-
-
-def find_stretch(fragments: int, overlap: int, lookahead: float) -> float:
-    """Return the factor of the local steps that puts a worker `lookahead` steps ahead, on average."""
-    return 1 + lookahead / (fragments / 2 + overlap)
-
-
-def _divide(start: int, stop: int, count: int) -> list[slice]:
-    """Return `count` slices of nearly equal lengths."""
-    ends = [start + (stop - start) * number // count for number in range(count + 1)]
-    return [slice(*each) for each in pairwise(ends)]
-
-
-class Stream:
+class AllGatherAverager:
     """A worker's parameters, the average that is equal on all workers, and the exchanges between them.
 
     Args:
@@ -74,11 +54,7 @@ class Stream:
         average: Tensor,
         stretch: float,
     ) -> None:
-        if not can_stream(local):
-            raise QuorateError(
-                "`streaming_sgd` can't train parameters that share their memory",
-                "tie them by using one `nn.Parameter` in both places, or use `local_sgd`",
-            )
+        require_own_memory(local)
         self._node = node
         self._stretch = stretch
         self._rand = training.rand
@@ -88,33 +64,28 @@ class Stream:
         self._layout = training.layout
         self._exchange = exchange
         self._fragments = self._make_fragments(fragments, exchange)
-        self._in_transit: dict[int, _InTransit] = {}  # by fragment, oldest first
+        self._in_transit: dict[int, _InTransit] = {}
+        self.weights: Weights = None
+        """The workers' weights in the rounds that begin next."""
 
     def _make_fragments(self, count: int, exchange: Exchange) -> list[list[ChangeBucket]]:
         """Return the buckets of each fragment."""
         like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
         layout = self._layout
-        trained = layout.parameters.numel
-        fragments = []
-        for fragment in _divide(0, trained, count):
-            buckets = -(-(fragment.stop - fragment.start) // _BUCKET)
-            places = _divide(fragment.start, fragment.stop, buckets) if buckets else []
-            fragments.append([make_bucket(place, layout, exchange, like) for place in places])
+        fragments = make_fragments(layout, count, exchange, like)
         if layout.buffers:
-            fragments[-1].append(make_bucket(slice(trained, layout.numel), layout, exchange, like))
+            fragments[-1].append(make_bucket(slice(layout.parameters.numel, layout.numel), layout, exchange, like))
         return fragments
 
     def _make_context(self, step: int, bucket: ChangeBucket) -> StepContext:
         return StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
 
-    def send(self, fragment: int, step: int, weights: Weights, sent: list[Message] | None = None) -> None:
-        """Start the exchange of a fragment that is not in transit.
+    def send(self, fragment: int, step: int) -> None:
+        """Start the exchange of a fragment that is not in transit."""
+        self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size)
 
-        Args:
-            step: The number of steps done.
-            sent: This worker's messages, if they have been encoded before.
-        """
-        shares = weights or [1 / self._node.size] * self._node.size
+    def _start(self, fragment: int, step: int, shares: Sequence[float], sent: list[Message] | None = None) -> None:
+        """Start an exchange; `sent` has this worker's messages, if they have been encoded before."""
         exchange = _InTransit(step, shares, [], [])
         for number, bucket in enumerate(self._fragments[fragment]):
             if sent:
@@ -128,11 +99,9 @@ class Stream:
     async def _gather(self, message: Message, like: Message) -> list[Message]:
         return await self._node.all_gather(message, like)
 
-    async def merge(self, sent_until: int) -> None:
-        """Wait for the fragments that were sent after at most `sent_until` steps, and merge them."""
-        for fragment, exchange in list(self._in_transit.items()):
-            if exchange.step <= sent_until:
-                await self._merge_fragment(fragment)
+    async def receive(self, fragment: int, sent: int, step: int) -> None:
+        """Wait for a fragment, and merge it."""
+        await self._merge_fragment(fragment)
 
     async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> None:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""
@@ -151,21 +120,19 @@ class Stream:
 
         self.local, self.average = await self._node.compute(apply, self.local, self.average, donate=True)
 
-    async def average_all(self, step: int, weights: Weights) -> None:
+    async def finish(self, step: int, in_transit: Collection[int]) -> None:
         """Give all workers the same parameters, by one more exchange of each fragment; two are in transit at a time."""
-        await self.merge(step - 1)
-        while self._in_transit:  # a loop has sent this after its last step, and may have changed the model since
-            _, exchange = self._in_transit.popitem()
-            for each in exchange.gathered:
+        for fragment in in_transit:  # a loop has sent this after its last step, and may have changed the model since
+            for each in self._in_transit.pop(fragment).gathered:
                 await each
         usual = self._fragments
         count = len(usual)
         final = replace(self._exchange, codec=get_final_codec(self._exchange.codec))
         self._fragments = self._make_fragments(count, final)
-        self.send(0, step, weights)
+        self.send(0, step)
         for fragment in range(count):
             if fragment + 1 < count:
-                self.send(fragment + 1, step, weights)
+                self.send(fragment + 1, step)
             await self._merge_fragment(fragment, resets=True)
         self._fragments = usual
 
@@ -185,8 +152,8 @@ class Stream:
                 sent[f"{fragment}_{number}"] = {str(index): tensor for index, tensor in enumerate(message)}
         return {"parameters": self.local, "sent": sent}
 
-    def send_again(self, shared: Tree, own: Tree) -> None:
-        """Restart the exchanges that were in transit at a checkpoint.
+    def send_again(self, shared: Tree, own: Tree) -> dict[int, int]:
+        """Restart the exchanges that were in transit at a checkpoint; return the step of each, by fragment.
 
         A worker that has lost its message sends its present change. With another number of workers, the exchanges are
         dropped, which loses nothing: the next change of a fragment includes them.
@@ -199,7 +166,8 @@ class Stream:
                 continue
             read = partial(self._read_message, branch(own, "sent"), name)
             messages = [read(number, bucket) for number, bucket in enumerate(self._fragments[int(name)])]
-            self.send(int(name), steps[name], shares, messages if all(messages) else None)
+            self._start(int(name), steps[name], shares, messages if all(messages) else None)
+        return {fragment: each.step for fragment, each in self._in_transit.items()}
 
     def _read_message(self, sent: Tree, fragment: str, number: int, bucket: ChangeBucket) -> Message:
         """Return a message of `own_state`; an empty one if it is missing."""

@@ -1,4 +1,4 @@
-"""Encodes a bucket of a worker's change since the last average, and merges all workers' messages into its model.
+"""The rule of `streaming_sgd`: encodes a bucket of a worker's change, and merges the answer into its model.
 
 The change is the worker's parameters less the average. A merge adds the mean of the decoded changes to both, and takes
 the worker's own decoded change off its parameters. What the codec has left out thus stays in the next change, which is
@@ -14,18 +14,24 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import find_contiguous, read_slice, write_slice
+from quorate.core._flat_views import FlatView, find_contiguous, make_template, read_slice, write_slice
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, require_shapes
 from quorate.core.node import once_in_simulation
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._properties import has_cpu_kernels
+from quorate.core.trees import leaves
+from quorate.exchange.codecs import State
+from quorate.exchange.codecs._properties import has_cpu_kernels, keeps_residual
 from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import split_at_blocks
 from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.worker import divide
+
+_BUCKET = 1 << 21  # entries, at most; this bounds the memory of a codec without kernels
 
 
 class ChangeBucket:
@@ -60,8 +66,11 @@ class ChangeBucket:
     def encode(self, local: Tensor, average: Tensor, at: StepContext) -> Message:
         """Return the message of this worker's change, given its parameters (d,) and the average (d,)."""
         change = self._read(local).sub_(average[self.place].to(self._like))
-        message, _ = self._exchange.encode(change, self._exchange.init(change), at)
-        return message
+        return self.encode_change(change, {}, at)[0]
+
+    def encode_change(self, change: Tensor, state: State, at: StepContext) -> tuple[Message, State]:
+        """Return the message of a donated change (n,), and the codec's next state; an empty state is the first one."""
+        return self._exchange.encode(change, state or self._exchange.init(change), at)
 
     def merge(
         self, local: Tensor, average: Tensor, messages: Sequence[Message], shares: Sequence[float], at: StepContext
@@ -76,8 +85,31 @@ class ChangeBucket:
             return self._clear_frozen(total, at)
 
         total = once_in_simulation(messages, add_up, self._exchange.codec)
+        self._apply(local, values, average, total, self._exchange.decode(messages[at.rank], values, at), at)
+
+    def decode(self, message: Message, at: StepContext) -> Tensor:
+        """Return the change (n,) that a message holds, in new memory."""
+        message = tuple(each.clone() for each in message)  # a codec may decode in place
+        return self._exchange.decode(
+            message, make_template(self._layout.numel, self._like.dtype, self._like.device), at
+        )
+
+    def add_up(self, terms: Sequence[tuple[Message, float, StepContext]]) -> Tensor:
+        """Return the sum (n,) of messages, each with its weight and the context of its encoding."""
+        total = self._like.new_zeros(self._layout.numel)
+        for message, weight, at in terms:
+            total.add_(self.decode(message, at), alpha=weight)
+        return total
+
+    def merge_change(self, local: Tensor, average: Tensor, change: Tensor, own: Tensor | None, at: StepContext) -> None:
+        """Apply a decoded change (n,) of the average, in place; `own` is this worker's decoded part in it, if any."""
+        self._apply(local, self._read(local), average, change, torch.zeros_like(change) if own is None else own, at)
+
+    def _apply(
+        self, local: Tensor, values: Tensor, average: Tensor, total: Tensor, own: Tensor, at: StepContext
+    ) -> None:
+        """Add the total to the average, and the total less this worker's change to its values of the bucket."""
         common = average[self.place].add_(total.to(average.device))
-        own = self._exchange.decode(messages[at.rank], values, at)
         merged = self._clear_frozen(total - own, at).add_(values)
         if self._layout.buffers:
             common = common.to(values)
@@ -97,19 +129,26 @@ class CompiledBucket(ChangeBucket):
 
     def __init__(self, place: slice, layout: Layout, exchange: Exchange, like: Tensor, quantizer: Quantizer) -> None:
         super().__init__(place, layout, exchange, like)
-        self._quantizer = quantizer
+        self.quantizer = quantizer
+
+    def add_up(self, terms: Sequence[tuple[Message, float, StepContext]]) -> Tensor:
+        """Unpack and sum in one pass."""
+        total = self._like.new_empty(self._layout.numel)
+        messages, weights, _ = zip(*terms, strict=True)
+        self.quantizer._weigh_messages(messages, weights, total).sum_into(total)
+        return total
 
     def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
         """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""
         segments = [(offset, each) for offset, each in find_contiguous(local, self.place) if _cpu_kernels.usable(each)]
-        return split_at_blocks(segments, self.place, self._quantizer.block)
+        return split_at_blocks(segments, self.place, self.quantizer.block)
 
     def _copy_part(self, local: Tensor, part: slice) -> Tensor:
         return read_slice(local, part, self._like.new_empty(part.stop - part.start))
 
     def encode(self, local: Tensor, average: Tensor, at: StepContext) -> Message:
         """Subtract, quantise and pack in one pass."""
-        quantizer = self._quantizer
+        quantizer = self.quantizer
         message = tuple(torch.empty_like(each, device="cpu") for each in self.template)
         for part, values in self._find_parts(local):
             if values is None:
@@ -125,7 +164,7 @@ class CompiledBucket(ChangeBucket):
         self, local: Tensor, average: Tensor, messages: Sequence[Message], shares: Sequence[float], at: StepContext
     ) -> None:
         """Unpack, sum and apply in one pass."""
-        weighted = self._quantizer._weigh_messages(messages, shares, average[self.place])
+        weighted = self.quantizer._weigh_messages(messages, shares, average[self.place])
         for part, memory in self._find_parts(local):
             values = self._copy_part(local, part) if memory is None else memory
             weighted.merge(values, average[part], part.start - self.place.start, at.rank)
@@ -142,3 +181,48 @@ def make_bucket(place: slice, layout: Layout, exchange: Exchange, like: Tensor) 
         if found is not None and has_cpu_kernels(found[0]):
             return CompiledBucket(place, layout, exchange, like, found[0])
     return ChangeBucket(place, layout, exchange, like)
+
+
+def make_fragments(layout: Layout, count: int, exchange: Exchange, like: Tensor) -> list[list[ChangeBucket]]:
+    """Return the buckets of each of `count` fragments of the trained parameters."""
+    fragments = []
+    for fragment in divide(0, layout.parameters.numel, count):
+        buckets = -(-(fragment.stop - fragment.start) // _BUCKET)
+        places = divide(fragment.start, fragment.stop, buckets) if buckets else []
+        fragments.append([make_bucket(place, layout, exchange, like) for place in places])
+    return fragments
+
+
+def find_stretch(fragments: int, overlap: int, lookahead: float) -> float:
+    """Return the factor of the local steps that puts a worker `lookahead` steps ahead, on average."""
+    return 1 + lookahead / (fragments / 2 + overlap)
+
+
+def can_stream(parameters: Tensor) -> bool:
+    """Return whether each entry of the parameters (d,) has memory of its own, so that a merge changes it once."""
+    return not (isinstance(parameters, FlatView) and parameters.has_shared_entries)
+
+
+def require_own_memory(parameters: Tensor) -> None:
+    """Raise a `QuorateError` unless the parameters (d,) can be streamed."""
+    if not can_stream(parameters):
+        raise QuorateError(
+            "`streaming_sgd` can't train parameters that share their memory",
+            "tie them by using one `nn.Parameter` in both places, or use `local_sgd`",
+        )
+
+
+def require_suitable_codec(exchange: Exchange) -> None:
+    """Refuse a codec that has a state of its own, or whose error the built-in feedback would let grow."""
+    codec = exchange.codec
+    names = {name for name, _ in leaves(codec.init(torch.zeros(8)))} - {"residual"}
+    if exchange.runs_own_collective or names or getattr(codec, "decay", 1) != 1:
+        raise RecipeError(
+            f"{codec} needs a state between steps, but `streaming_sgd` keeps none for a codec",
+            'use the codec "int4", or the program `local_sgd`',
+        )
+    if not keeps_residual(codec) and codec.bound(1 << 20) > 1:
+        raise RecipeError(
+            f"the error of {codec} may exceed the change, and would grow from step to step in `streaming_sgd`",
+            'use the codec "int4", or put "error_feedback" first, which scales the messages',
+        )

@@ -1,0 +1,6 @@
+"""Local steps through a server, among workers that come and go. Nothing here has a socket or reads a clock.
+
+`server.Server` gets messages and the time, and returns messages. `worker.PacedWorker` talks to it through a `Link`.
+The loops of a federation connect both by gRPC (`quorate.runs.own_loop._federation`), and the program `server_rounds`
+by a `Node`, so a simulation runs the same code.
+"""

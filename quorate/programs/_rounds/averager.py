@@ -1,0 +1,362 @@
+"""The averager that sends a worker's changes to a server, and keeps its copy of the common model up to date."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+from torch import Tensor
+
+from quorate.core._flat_views import write_slice
+from quorate.core.errors import QuorateError, RunError
+from quorate.core.log import Problem
+from quorate.core.messages import Message
+from quorate.programs._local_steps.merges import KeepProgress
+from quorate.programs._rounds.coding import Change, Coding, as_messages, read_extras, read_model
+from quorate.programs._rounds.messages import (
+    BUFFERS,
+    PARAMETERS,
+    STATISTICS,
+    Arrival,
+    Call,
+    Farewell,
+    InvalidMessage,
+    Packet,
+    Result,
+    State,
+    Update,
+    Upload,
+    WantsModel,
+    Welcome,
+    compute_checksum,
+    compute_crc,
+)
+from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.replica import OwnModel, make_replica
+
+
+class Link(Protocol):
+    """A worker's connection to the server. After a break, it drops all but an `Upload` until the next `Welcome`."""
+
+    def now(self) -> float:
+        """Return the time in seconds."""
+
+    def log(self, text: str) -> None:
+        """Show a line."""
+
+    def send(self, packet: Packet) -> None:
+        """Start to send a packet."""
+
+    def note_welcome(self) -> None:
+        """Learn that a `Welcome` is being handled, so that all further packets answer it."""
+
+    async def receive(self, timeout: float | None) -> Arrival | None:
+        """Return the next packet; None if none has arrived within `timeout` seconds."""
+
+
+class OtherRun(RunError):
+    """The server would replace a worker's model by an older or an unrelated one."""
+
+
+class _InTransit(NamedTuple):
+    """This worker's change of a fragment, until a result has taken it."""
+
+    update: Update
+    change: Change
+    extras: Mapping[str, Tensor]
+    time: float
+
+
+class ServerAverager:
+    """One worker's side of the rounds; `connect` must be called first.
+
+    Args:
+        worker: This worker's number.
+        common: The flat parts of its initial model, in host memory; they become its copy of the common model.
+        describe: Returns the fields of an update that tell how this worker trains.
+    """
+
+    welcome: Welcome
+    """The server's first answer."""
+    state: State
+    """The server's state that the common model has."""
+    _coding: Coding
+
+    def __init__(
+        self,
+        method: Method,
+        link: Link,
+        worker: int,
+        model: OwnModel,
+        common: dict[str, Tensor],
+        describe: Callable[[], Mapping[str, Any]],
+    ) -> None:
+        method.load_kernels()
+        self._method = method
+        self._link = link
+        self._worker = worker
+        self._model = model
+        self.common = common
+        self._describe = describe
+        self._replica = make_replica(method, model, common[PARAMETERS])
+        self.training = 0
+        """The random number of the training; 0 before the first welcome."""
+        self.called = Call(step=0)
+        self.changed: list[slice] = []
+        """The slices of this worker's parameters that were written; whoever needs them empties the list."""
+        self._arrivals: deque[Arrival] = deque()
+        self._in_transit: dict[int, _InTransit] = {}
+        self._last_update: Update | None = None
+        self._wants_model = False
+        self._measured: dict[str, float] = {}
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended, and this worker has its last model."""
+        return self.state.is_last and not self._wants_model
+
+    async def connect(self) -> None:
+        """Wait for the run's model, and load it."""
+        while not self.training or self._wants_model:
+            await self._handle_next()
+
+    def send(self, fragment: int, step: int) -> None:
+        """Send a fragment for the round at a step; if its last change still waits at the server, only the step."""
+        self._send_update([fragment], step)
+
+    async def receive(self, fragment: int, sent: int, step: int) -> None:
+        """Merge results until that of the round at the step `sent`, or until there will be none."""
+        pace = self.state.pace
+        while self.state.step < sent and pace.has_same_rounds(self.state.pace) and not self._is_ending:
+            await self._handle_next()
+
+    async def finish(self, step: int, in_transit: Collection[int]) -> None:
+        """Send all that is left, and wait for the last model; a worker that leaves waits only for its own changes."""
+        for fragment in in_transit:
+            await self.receive(fragment, step, step)
+        pace = None
+        while not self.is_over:
+            if pace is None or not pace.has_same_rounds(self.state.pace):
+                pace = self.state.pace
+                self._send_update(range(pace.fragments), step, has_ended=True)
+            assert self._last_update is not None
+            if not self._last_update.is_done and not self._in_transit and not self._wants_model:
+                self._load_common()
+                return
+            await self._handle_next()
+
+    async def poll(self, step: int) -> None:
+        """Handle what has arrived by a step; with a fixed overlap, results wait for their step."""
+        while (arrival := await self._link.receive(0.0)) is not None:
+            if isinstance(arrival.packet.header, Call):
+                self._handle(arrival)
+            else:
+                self._arrivals.append(arrival)
+        while self._arrivals and not self._is_early(self._arrivals[0], step):
+            self._handle(self._arrivals.popleft())
+
+    async def wait_for_round(self, step: int, deadline: float) -> None:
+        """Merge results until that of the round at a step, but wait only until a time."""
+        while self.state.step < step and not self._is_ending:
+            arrival = await self._link.receive(max(0.0, deadline - self._link.now()))
+            if arrival is None:
+                return
+            self._handle(arrival)
+
+    @property
+    def _is_ending(self) -> bool:
+        return self.state.is_last or self.called.is_final
+
+    def _is_early(self, arrival: Arrival, step: int) -> bool:
+        header = arrival.packet.header
+        if self._method.overlap is None or not isinstance(header, Result) or header.is_last:
+            return False
+        return bool(header.used) and header.step <= step < header.step + self._method.overlap
+
+    # Sending.
+
+    def _send_update(self, fragments: Iterable[int], step: int, has_ended: bool = False) -> None:
+        # With a wrong copy of the common model, the changes would be wrong, too.
+        free = [each for each in fragments if each not in self._in_transit and not self._wants_model]
+        own = {**self._describe(), **self._measured}
+        self._measured.clear()
+        update = Update(
+            sequence=1 if self._last_update is None else self._last_update.sequence + 1,
+            version=self.state.version,
+            pace=self.state.pace.number,
+            step=step,
+            fragments=tuple(free),
+            has_ended=has_ended,
+            **own,
+        )
+        context = self._method.make_context(update.version, self._worker)
+        for fragment in free:
+            buckets = self._coding.get_buckets(fragment, is_up=True, is_final=has_ended)
+            change = self._replica.encode(fragment, buckets, context)
+            extras = self._read_extras() if fragment == self._coding.count - 1 else {}
+            self._in_transit[fragment] = _InTransit(update, change, extras, self._link.now())
+        self._last_update = update
+        self._transmit(update)
+
+    def _read_extras(self) -> dict[str, Tensor]:
+        extras = self._model.read_extras()
+        if extras[BUFFERS].equal(self.common[BUFFERS]):
+            del extras[BUFFERS]
+        elif self._method.is_robust:
+            raise QuorateError(
+                "training has changed a buffer that is no running statistic, which a robust aggregator can't combine",
+                "register it with `persistent=False`, so that each worker keeps its own",
+            )
+        if not extras[STATISTICS].numel():
+            del extras[STATISTICS]
+        return extras
+
+    def _transmit(self, update: Update) -> None:
+        """Send an update with those of its fragments that are still in transit."""
+        own = {fragment: each for fragment, each in self._in_transit.items() if each.update is update}
+        tensors: dict[str, Message] = {}
+        for fragment, each in own.items():
+            tensors |= each.change.name_messages(fragment) | as_messages(each.extras)
+        self._link.send(Packet(update.model_copy(update={"fragments": tuple(own)}), tensors))
+
+    def _send_again(self) -> None:
+        """Repeat the updates that may not have arrived; the server ignores those that it knows."""
+        updates = {each.update.sequence: each.update for each in self._in_transit.values()}
+        for sequence in sorted(updates):
+            self._transmit(updates[sequence])
+        last = self._last_update
+        if last is not None and last.pace == self.state.pace.number:  # it says how far this worker is
+            self._last_update = last.model_copy(update={"sequence": last.sequence + 1})
+            self._transmit(self._last_update)
+
+    # Receiving.
+
+    async def _handle_next(self) -> None:
+        arrival = self._arrivals.popleft() if self._arrivals else await self._link.receive(None)
+        assert arrival is not None
+        self._handle(arrival)
+
+    def _handle(self, arrival: Arrival) -> None:
+        header, tensors = arrival.packet
+        if isinstance(header, WantsModel):
+            own = Upload()
+            if self.training:
+                own = Upload(training=self.training, version=self.state.version, step=self.state.step)
+            self._link.send(Packet(own, as_messages({name: each.clone() for name, each in self.common.items()})))
+        elif isinstance(header, Welcome):
+            self._handle_welcome(header, tensors)
+            if tensors:
+                self._measured["model_download"] = _find_seconds_per_byte(arrival)
+        elif not self.training or not isinstance(header, Call | Result):
+            raise InvalidMessage(f"the server has sent an unexpected `{header.kind}`")
+        elif isinstance(header, Call):
+            self.called = Call(
+                step=max(header.step, self.called.step), is_final=header.is_final or self.called.is_final
+            )
+        elif not self._wants_model:
+            self._handle_result(header, arrival)
+
+    def _handle_result(self, result: Result, arrival: Arrival) -> None:
+        tensors = arrival.packet.tensors
+        context = self._method.make_context(result.version - 1, self._method.server)
+        answers = self._coding.read_changes(tensors, result.fragments, context, is_up=False, is_final=result.is_final)
+        last = self._coding.count - 1
+        with_extras = self._in_transit.get(last) if last in result.used else None
+        for fragment in sorted({*answers, *result.used}):
+            own = self._in_transit.pop(fragment, None) if fragment in result.used else None
+            self._merge(fragment, answers.get(fragment), own)
+            if own is not None and own.update.step == result.step:  # the delay of a late one says nothing of the link
+                self._measured["delay"] = max(0.0, arrival.time - own.time)
+        if answers:
+            self._measured["download"] = _find_seconds_per_byte(arrival)
+        self._load_extras(read_extras(tensors, self._method.templates), with_extras)
+        self._adopt(result)
+
+    def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:
+        is_late = own is not None and own.update.made != self._describe()["made"]
+        self._replica.merge(fragment, answer, None if own is None else own.change, is_late)
+        self.changed += [each.place for each in self._coding.get_buckets(fragment, is_up=True)]
+
+    def _load_extras(self, extras: Mapping[str, Tensor], own: _InTransit | None = None) -> None:
+        """Take the server's running statistics and other buffers, given this worker's that were in transit."""
+        if not extras:
+            return
+        copies = {name: each.to("cpu", copy=True) for name, each in extras.items()}
+        self.common |= copies
+        # If a result takes a whole cycle, the statistics leave again at once, and would never change.
+        is_late = self._method.streams or self._method.overlap is None
+        if is_late and own is not None and STATISTICS in copies and STATISTICS in own.extras:
+            common = copies[STATISTICS]
+            keep_progress = KeepProgress({0: own.extras[STATISTICS]})
+            now = self._model.read_extras()[STATISTICS]
+            copies[STATISTICS] = keep_progress(common, now, 0, slice(None), buffers=len(common))
+        self._model.write_extras(copies)
+
+    def _handle_welcome(self, welcome: Welcome, tensors: Mapping[str, Message]) -> None:
+        self._link.note_welcome()
+        model = read_model(tensors, self._method.templates) if tensors else None
+        if not self.training:
+            self.welcome = welcome
+            self.state = welcome
+            self._coding = Coding(self._method, welcome.pace.fragments)
+        elif self.state.version > 0:
+            self._require_same_training(welcome)
+        if model is not None:
+            self._replica.replace_common(model.pop(PARAMETERS))
+            self._load_extras(model)
+            self.changed.append(slice(0, len(self._replica.common)))
+            self._wants_model = False
+        if not self.training or (model is not None and not self._describe()["made"]):
+            self._load_common()  # there is no progress to keep
+        self.training = welcome.training
+        for fragment, own in list(self._in_transit.items()):
+            if self._was_taken(fragment, own.update, welcome):
+                self._merge(fragment, None, self._in_transit.pop(fragment))
+        self._adopt(welcome)
+        if not welcome.is_last:
+            self._send_again()
+
+    def _was_taken(self, fragment: int, update: Update, welcome: Welcome) -> bool:
+        """Return whether a change is in the server's model, though this worker has seen no result that says so."""
+        if welcome.received is not None:
+            return update.sequence <= welcome.received and fragment not in welcome.pending
+        # A new server does not know. It is better to lose a late change than to apply one twice.
+        return welcome.version > self.state.version and update.step <= welcome.step
+
+    def _require_same_training(self, welcome: Welcome) -> None:
+        own = self.state
+        is_same = welcome.training == self.training
+        if is_same and own.step <= welcome.step + own.pace.cycle:
+            return
+        what = "an older state of this run" if is_same else "another run"
+        raise OtherRun(f"the server's folder holds {what}, at step {welcome.step}, but this worker has step {own.step}")
+
+    def _adopt(self, state: State) -> None:
+        """Take the server's state, and check that the copy of its model is right."""
+        if not state.pace.has_same_rounds(self.state.pace):
+            self._in_transit.clear()  # the server drops these changes, so they leave again with the next ones
+            self._measured.pop("delay", None)
+            self._coding = Coding(self._method, state.pace.fragments)
+        self.state = state
+        is_right = compute_checksum(self._replica.common) == state.checksum
+        if not is_right or (state.is_last and compute_crc(self.common) != state.crc):
+            self._link.log(Problem("this worker's copy of the model is not the server's, so it gets the whole model"))
+            self._wants_model = True
+            self._link.send(Packet(WantsModel()))
+            return
+        self._wants_model = False
+        if state.is_last:
+            self._load_common()
+            self._link.send(Packet(Farewell()))
+
+    def _load_common(self) -> None:
+        """Replace this worker's model by the common one."""
+        whole = slice(0, len(self._replica.common))
+        write_slice(self._model.parameters, whole, self._replica.common)
+        self._model.write_extras({name: self.common[name] for name in (STATISTICS, BUFFERS)})
+        self.changed.append(whole)
+
+
+def _find_seconds_per_byte(arrival: Arrival) -> float:
+    return max(arrival.seconds, 1e-9) / max(1, arrival.packet.count_bytes())  # 0 would mean no measurement

@@ -1,0 +1,266 @@
+"""The messages between a server and its workers: a validated header, and named messages of tensors.
+
+A worker connects with `Hello`, and gets a `Welcome`. From then on, it sends an `Update` for each round that it passes,
+and gets each round's `Result`. Both directions are ordered, and neither waits for the other.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Annotated, Literal, NamedTuple
+
+from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.messages import Message, size_in_bytes
+from quorate.core.tensor_files import iterate_bytes
+
+MOST_FRAGMENTS = 1024
+PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
+"""The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
+_SAMPLED = 4096  # entries of a model that its checksum covers
+
+Count = Annotated[int, Field(ge=0, lt=1 << 53)]
+Seconds = Annotated[float, Field(ge=0, le=1e9)]
+Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
+"""The number of rounds that a model includes; -1 for no model of the run."""
+Fragments = Annotated[tuple[Count, ...], Field(max_length=MOST_FRAGMENTS)]
+Schedulers = Annotated[dict[Annotated[str, Field(max_length=20)], float], Field(max_length=64)]
+"""Numbers about a script's learning rate schedulers, which the server passes on to newcomers."""
+
+
+class InvalidMessage(RunError):
+    """The other side has sent what no correct one would; `problem` completes "it has sent ..."."""
+
+
+class _Header(BaseModel):
+    model_config = ConfigDict(extra="forbid", frozen=True, allow_inf_nan=False)
+
+
+class Pace(_Header):
+    """When the rounds are, and how long the local steps.
+
+    Args:
+        number: It rises when `period` or `fragments` change; updates for an earlier number are dropped.
+        period: The steps between two rounds. Each round has the next fragment.
+        overlap: The steps after which a worker waits a moment for a result, which should have arrived; 0 for never.
+        stretch: The factor by which local steps are too long; the server divides the mean change by it.
+        boost: A further factor of the workers' learning rates, which stays in the mean change.
+    """
+
+    number: Count = 0
+    period: Annotated[int, Field(ge=1, lt=1 << 53)]
+    fragments: Annotated[int, Field(ge=1, le=MOST_FRAGMENTS)]
+    overlap: Count = 0
+    stretch: Annotated[float, Field(ge=1, le=4)] = 1.0
+    boost: Annotated[float, Field(ge=1, le=4)] = 1.0
+
+    @property
+    def cycle(self) -> int:
+        """The steps between two rounds of one fragment."""
+        return self.period * self.fragments
+
+    def has_same_rounds(self, other: Pace) -> bool:
+        """Return whether an update for the other pace is valid under this one."""
+        return (self.number, self.period, self.fragments) == (other.number, other.period, other.fragments)
+
+
+class Hello(_Header):
+    """A worker's state when it connects.
+
+    Args:
+        process: A random number of this process.
+        training: The random number of the training to which its model belongs; 0 for none.
+        checksum: That of its copy of the common parameters; see `compute_checksum`.
+        pace: The one by which it would read the next result.
+        crc: That of its whole initial model, with which it may need no download.
+        generator: A checksum of torch's global generator.
+        samplers: A checksum of the seeds of its samplers.
+    """
+
+    kind: Literal["hello"] = "hello"
+    process: Count
+    training: Count = 0
+    version: Version = -1
+    step: Count = 0
+    checksum: Count = 0
+    pace: Pace | None = None
+    crc: Count = 0
+    generator: Count = 0
+    samplers: Count = 0
+
+    def advance(self, state: State) -> Hello:
+        """Return the state with which to connect again after a result or a welcome has arrived."""
+        known = {name: getattr(state, name) for name in ("version", "step", "checksum", "pace")}
+        return self.model_copy(update={**known, "training": getattr(state, "training", self.training)})
+
+
+class Update(_Header):
+    """A worker's changes of some fragments. It may hold none, and then only says how far the worker is.
+
+    Args:
+        sequence: Its number among this process's updates, from 1, so that a repeated one counts once.
+        version: That of the worker's common model.
+        pace: The number of the pace that it follows.
+        step: The step of its round, or else that at which the worker's loop has ended.
+        has_ended: Whether the loop has ended; the changes then have the final codec.
+        is_done: Whether the worker waits for the last model, and does not leave before.
+        made: The number of steps that this process has made itself.
+        speed: The share of the run's recent steps that it has made.
+        samples: The number of samples of a step; 0 if it is unknown.
+        first_batch: A checksum of the process's first batch; 0 if it is unknown.
+        step_seconds: The time of a step, without waiting.
+        download: The seconds for each byte of the last result; 0 if there is no new one.
+        model_download: The same of the whole model, which is long enough to be believed at once.
+        delay: The seconds from its last update to the result that includes it; 0 if there is no new one.
+    """
+
+    kind: Literal["update"] = "update"
+    sequence: Count
+    version: Version
+    pace: Count = 0
+    step: Count
+    fragments: Fragments = ()
+    has_ended: bool = False
+    is_done: bool = False
+    made: Count = 0
+    speed: Annotated[float, Field(ge=0, le=1)] = 1.0
+    samples: Count = 0
+    first_batch: Count = 0
+    step_seconds: Seconds = 0.0
+    download: Seconds = 0.0
+    model_download: Seconds = 0.0
+    delay: Seconds = 0.0
+    schedulers: Schedulers = {}
+
+
+class Upload(_Header):
+    """A worker's whole copy of the common model, for a server that has asked for it."""
+
+    kind: Literal["upload"] = "upload"
+    training: Count = 0
+    version: Version = -1
+    step: Count = 0
+
+
+class WantsModel(_Header):
+    """A request for the whole model: of a server that has none or an old one, or of a worker whose copy differs."""
+
+    kind: Literal["wants model"] = "wants model"
+
+
+class Farewell(_Header):
+    """A worker's notice that it has the last model."""
+
+    kind: Literal["farewell"] = "farewell"
+
+
+class State(_Header):
+    """The server's state after a round.
+
+    Args:
+        step: The step of that round.
+        checksum: That of the common parameters; see `compute_checksum`.
+        crc: That of the whole last model; 0 before.
+        same_batch: Whether another process has begun with this worker's first batch.
+    """
+
+    version: Count
+    step: Count
+    pace: Pace
+    checksum: Count
+    is_last: bool = False
+    crc: Count = 0
+    same_batch: bool = False
+    schedulers: Schedulers = {}
+
+
+class Welcome(State):
+    """The server's state for a worker that has connected or fallen behind, with the whole model if it lacks that.
+
+    Args:
+        received: The sequence number of the worker's last update; None if this server has got none from the process.
+        pending: The fragments of the worker's updates that wait for their round.
+        same_generator: Whether another process has begun with the same generator; likewise for the samplers.
+    """
+
+    kind: Literal["welcome"] = "welcome"
+    training: Count
+    received: Count | None = None
+    pending: Fragments = ()
+    same_generator: bool = False
+    same_samplers: bool = False
+
+
+class Result(State):
+    """The changes of the common model in a round.
+
+    Args:
+        fragments: Those that have changed, under the pace of the previous state.
+        used: Those for which this worker's update has been taken.
+        is_final: Whether the changes have the final codec.
+    """
+
+    kind: Literal["result"] = "result"
+    fragments: Fragments = ()
+    used: Fragments = ()
+    is_final: bool = False
+
+
+class Call(_Header):
+    """The server's notice that others have reached a step, or have ended, so that a worker sends what it has."""
+
+    kind: Literal["call"] = "call"
+    step: Count
+    is_final: bool = False
+
+
+Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call
+HEADERS: TypeAdapter[Header] = TypeAdapter(Annotated[Header, Field(discriminator="kind")])
+
+
+class Packet(NamedTuple):
+    """A header and its tensors, which are read-only."""
+
+    header: Header
+    tensors: Mapping[str, Message] = MappingProxyType({})
+
+    def count_bytes(self) -> int:
+        """Return the size of the tensors."""
+        return sum(map(size_in_bytes, self.tensors.values()))
+
+
+class Arrival(NamedTuple):
+    """A received packet.
+
+    Args:
+        time: When its last byte arrived.
+        seconds: The time between its header and its last byte, from which the rate of a link is estimated.
+    """
+
+    packet: Packet
+    time: float
+    seconds: float = 0.0
+
+
+def dump_header(header: Header) -> dict[str, object]:
+    """Return a header as JSON values, without its defaults."""
+    return {"kind": header.kind, **header.model_dump(mode="json", exclude_defaults=True)}
+
+
+def compute_crc(tensors: Mapping[str, Tensor]) -> int:
+    """Return the CRC-32 of tensors, which detects accidental differences."""
+    crc = 0
+    for name in sorted(tensors):
+        for piece in iterate_bytes(tensors[name]):
+            crc = zlib.crc32(piece, crc)
+    return crc
+
+
+def compute_checksum(parameters: Tensor) -> int:
+    """Return the CRC-32 of evenly spaced parameters; reading all of them in each round would slow the steps."""
+    stride = len(parameters) // _SAMPLED | 1  # odd, so that it does not stay in one column of a matrix
+    return compute_crc({PARAMETERS: parameters[::stride]})

@@ -1,0 +1,157 @@
+"""What a server and all its workers agree on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Literal
+
+from torch import Tensor
+
+from quorate.core.errors import RecipeError
+from quorate.core.layout import Layout
+from quorate.core.prng import Rand, StepContext
+from quorate.exchange.aggregators import Aggregator, configured_f, is_robust, max_byzantine
+from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.change_buckets import find_stretch
+from quorate.programs._local_steps.merges import MergeName
+from quorate.programs._rounds.messages import MOST_FRAGMENTS, PARAMETERS, Pace
+from quorate.training.outer_optimizers import OuterOptimizer
+
+Weighting = Literal["samples", "equal"]
+RULES: Mapping[str, Mapping[str, Any]] = {
+    "auto": {},
+    "streaming_sgd": {"fragments": 4, "overlap": None, "lookahead": 0.0},
+    "local_sgd": {"period": 50, "overlap": None},
+    "diloco": {"period": 50, "fragments": 1, "overlap": None, "merge": "keep_progress", "keep": 0.5},
+}
+"""The programs that run through a server, each with its own settings and their defaults."""
+_MOST_WORKERS = 4096
+
+
+@dataclass(frozen=True)
+class Method:
+    """A rule for local steps, with its settings and components.
+
+    Args:
+        layout: That of the trained parameters.
+        templates: Tensors like the flat parts of the model.
+        uplink: The exchange that encodes the workers' changes; `downlink` encodes the server's.
+        build_aggregator: Returns the aggregator for a number of updates.
+        pace: The rounds; None if the server chooses them.
+        outer_optimizer: That of `diloco`; None for the rule of `streaming_sgd`.
+        steps: The length of the run; None: until a worker's loop ends.
+        workers: The number of workers for which the first round waits.
+        overlap: The steps between an update and its merge; None: a result is merged when it arrives.
+        is_adaptive: Whether the workers' optimizers divide by the size of past gradients, as Adam does.
+        lookahead: That of `streaming_sgd`, if the server chooses the pace.
+        server: The number that stands for the server in a codec's context; the workers have the others.
+        size: The number of all machines, for a codec's context; 0 if it is not fixed.
+    """
+
+    layout: Layout
+    templates: Mapping[str, Tensor] = field(repr=False)
+    uplink: Exchange
+    downlink: Exchange
+    build_aggregator: Callable[[int], Aggregator]
+    rand: Rand
+    pace: Pace | None
+    outer_optimizer: OuterOptimizer | None = None
+    steps: int | None = None
+    workers: int = 1
+    overlap: int | None = None
+    merge: MergeName = "keep_progress"
+    keep: float = 0.5
+    weighting: Weighting = "samples"
+    is_adaptive: bool = False
+    lookahead: float = 0.0
+    server: int = 0
+    size: int = 0
+
+    @property
+    def streams(self) -> bool:
+        """Whether the rule is that of `streaming_sgd`."""
+        return self.outer_optimizer is None
+
+    @cached_property
+    def is_robust(self) -> bool:
+        """Whether the aggregator withstands workers that lie."""
+        return is_robust(self.build_aggregator(1))
+
+    @cached_property
+    def needed_updates(self) -> int:
+        """The fewest updates with which the aggregator keeps its promise."""
+        return count_needed_updates(self.build_aggregator(1))
+
+    def load_kernels(self) -> None:
+        """Load the compiled kernels if they pay; this takes a second, which the first connection can hide."""
+        if self.streams:
+            load_cpu_kernels(self.uplink.codec, self.templates[PARAMETERS])
+
+    def count_liars(self, size: int) -> int:
+        """Return how many of `size` workers may lie."""
+        return configured_f(self.build_aggregator(size))
+
+    def find_fragment(self, pace: Pace, step: int) -> int:
+        """Return the fragment of the round at a step, in the order of the programs between workers."""
+        number = step // pace.period
+        if not self.streams:  # `streaming_sgd` sends its first fragment before the first step
+            number -= 1
+        return number % pace.fragments
+
+    def make_context(self, version: int, sender: int) -> StepContext:
+        """Return the context in which a machine encodes its change of a version of the model."""
+        return StepContext(version, sender, self.size or sender + 1, self.rand)
+
+
+def count_needed_updates(aggregator: Aggregator) -> int:
+    """Return the fewest updates with which an aggregator withstands its `f` liars."""
+    for count in range(1, _MOST_WORKERS):
+        if max_byzantine(aggregator, count) >= configured_f(aggregator):
+            return count
+    raise RecipeError(f"the aggregator would need over {_MOST_WORKERS} workers", "a smaller `f`")
+
+
+def complete_settings(rule: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of one of `RULES` with their defaults, or raise a `RecipeError`; None counts as not given."""
+    given = {name: value for name, value in given.items() if value is not None}
+    for name in given.keys() - RULES[rule].keys():
+        other = next(each for each, settings in RULES.items() if name in settings)
+        raise RecipeError(f'"{rule}" has no setting `{name}`', f'leave it out, or use "{other}"')
+    if "keep" in given and given.get("merge") != "blend":
+        raise RecipeError('`keep` has an effect only with merge="blend"', 'add merge="blend", or leave out `keep`')
+    settings = {**RULES[rule], **given}
+    make_pace(rule, settings)
+    return settings
+
+
+def make_pace(rule: str, settings: Mapping[str, Any]) -> Pace | None:
+    """Return the rounds for the complete settings of one of `RULES`; None if the server chooses them."""
+    own = {name: settings[name] for name in RULES[rule]}
+    if not own:
+        return None
+    period = own.get("period", 1)
+    fragments = own.get("fragments", 1)
+    overlap = own["overlap"]
+    if fragments > MOST_FRAGMENTS:
+        raise RecipeError(f"`fragments` is {fragments}, but a server takes at most {MOST_FRAGMENTS}", "fragments=32")
+    if "period" in own:
+        if overlap is not None and overlap >= period * fragments:
+            limit = "`period`" if fragments == 1 else "`period` times `fragments`"
+            raise RecipeError(
+                f"`overlap` is {overlap}, but must be below {limit}, {period * fragments}", "leave it out"
+            )
+        return Pace(period=period, fragments=fragments)
+    if overlap is not None and not 1 <= overlap <= fragments:
+        raise RecipeError(f"`overlap` is {overlap}, but must be from 1 to `fragments`, {fragments}", "leave it out")
+    overlap = overlap or 1
+    if own["lookahead"] > fragments + overlap:
+        raise RecipeError(f"`lookahead` is {own['lookahead']}, but at most `fragments` + `overlap`", "lookahead=1")
+    return Pace(period=1, fragments=fragments, stretch=find_stretch(fragments, overlap, own["lookahead"]))
+
+
+def choose_streamed_codec(aggregator: Aggregator) -> str:
+    """Return the codec of `auto`. Most entries of `int2` are 0, and so their median would be."""
+    return "int4" if is_robust(aggregator) else "int2"

@@ -1,0 +1,179 @@
+"""The server's model: it aggregates the changes of a round, and encodes the answer.
+
+The server applies its own changes as the workers decode them. So all hold the same bits, whatever the codec.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.messages import Message
+from quorate.core.trees import Tree, branch, leaf, map_tree
+from quorate.exchange.aggregators import runtime_arguments
+from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs.error_feedback import find_quantizer
+from quorate.programs._local_steps.change_buckets import ChangeBucket
+from quorate.programs._rounds.coding import Change, Coding, as_messages, locate_context
+from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
+from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.rule import Contribution, Round
+
+_LARGEST = 1e15  # entry of an update; sums and squares of larger ones may overflow
+
+
+class OuterModel:
+    """The model of a run, from a `state` that has at least the branch `model`."""
+
+    def __init__(self, method: Method, state: Tree) -> None:
+        self._method = method
+        state = map_tree(lambda each: each.to("cpu", copy=True), state)
+        self.tensors = {name: leaf(branch(state, "model"), name) for name in method.templates}
+        """The flat parts of the common model; the parameters are changed in place."""
+        self._outer_states = dict(branch(state, "outer"))  # by fragment, as the next one
+        self._codec_states = dict(branch(state, "downlink"))
+        self._last_aggregate = leaf(state, "last") if "last" in state else None
+        # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
+        # has left out, and leaves with the next answer.
+        self._exact = self.tensors[PARAMETERS].clone() if method.streams else None
+
+    def get_state(self) -> Tree:
+        """Return all that the server needs after a crash; later rounds change these tensors."""
+        state: dict[str, Tensor | Tree] = {
+            "model": dict(self.tensors),
+            "outer": dict(self._outer_states),
+            "downlink": dict(self._codec_states),
+        }
+        if self._last_aggregate is not None:
+            state["last"] = self._last_aggregate
+        return state
+
+    def find_problem(self, change: Change, extras: Mapping[str, Tensor]) -> str | None:
+        """Return why a change can't be used; None if it can."""
+        tensors = [extras[STATISTICS]] if STATISTICS in extras else []
+        for bucket, message, context in change.iterate():
+            if find_quantizer(self._method.uplink.codec, 1) is not None and _has_integer_codes(message):
+                tensors += message[1:]  # the scales bound the values
+                continue
+            try:
+                tensors.append(bucket.decode(message, context))
+            except (QuorateError, LookupError, RuntimeError) as error:
+                return f"it can't be decoded: {error}"
+        if not all(abs(float(bound)) < _LARGEST for each in tensors if each.numel() for bound in each.aminmax()):
+            return "it holds NaN or huge values"
+        return None
+
+    def update(
+        self, round: Round, coding: Coding, version: int, stretch: float
+    ) -> tuple[list[int], dict[str, Message]]:
+        """Apply a round to a version of the model; return the fragments that have changed, and the messages."""
+        changed = []
+        messages: dict[str, Message] = {}
+        for fragment, contributions in round.contributions.items():
+            valid = {worker: each for worker, each in contributions.items() if each.change is not None}
+            if not valid and not round.is_final:
+                continue
+            buckets = coding.get_buckets(fragment, is_up=False, is_final=round.is_final)
+            answer = Change(buckets, [], self._method.make_context(version, self._method.server))
+            for number, bucket in enumerate(buckets):
+                total = self._aggregate(valid, round.weights, number, bucket, version)
+                answer.messages.append(
+                    self._step(bucket, total, answer, fragment, fragment == round.scheduled, stretch)
+                )
+            changed.append(fragment)
+            messages |= answer.name_messages(fragment)
+            messages |= as_messages(self._update_extras(valid, round.weights))
+        return changed, messages
+
+    def _step(
+        self, bucket: ChangeBucket, total: Tensor, answer: Change, fragment: int, is_scheduled: bool, stretch: float
+    ) -> Message:
+        """Change a bucket of the model by the aggregate of a round, and return the message for the workers."""
+        parameters = self.tensors[PARAMETERS]
+        values = parameters[bucket.place]
+        context = locate_context(answer.context, bucket)
+        if self._exact is not None:
+            self._exact[bucket.place].add_(total, alpha=1 / stretch)
+            message = bucket.encode(self._exact, parameters, context)
+            values.add_(bucket.add_up([(message, 1.0, context)]))
+            return message
+        name = str(fragment)
+        optimizer = self._method.outer_optimizer
+        if optimizer is not None and is_scheduled:  # an incomplete period is only averaged
+            state = branch(self._outer_states, name) or optimizer.init(values)
+            stepped, self._outer_states[name] = optimizer.step(values.clone(), total, state)
+            total = torch.sub(values, stepped, out=stepped)
+        message, self._codec_states[name] = bucket.encode_change(total, branch(self._codec_states, name), context)
+        values.sub_(bucket.decode(message, context))
+        return message
+
+    def _aggregate(
+        self,
+        contributions: Mapping[int, Contribution],
+        weights: Mapping[int, float],
+        number: int,
+        answer: ChangeBucket,
+        version: int,
+    ) -> Tensor:
+        """Return the aggregate (n,) of the workers' changes of a bucket, which has a `number` in its fragment."""
+        terms = {}
+        for worker, each in contributions.items():
+            assert each.change is not None
+            terms[worker] = list(each.change.iterate())[number]
+        zeros = self.tensors[PARAMETERS].new_zeros(1).expand(answer.place.stop - answer.place.start)
+        if not terms:
+            return zeros.clone()
+        size = max(len(terms), self._method.needed_updates)
+        exchange = replace(self._method.uplink, aggregator=self._method.build_aggregator(size), layout=None)
+        if is_mean(exchange.aggregator) and not exchange.injects_at_aggregation:
+            # The last changes of workers that have ended have another codec, and so other buckets.
+            totals = [
+                bucket.add_up(
+                    [(each[1], weights[worker], each[2]) for worker, each in terms.items() if each[0] is bucket]
+                )
+                for bucket in dict.fromkeys(each[0] for each in terms.values())
+            ]
+            return sum(totals[1:], totals[0])
+        updates = [bucket.decode(message, context) for bucket, message, context in terms.values()]
+        workers = list(terms)
+        updates += [zeros] * (size - len(terms))  # of workers that have ended, and have sent all their steps
+        workers += [self._method.server] * (size - len(terms))
+        context = locate_context(self._method.make_context(version, self._method.server), answer)
+        last = None if self._last_aggregate is None else self._last_aggregate[answer.place]
+        total = exchange.combine(updates, None, context, workers, last=last)
+        if "last" in runtime_arguments(exchange.aggregator):
+            if self._last_aggregate is None:
+                self._last_aggregate = torch.zeros_like(self.tensors[PARAMETERS])
+            self._last_aggregate[answer.place] = total
+        return total.clone()
+
+    def _update_extras(
+        self, contributions: Mapping[int, Contribution], weights: Mapping[int, float]
+    ) -> dict[str, Tensor]:
+        """Replace the running statistics and the other buffers, if a round has any, and return the new values."""
+        extras = {}
+        senders = {worker: each for worker, each in contributions.items() if STATISTICS in each.extras}
+        if senders and not self._method.is_robust:
+            # These are values, not changes, so they don't grow with a worker's steps.
+            counts = [weights[worker] * max(each.update.speed, 1e-6) for worker, each in senders.items()]
+            extras[STATISTICS] = _average([each.extras[STATISTICS] for each in senders.values()], counts)
+        elif len(senders) >= self._method.needed_updates:
+            extras[STATISTICS] = torch.stack([each.extras[STATISTICS] for each in senders.values()]).median(0).values
+        with_buffers = [each for each in contributions.values() if BUFFERS in each.extras]
+        if with_buffers and not self._method.is_robust:
+            extras[BUFFERS] = with_buffers[0].extras[BUFFERS].clone()
+        self.tensors |= extras
+        return extras
+
+
+def _has_integer_codes(message: Message) -> bool:
+    return not message[0].is_floating_point() and len(message) > 1
+
+
+def _average(tensors: Sequence[Tensor], counts: Sequence[float]) -> Tensor:
+    stacked = torch.stack(list(tensors))
+    return stacked.new_tensor([each / sum(counts) for each in counts]) @ stacked

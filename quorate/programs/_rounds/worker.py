@@ -1,0 +1,166 @@
+"""A worker whose server sets the pace: it counts the run's steps, skips those that it has missed, and ends with it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from statistics import median
+from typing import Any
+
+from torch import Tensor
+
+from quorate.programs._local_steps.worker import LocalSteps
+from quorate.programs._rounds.averager import Link, ServerAverager
+from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.replica import OwnModel
+
+_LAST_SHARE = 0.05  # of `steps`, within which a loop may end early, as after steps that a `GradScaler` has skipped
+_WAITING_SHARE = 0.04  # of its time that a worker may wait for results that it could also merge later
+_TIMED = 9  # steps whose median time is reported
+_MEMORY = 8  # cycles over which the share of the steps that a worker makes is averaged
+
+
+class PacedWorker:
+    """Trains with a server: `begin`, then `after_step` until `is_over`, or `finish` if the worker's loop ends before.
+
+    Args:
+        worker: This worker's number.
+        initial: The flat parts of its model, in host memory, which are donated.
+        describe: Returns the fields `samples`, `first_batch` and `schedulers` of an update, as far as they are known.
+    """
+
+    _pace: Pace
+    _rounds: LocalSteps
+
+    def __init__(
+        self,
+        method: Method,
+        link: Link,
+        worker: int,
+        model: OwnModel,
+        initial: dict[str, Tensor],
+        describe: Callable[[], Mapping[str, Any]] = dict,
+    ) -> None:
+        self._method = method
+        self._link = link
+        self._describe_script = describe
+        self.averager = ServerAverager(method, link, worker, model, initial, self._describe)
+        self.step = 0
+        """The global step: the number of steps that the run has done, with those that this worker has skipped."""
+        self._made = 0
+        self._passed = 0  # the step of the last round for which it has sent an update
+        self._is_done = False
+        self._step_began = 0.0
+        self._patience = 0.0  # the seconds that it may still wait
+        self._step_seconds: deque[float] = deque(maxlen=_TIMED)
+        self._counted = (0, 0)  # its own steps and the run's, when the speed was last updated
+        self._recent = (0.0, 0.0)  # the same two numbers, with old steps counting less
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the run has ended, and the model is its last one."""
+        return self.averager.is_over
+
+    async def begin(self) -> None:
+        """Wait for the run's model and step."""
+        await self.averager.connect()
+        self.step = self.averager.state.step
+        self._counted = (0, self.step)
+        self._begin_pace()
+        self._step_began = self._link.now()
+
+    async def after_step(self) -> None:
+        """Count a step, and exchange what is due."""
+        self._step_seconds.append(self._link.now() - self._step_began)
+        self._made += 1
+        self.step += 1
+        await self.averager.poll(self.step)
+        await self._pass_rounds()
+        await self._keep_in_step()
+        averager = self.averager
+        if averager.state.is_last or averager.called.is_final or self.step == self._method.steps:
+            await self._end(is_done=True)
+        self._step_began = self._link.now()
+
+    async def finish(self) -> None:
+        """Send the last steps, and wait for the last model; long before the run's end, only for the next one."""
+        total = self._method.steps
+        await self._end(total is None or total - self.step <= max(self._pace.cycle, _LAST_SHARE * total))
+
+    async def _end(self, is_done: bool) -> None:
+        if not self.is_over:
+            self._is_done = is_done
+            self._update_speed()
+            await self._rounds.finish(self.step)
+        if self.is_over:
+            self.step = self.averager.state.step
+
+    def _begin_pace(self) -> None:
+        self._pace = self.averager.state.pace
+        self._rounds = LocalSteps(self.averager, self._method.overlap)
+        self._passed = self.averager.state.step
+
+    async def _pass_rounds(self) -> None:
+        """Send an update for each round that this worker has reached, and merge what is due."""
+        while True:
+            await self._rounds.merge_due(self.step)
+            due = self._find_next_round()
+            if due is None:
+                return
+            fragment = self._method.find_fragment(self._pace, due)
+            await self._rounds.merge(fragment, self.step)
+            if self._find_next_round() == due and self._method.find_fragment(self._pace, due) == fragment:
+                self._update_speed()
+                await self._rounds.begin_round(fragment, due)
+                self._passed = due
+
+    async def _keep_in_step(self) -> None:
+        """Wait a moment for a result that is due, so that workers of nearly equal speeds end their steps together.
+
+        Otherwise their steps drift apart, the round waits for the last one, and the others merge it a step later.
+        """
+        overlap = self.averager.state.pace.overlap
+        if not overlap or self.step == self._method.steps:
+            return
+        seconds = median(self._step_seconds)
+        self._patience = min(seconds, self._patience + _WAITING_SHARE * seconds)
+        began = self._link.now()
+        due = self.step - overlap
+        await self.averager.wait_for_round(due - due % self._pace.period, began + self._patience)
+        self._patience = max(0.0, self._patience - (self._link.now() - began))
+        await self._pass_rounds()
+
+    def _find_next_round(self) -> int | None:
+        """Catch up with the server's step and pace, and return the step of the next round that is due, if any."""
+        state = self.averager.state
+        self.step = max(self.step, state.step, self.averager.called.step)
+        self.step = min(self.step, self._method.steps or self.step)
+        if not state.pace.has_same_rounds(self._pace):
+            self._begin_pace()
+        if state.is_last or self.averager.called.is_final:
+            return None
+        # After a long skip, each fragment is sent once.
+        period = self._pace.period
+        due = max(self._passed, self.step - self._pace.cycle) // period * period + period
+        if due > self.step or due == self._method.steps:  # the last step has the final round
+            return None
+        return due
+
+    def _update_speed(self) -> None:
+        made = self._made - self._counted[0]
+        passed = self.step - self._counted[1]
+        decay = (1 - 1 / _MEMORY) ** (passed / self._pace.cycle)
+        self._recent = (decay * self._recent[0] + made, decay * self._recent[1] + passed)
+        self._counted = (self._made, self.step)
+
+    def _describe(self) -> dict[str, Any]:
+        """Return the fields of an update that tell how this worker trains."""
+        made, passed = self._recent
+        return {
+            "made": self._made,
+            "speed": min(1.0, made / passed) if passed else 0.0,
+            "step_seconds": median(self._step_seconds) if self._step_seconds else 0.0,
+            "is_done": self._is_done,
+            **self._describe_script(),
+        }

@@ -1,0 +1,157 @@
+"""What the server of loops writes to its run folder: its state, and a line for its rounds.
+
+Frequent rounds are stored by time. After a crash, the workers have the newer model, and give it back.
+
+The facts of a stored state have the keys `format` (2), `setup`, `record` and `seconds`. Version 0.5 had no `format`,
+kept the record's fields beside the setup, and had the states of one fragment without its number.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.files import to_json
+from quorate.core.jsonl import append_line
+from quorate.core.trees import Tree, branch, map_tree
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.scripts import Scripts
+from quorate.programs._rounds.server import Record
+from quorate.runs.own_loop._federation.setup import Setup
+
+_FORMAT = 2
+_STREAM_SECONDS = 10.0  # between two stored states
+_OUTER_SECONDS = 1.0  # the same with an outer optimizer, whose state no worker has
+_DISK_SHARE = 0.05  # of the time, at most
+_LINE_SECONDS = 2.0  # between two lines about the rounds of a stream
+
+
+class Saved(NamedTuple):
+    """A stored run, and the seconds that it has trained."""
+
+    setup: Setup
+    record: Record
+    state: Tree
+    seconds: float
+
+
+def load_run(store: ServerStore) -> Saved | None:
+    """Return the last stored state; None if there is none."""
+    saved = store.checkpoint()
+    if saved is None:
+        return None
+    facts = saved.facts
+    if facts.get("format", 1) > _FORMAT:
+        raise RunError("this run was stored by a later version of quorate", "install that version")
+    setup = Setup.model_validate(facts["setup"])
+    setup.settings.require_valid()
+    if "format" in facts:
+        return Saved(setup, Record.model_validate(facts["record"]), saved.state, facts["seconds"])
+    record = Record(
+        training=facts["training"],
+        version=saved.round,
+        step=facts["step"],
+        pace=Pace(period=setup.settings.period, fragments=1),
+        is_over=facts["is_over"],
+        workers=[to_worker(each) for each in facts["workers"]],
+        scripts=Scripts(schedulers=facts["pace"], checksums=facts["checksums"]),
+    )
+    state = {**saved.state, **{name: {"0": branch(saved.state, name)} for name in ("outer", "downlink")}}
+    return Saved(setup, record, state, facts["seconds"])
+
+
+def to_worker(client: int) -> int:
+    """Return the number of an invitation in the rounds, where 0 stands for the server."""
+    return client + 1
+
+
+class StateWriter:
+    """Stores the server's state in a thread; all calls must come from one thread at a time."""
+
+    def __init__(self, store: ServerStore) -> None:
+        self._store = store
+        self._pool = ThreadPoolExecutor(1, "state")
+        self._writing: Future[None] | None = None
+        self._due = 0.0
+        self._version: int | None = None
+
+    def store_if_due(self, saved: Saved, streams: bool) -> None:
+        """Store a state unless another one is recent; only that of a stream is written in the background."""
+        if self._writing is not None and self._writing.done():
+            self.flush()
+        if self._writing is not None or time.monotonic() < self._due:
+            return
+        if not streams:
+            self._write(saved.record.version, saved.state, _describe(saved), _OUTER_SECONDS)
+            return
+        state = map_tree(Tensor.clone, saved.state)  # the next rounds don't wait for the disk
+        self._writing = self._pool.submit(self._write, saved.record.version, state, _describe(saved), _STREAM_SECONDS)
+
+    def store(self, saved: Saved) -> None:
+        """Store a state now, unless it is on the disk already."""
+        self.flush()
+        if saved.record.version != self._version:
+            self._write(saved.record.version, saved.state, _describe(saved), 0.0)
+
+    def flush(self) -> None:
+        """Wait for the state that is being written, and raise its error."""
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            writing.result()
+
+    def close(self) -> None:
+        """End the thread."""
+        self._pool.shutdown()
+
+    def _write(self, version: int, state: Tree, facts: Mapping[str, Any], pause: float) -> None:
+        began = time.monotonic()
+        self._store.commit(version, state, (), facts)
+        self._store.flush()
+        self._version = version
+        self._due = began + max(pause, (time.monotonic() - began) / _DISK_SHARE)
+
+
+def _describe(saved: Saved) -> dict[str, Any]:
+    setup = saved.setup.model_dump(mode="json")
+    return {"format": _FORMAT, "setup": setup, "record": saved.record.model_dump(mode="json"), "seconds": saved.seconds}
+
+
+class RoundLog:
+    """Writes a line of `metrics.jsonl` and of the log for each round; those of a stream share a line."""
+
+    def __init__(self, where: Path, log: Callable[[str], None]) -> None:
+        self._where = where
+        self._log = log
+        self._steps: Counter[str] = Counter()
+        self._late: set[str] = set()
+        self._written = 0.0
+
+    def add(self, saved: Saved, steps: Mapping[str, int], late: list[str], streams: bool) -> None:
+        """Note a round, with the steps of each worker in it, and the workers that were late."""
+        record = saved.record
+        self._steps.update(steps)
+        self._late.update(late)
+        if streams and not record.is_over and time.monotonic() < self._written + _LINE_SECONDS:
+            return
+        self._written = time.monotonic()
+        line = {"round": record.version, "step": record.step, "clock_seconds": saved.seconds}
+        line |= {"worker_steps": dict(self._steps), "period": record.pace.cycle}  # type: ignore[dict-item]
+        append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)
+        parts = [f"{count} steps of `{name}`" for name, count in self._steps.items()]
+        parts += [f"`{name}` is late" for name in sorted(self._late)]
+        self._log(f"round {record.version}, step {record.step}: {', '.join(parts)}")
+        self._steps.clear()
+        self._late.clear()
+
+    def add_event(self, step: int, event: str, name: str, present: int) -> None:
+        """Note that a worker has "joined" or "left"."""
+        append_line(self._where / "events.jsonl", to_json({"step": step, event: name}), drop_torn=True)
+        self._log(f"step {step}: `{name}` has {event}; workers now: {present}")

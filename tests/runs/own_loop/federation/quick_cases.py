@@ -1,0 +1,107 @@
+"""Real processes over gRPC; `make test` runs these."""
+
+from __future__ import annotations
+
+import asyncio
+
+import torch
+from safetensors.torch import load_file
+
+import quorate
+from quorate.engines.grpc import questions
+from quorate.network.identity import provisioning
+from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.own_loop._federation import link, wire
+from tests.commands import until
+from tests.integrations.launch import run_cases
+from tests.runs.own_loop.federation.loop_cases import EXACT, train
+from tests.runs.own_loop.federation.machines import (
+    Federation,
+    create,
+    make_batch,
+    require_same,
+    take_step,
+    train_by_hand,
+)
+
+
+def case_three_workers_equal_diloco_by_hand(folder):
+    with Federation(folder) as net:
+        workers = [net.join(train, each, count=100, steps=10, workers=3, **EXACT) for each in range(3)]
+        expected = train_by_hand(3, 10, 4)
+        require_same([each.result() for each in workers], expected)
+        assert "Warning" not in workers[1].log
+        assert "finished after 10 steps" in net.server.wait()
+        assert "has left" not in net.server.log
+        torch.testing.assert_close(load_file(net.run / "parameters.safetensors"), dict(expected), check_dtype=False)
+        assert [each["worker_steps"] for each in net.rounds()] == [{"w0": n, "w1": n, "w2": n} for n in (4, 4, 2)]
+        net.serve()  # which hands out the last model
+        require_same([net.join(train, 3, count=100, steps=10, workers=3, **EXACT).result()], expected)
+
+
+def train_until(number, stop, **settings):
+    """Train a model of several pieces until the file `stop` exists; note each step in the file `step`."""
+    model, optimizer = create(width=6000)
+    with quorate.distributed(model, optimizer, "auto", workers=2, **settings) as loop:
+        while not stop.exists():
+            take_step(model, optimizer, make_batch(number, loop.steps), 0.02)
+            (stop.parent / f"step-{number}-{loop.steps // 10}").touch()
+    return model.state_dict(), loop.steps
+
+
+def case_a_stream_survives_the_loss_of_the_server_and_of_a_worker(folder):
+    def count_tens(number):
+        return max((int(each.name.split("-")[2]) for each in folder.glob(f"step-{number}-*")), default=0)
+
+    with Federation(folder) as net:
+        stop = folder / "stop"
+        workers = [net.join(train_until, each, stop=stop) for each in range(2)]
+        until(lambda: count_tens(0) >= 3, 60)
+        net.server.kill()
+        reached = count_tens(0)
+        net.serve()
+        until(lambda: count_tens(0) >= reached + 4, 60)
+        assert "the run continues with the model of" in net.server.log
+        workers[1].kill()
+        until(lambda: "`w1` has left" in net.server.log, 60)
+        assert [each["state"] for each in net.status()["clients"]][1] == "away"
+        left = count_tens(0)
+        workers[1] = net.join(train_until, 1, stop=stop)
+        until(lambda: count_tens(1) >= left + 2, 60)
+        stop.touch()
+        states, steps = zip(*(each.result() for each in workers), strict=True)
+        require_same(states)
+        assert steps[0] == steps[1] == net.rounds()[-1]["step"]
+        assert "copy of the model" not in workers[0].log + workers[1].log
+        assert "WARNING" not in net.server.wait()
+
+
+def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
+    def ask_as_0_5(_, federation):
+        question = questions.Question(own=({"settings": {}},))
+        return asyncio.run(questions.ask(ClientIdentity.load(federation), question, wire.TIMEOUTS)).why
+
+    def greet_with_other_revision(number, **settings):
+        link.CONFIGURATION = {"own loop": "3"}
+        train(number, **settings)
+
+    endless = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}
+    with Federation(folder) as net:
+        first = net.join(train, 0, **endless)
+        net.await_rounds(1)
+        assert "refuses `w1`: it has another model" in net.join(train, 1, width=9, **endless).wait()
+        assert "it runs quorate 0.5, but the server runs 0.6" in net.join(ask_as_0_5, 1).result()
+        assert "it runs quorate 0.5, or serves a recipe" in net.join(greet_with_other_revision, 1).wait()
+        second = net.join(train, 0, **endless)
+        assert "another process has connected with the same certificate" in first.wait()
+        provisioning.revoke(folder / "net", "w0")
+        assert "is revoked" in second.wait()
+        last = net.rounds()[-1]["round"]
+        net.command("federation", "stop", net.run)
+        assert "quorate resume" in net.server.wait()
+        resumed = net.command("resume", net.run)
+        until(lambda: f"the run has done {last} rounds" in resumed.log, 60)
+
+
+if __name__ == "__main__":
+    run_cases(globals())

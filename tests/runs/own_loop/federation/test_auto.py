@@ -1,0 +1,81 @@
+"""What "auto" chooses with a server, for links whose rates are known."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+import quorate
+from tests.runs.own_loop.federation.scripts import count_up
+
+ENTRIES = 8 * 1024
+BYTES = ENTRIES / 4 + ENTRIES / 256 * 8  # of the whole model in `int2`, with scales of float64
+STEP = 0.1
+pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+
+
+def start(world, number, model_steps, steps=120, **settings):
+    """Start a worker whose link carries the model's changes in so many steps."""
+    own = {"program": "auto", "count": steps, "steps": steps, "copies": 1024, "rate": BYTES / STEP / model_steps}
+    return world.start(count_up, number, **own, **settings)
+
+
+@pytest.mark.parametrize(("model_steps", "least", "most"), [(0.01, 2, 2), (0.5, 2, 2), (3, 4, 6), (10, 12, 16)])
+def test_fragments_are_as_frequent_as_the_link_allows_and_nobody_waits(world, model_steps, least, most):
+    for number in range(2):
+        start(world, number, model_steps, workers=2)
+    (columns, _), _ = world.run()
+    middle = world.rounds[40:-1]
+    assert {each.pace for each in middle} == {middle[0].pace}
+    assert least <= middle[0].pace.cycle <= most
+    assert middle[-1].time - middle[0].time == pytest.approx(STEP * (middle[-1].step - middle[0].step), rel=0.01)
+    assert columns[:2].tolist() == pytest.approx([60, 60], rel=0.02)  # no step is lost in a change of the pace
+
+
+def test_a_long_round_trip_gets_a_longer_cycle(world):
+    for number in range(2):
+        start(world, number, 0.01, workers=2, latency=2.5 * STEP)
+    world.run()
+    assert 6 <= world.rounds[-2].pace.cycle <= 8
+
+
+def test_the_choice_follows_a_slow_link_that_joins_and_leaves(world):
+    start(world, 0, 0.1, steps=400)
+    slow = start(world, 1, 3, steps=400, at=3.0)
+    world.at(33.0, slow.kill)
+    world.run()
+    cycles = {each.step: each.pace.cycle for each in world.rounds}
+    assert (cycles[25], cycles[390]) == (2, 2)
+    assert cycles[320] >= 4
+    assert sum("streaming_sgd, 2 fragments, one every step" in line for line in world.machines[0].lines) == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "workers", "boost", "stretch"),
+    [
+        (torch.optim.AdamW, 1, 1, 1.5),
+        (torch.optim.AdamW, 2, 1.41, 1.5),
+        (torch.optim.AdamW, 6, 2, 1.5),
+        (torch.optim.SGD, 4, 1, 1),
+    ],
+)
+def test_adam_steps_at_a_raised_rate_that_the_script_does_not_see(world, kind, workers, boost, stretch):
+    def train(machine, **settings):
+        model = nn.Linear(2, 2)
+        optimizer = kind(model.parameters(), 0.01, weight_decay=0.1)
+        group = optimizer.param_groups[0]
+        seen = []
+        with quorate.distributed(model, optimizer, "auto", steps=16, workers=workers, **settings):
+            optimizer.register_step_pre_hook(lambda *_: seen.append((group["lr"], group["weight_decay"])))
+            for _ in range(16):
+                machine.sleep(STEP)
+                model(torch.full((2,), 1.0 + machine.number)).sum().backward()
+                optimizer.step()
+                assert (group["lr"], group["weight_decay"]) == (0.01, 0.1)
+        return seen[-1]
+
+    for number in range(workers):
+        world.start(train, number)
+    assert world.run()[0] == pytest.approx((0.01 * boost * stretch, 0.1 / boost))
+    assert (f"{boost:g} times yours" in world.machines[0].lines[-1]) == (boost != 1)

@@ -1,0 +1,337 @@
+"""Slow, late, lost and lying workers, and a lost server, on a virtual clock."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections import defaultdict
+from functools import partial
+from itertools import pairwise
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from quorate.core.errors import QuorateWarning, RunError
+from quorate.programs._rounds.messages import Packet, Update, Upload, Welcome
+from quorate.programs._rounds.outer_model import OuterModel
+from tests.runs.own_loop.federation import machines
+from tests.runs.own_loop.federation.machines import require_same
+from tests.runs.own_loop.federation.scripts import count_up, train
+from tests.runs.own_loop.federation.virtual import World
+
+PROGRAMS = {
+    "streaming_sgd": {"program": "streaming_sgd", "fragments": 2, "codec": "identity"},
+    "local_sgd": {"program": "local_sgd", "period": 8, "codec": "identity"},
+}
+pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+
+
+@pytest.fixture
+def applied(monkeypatch):
+    """Return the steps of each worker of `count_up` that rounds have applied, as the mean of its column."""
+    totals = defaultdict(float)
+    update = OuterModel.update
+
+    def add_up(self, round, *args):
+        for contributions in round.contributions.values():
+            for worker, each in contributions.items():
+                for bucket, message, context in each.change.iterate() if each.change else ():
+                    totals[worker - 1] += abs(float(bucket.decode(message, context).sum())) / 4
+        return update(self, round, *args)
+
+    monkeypatch.setattr(OuterModel, "update", add_up)
+    return totals
+
+
+def count_models(machine):
+    """Return how often a worker has downloaded the whole model."""
+    return sum("parameters" in each.tensors for each in machine.received)
+
+
+@pytest.mark.parametrize("weighting", ["samples", "equal"])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, weighting):
+    for number, seconds in enumerate((0.1, 0.41)):
+        settings = {"count": 400, "steps": 400, "workers": 2, "weighting": weighting}
+        world.start(count_up, number, seconds=seconds, **settings, **PROGRAMS[program])
+    (columns, fast), (_, slow) = world.run()
+    assert (fast, slow) == pytest.approx((400, 98), abs=4)
+    assert world.now < 42  # nobody has waited for it
+    assert world.count_steps() == pytest.approx({0: fast, 1: slow}, abs=3)
+    # FedNova: each worker's share of the objective, times the mean length of a change.
+    shares = torch.tensor([fast, slow] if weighting == "samples" else [1, 1], dtype=torch.float64)
+    shares /= shares.sum()
+    length = shares @ torch.tensor([fast, slow], dtype=torch.float64)
+    torch.testing.assert_close(columns[:2], shares * length, rtol=0.1, atol=0)
+
+
+def test_a_worker_with_larger_batches_counts_more(world):
+    for number, samples in enumerate((30, 10)):
+        world.start(count_up, number, count=40, steps=40, workers=2, samples=samples, **PROGRAMS["streaming_sgd"])
+    assert world.run()[0][0][:2].tolist() == pytest.approx([30, 10])
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_workers_of_nearly_equal_speeds_are_in_all_rounds(world, program):
+    draws = random.Random(0)
+    for number in range(4):
+        seconds = lambda _: draws.uniform(0.09, 0.11)  # noqa: E731
+        world.start(count_up, number, count=80, steps=80, workers=4, seconds=seconds, **PROGRAMS[program])
+    assert min(made for _, made in world.run()) >= 74
+    assert all(len(each.steps) == 4 for each in world.rounds)
+    assert world.now < 8.6
+
+
+def test_a_distant_worker_that_lags_a_little_stays_in_time(world):
+    for number, seconds in enumerate((0.1, 0.105)):
+        settings = PROGRAMS["streaming_sgd"] | {"fragments": 12, "latency": 0.15}
+        world.start(count_up, number, count=150, steps=150, workers=2, seconds=seconds, **settings)
+    world.run()
+    assert not any(each.late for each in world.rounds)
+    assert world.rounds[-2].time < 16
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, program, seed):
+    draws = random.Random(seed)
+    for number in range(3):
+        settings = {"count": 100, "steps": 100, "workers": 3, "latency": 0.04, "rate": 4000}
+        machine = world.start(count_up, number, seconds=0.1 + 0.04 * number, **settings, **PROGRAMS[program])
+        for start in (1, 4):
+            world.at(start + draws.random(), lambda machine=machine: machine.cut(draws.choice([0.05, 0.3, 1.9])))
+    results = world.run()
+    require_same([columns for columns, _ in results])
+    for number, (_, made) in enumerate(results):
+        # A slow worker's last steps of a fragment are left out if its previous update still waits.
+        assert applied[number] <= made + 1e-6
+        assert applied[number] == pytest.approx(made, abs=1e-6 if number == 0 else 8)
+
+
+def test_a_worker_catches_up_by_results_after_a_short_break_and_by_the_model_after_a_long_one(world):
+    settings = {"count": 100, "steps": 100, "workers": 3, **PROGRAMS["streaming_sgd"]}
+    steady, short, long = (world.start(count_up, number, **settings) for number in range(3))
+    world.at(2, lambda: short.cut(0.3))
+    world.at(2, lambda: long.cut(3))
+    require_same([columns for columns, _ in world.run()])
+    assert [count_models(each) for each in (steady, short, long)] == [0, 0, 1]
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, applied, program):
+    settings = {"count": 200, "steps": 200, "workers": 2, **PROGRAMS[program]}
+    world.start(count_up, 0, **settings)
+    hung = world.start(count_up, 1, seconds=lambda step: 12 if step == 20 else 0.1, **settings)
+    (columns, _), (_, made) = world.run()
+    assert world.now < 20.7
+    assert sum(1 in each.late for each in world.rounds) > 10
+    assert count_models(hung) == 1
+    assert sum(30 < getattr(each.header, "step", 0) < 130 for each in hung.received) < 10
+    assert applied[1] == pytest.approx(made)
+    assert columns[0] > 140  # alone, its steps have had their full length
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_newcomer_gets_model_and_step_and_a_killed_worker_stops_nobody(world, program):
+    settings = {"count": 100, "steps": 100, **PROGRAMS[program]}
+    world.start(count_up, 0, **settings)
+    killed = world.start(count_up, 1, **settings)
+    world.at(3.03, killed.kill)
+    newcomer = world.start(count_up, 1, at=5.0, rate=2500, latency=0.01, **settings)
+    (columns, _), (same, made) = world.run()
+    assert torch.equal(columns, same)
+    assert 45 < made <= 50
+    assert count_models(newcomer) == 1
+    assert world.now < 11.5
+    assert float(columns.sum()) == pytest.approx(100, abs=8)
+
+
+def test_the_run_waits_for_its_workers_and_begins_with_the_weights_of_the_first(world):
+    def create(seed):
+        model, optimizer = machines.create()
+        model[0].weight.data += seed
+        return model, optimizer
+
+    for number, at in ((1, 0.0), (0, 9.0)):
+        settings = {"workers": 2, "period": 4, "overlap": 0, "codec": "identity"}
+        world.start(train, number, at=at, create=lambda number=number: create(number), **settings)
+    require_same(world.run(), machines.train_by_hand(2, 10, 4))
+    assert "the run begins when 1 more of its `workers` have joined" in world.lines
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_worker_that_leaves_early_delivers_its_steps_and_the_run_goes_on(world, applied, program, others):
+    settings = {"steps": 100, "workers": 1 + others, **PROGRAMS[program]}
+    world.start(count_up, 0, count=21, **settings)
+    world.start(count_up, 1, at=0.0 if others else 5.0, count=100, **settings)
+    with pytest.warns(QuorateWarning, match="has left at step 21 of 100"):
+        (early, _), (columns, made) = world.run()
+    assert applied[0] == pytest.approx(21)
+    assert early[0] == pytest.approx(columns[0])
+    assert made == pytest.approx(100 if others else 79, abs=1)
+
+
+def test_loops_that_end_a_few_steps_early_end_the_run(world):
+    for number, count in enumerate((97, 98)):
+        world.start(count_up, number, count=count, steps=100, workers=2, **PROGRAMS["streaming_sgd"])
+    results = world.run()
+    require_same([columns for columns, _ in results])
+    assert world.stored[0].is_over
+    assert world.stored[0].step == 98
+
+
+@pytest.mark.parametrize("keeps_folder", [True, False])
+@pytest.mark.parametrize("time", [3.02, 3.055, 3.07, 3.09])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_restarted_server_recovers_the_workers_model(monkeypatch, applied, program, time, keeps_folder):
+    world = World(monkeypatch, store_every=1000)
+    for number in range(2):
+        settings = {"count": 60, "steps": 60, "workers": 2, "latency": 0.02 + 0.01 * number}
+        world.start(count_up, number, **settings, **PROGRAMS[program])
+    world.at(time + (0.2 if program == "local_sgd" else 0), lambda: world.crash(1.0, keeps_folder))
+    results = world.run()
+    require_same([columns for columns, _ in results])
+    assert results[0][0][:2].tolist() == pytest.approx([made / 2 for _, made in results], abs=1.1)
+    assert any("is newer" in line for line in world.lines) == keeps_folder
+
+
+@pytest.mark.parametrize("seed", range(500 if os.environ.get("QUORATE_ALL_CASES") else 12))
+def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, seed):
+    draws = random.Random(seed)
+    world = World(monkeypatch, store_every=draws.choice([1, 7, 1000]))
+    fragments = {"program": "diloco", "period": 2, "fragments": 3, "outer_optimizer": "sgd"}
+    settings = draws.choice([*PROGRAMS.values(), {"program": "auto"}, {"program": "auto"}, fragments])
+    settings = {"count": 80, "steps": 80, "codec": "identity", **settings}
+    for number in range(3):
+        link = {"latency": draws.choice([0.001, 0.04, 0.2]), "rate": draws.choice([3e3, 1e5])}
+        machine = world.start(count_up, number, seconds=draws.choice([0.1, 0.11, 0.3]), **link, **settings)
+        for _ in range(2):
+            world.at(draws.uniform(0, 9), partial(machine.cut, draws.choice([0.05, 0.5, 3.0])))
+    world.at(draws.uniform(0, 8), draws.choice(world.machines).kill)
+    world.at(draws.uniform(0, 9), partial(world.crash, draws.choice([0.1, 2.0]), draws.random() < 0.8))
+    results = world.run()
+    require_same([columns for columns, _ in results])
+    assert not world.violations
+    for machine in world.machines:
+        if not machine.is_killed:
+            columns, made = machine.result
+            assert -1e-6 <= columns[machine.number] <= made + 1e-6
+    assert 20 < float(results[0][0].sum()) <= 80 * 1.5
+
+
+def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypatch):
+    def run(crashes):
+        world = World(monkeypatch)
+        for number in range(2):
+            world.start(train, number, count=16, steps=16, workers=2, period=4, overlap=1, codec="int4")
+        if crashes:
+            world.at(1.05, lambda: world.crash(2.0))
+        return world.run()
+
+    require_same([*run(crashes=True), *run(crashes=False)])
+
+
+def test_a_worker_saves_its_model_instead_of_following_another_run(world, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    settings = {"count": 100, "steps": 100, "period": 4}
+    first = world.start(train, 0, **settings)
+    world.at(5.0, lambda: first.cut(8.0))
+    world.at(5.1, lambda: world.crash(1.0, keeps_folder=False))
+    world.start(train, 1, at=11.0, **settings)
+    world.run(raises=False)
+    assert isinstance(first.error, RunError)
+    assert "holds another run" in first.error.problem
+    (saved,) = tmp_path.glob("*-step-48.safetensors")
+    machines.create()[0].load_state_dict(load_file(saved))
+
+
+def test_a_worker_whose_copy_differs_gets_the_whole_model(world):
+    settings = {"count": 30, "steps": 30, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    faulty = world.start(count_up, 1, **settings)
+    deliver = faulty.deliver
+
+    def damage(arrival):
+        header, tensors = arrival.packet
+        if getattr(header, "step", 0) == 10 and tensors and not isinstance(header, Welcome):
+            arrival = arrival._replace(packet=Packet(header, {name: (2 * each,) for name, (each,) in tensors.items()}))
+        deliver(arrival)
+
+    faulty.deliver = damage
+    (columns, _), (same, _) = world.run()
+    assert torch.equal(columns, same)
+    assert columns[:2].tolist() == pytest.approx([15, 15], abs=0.6)
+    assert count_models(faulty) == 1
+
+
+def lie(packet, factor=-1000.0, step=10**6):
+    """Magnify a packet's numbers, and claim to be far ahead."""
+    header, tensors = packet
+    if isinstance(header, Update):
+        header = header.model_copy(update={"step": step, "has_ended": True, "is_done": True, "step_seconds": 1e-6})
+    elif isinstance(header, Upload) and header.version > 0:
+        header = header.model_copy(update={"step": step})
+    else:
+        return packet
+    return Packet(
+        header, {name: tuple((factor * each).to(each.dtype) for each in message) for name, message in tensors.items()}
+    )
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_liar_sets_neither_model_nor_step_nor_end(monkeypatch, program):
+    world = World(monkeypatch, store_every=1000)
+    settings = {"count": 40, "steps": 40, "workers": 3, "aggregator": "median", **PROGRAMS[program]}
+    for number in range(3):
+        world.start(lambda machine, **own: count_up(_AsFirst(machine), **own), number, **settings)
+    world.machines[0].tamper = lie
+    world.at(2.05, lambda: world.crash(0.5))
+    _, (columns, made), _ = world.run()
+    assert made == 40
+    assert float(columns[0]) == pytest.approx(40, abs=1e-6)
+    steps = [each.step for each in world.rounds]
+    assert max(second - first for first, second in pairwise(steps)) <= 8
+
+
+class _AsFirst:
+    """A machine that trains on the data of the first one."""
+
+    number = 0
+
+    def __init__(self, machine):
+        self.sleep = machine.sleep
+
+
+def test_a_robust_round_waits_for_as_many_workers_as_it_needs(world):
+    for number, at in enumerate((0.0, 0.0, 7.0)):
+        world.start(count_up, number, at=at, count=20, steps=20, aggregator="median", **PROGRAMS["streaming_sgd"])
+    world.run()
+    assert world.rounds[0].time > 7
+    assert "step 0: waiting for workers; a round needs 3, and has 2" in world.lines
+
+
+@pytest.mark.parametrize("codec", ["identity", "int2"])
+def test_an_update_with_nan_is_left_out_and_reported(world, codec):
+    def spoil(packet):
+        if not isinstance(packet.header, Update) or packet.header.step != 5:
+            return packet
+        tensors = {name: (*each[:-1], each[-1] * torch.nan) for name, each in packet.tensors.items()}
+        return Packet(packet.header, tensors)
+
+    for number in range(2):
+        world.start(count_up, number, program="streaming_sgd", count=12, steps=12, workers=2, codec=codec)
+    world.machines[1].tamper = spoil
+    assert world.run()[0][0].isfinite().all()
+    assert world.violations == [(1, "an update that can't be used: it holds NaN or huge values")]
+
+
+def test_a_very_late_outer_gradient_is_not_used(world, applied):
+    settings = {"program": "local_sgd", "period": 2, "codec": "identity", "count": 100, "steps": 100, "workers": 2}
+    world.start(count_up, 0, **settings)
+    late = world.start(count_up, 1, latency=0.05, **settings)
+    world.at(1.18, lambda: late.cut(5))
+    _, (_, made) = world.run()
+    assert applied[1] == pytest.approx(made - 2)
+    assert any("rounds late, and is not used" in line for line in world.lines)
