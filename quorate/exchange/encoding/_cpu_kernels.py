@@ -119,9 +119,9 @@ class WeightedMessages:
         self._block = block
         self._bits = bits
 
-    def sum_into(self, total: Tensor) -> None:
-        """Overwrite `total` (d,) with the weighted sum."""
-        _loops.sum_messages(_view(total), self._heads, self._steps, self._shares, self._block, self._bits)
+    def sum_into(self, total: Tensor, *, adds: bool = False) -> None:
+        """Overwrite `total` (d,) with the weighted sum, or add that to it."""
+        _loops.sum_messages(_view(total), self._heads, self._steps, self._shares, self._block, self._bits, adds)
 
     def merge(self, x: Tensor, base: Tensor, start: int, own: int) -> None:
         """Add the sum's entries from `start` on to `base`, and to x those less the entries of the message `own`."""

@@ -189,15 +189,15 @@ def _add_codes(total: Array, codes: Array, step: Any, share: Any, is_first: bool
 
 
 @_compile
-def sum_messages(total: Array, heads: Array, steps: Array, shares: Array, block: int, bits: int) -> None:
-    """Overwrite `total` with the weighted sum of the messages whose codes and steps are at the given addresses."""
+def sum_messages(total: Array, heads: Array, steps: Array, shares: Array, block: int, bits: int, adds: bool) -> None:
+    """Write or add the weighted sum of the messages, whose codes and steps are at the given addresses, to `total`."""
     spare = np.empty(block, np.int8)
     for number in range((len(total) + block - 1) // block):
         start = number * block
         values = total[start : start + block]
         for rank in range(len(heads)):
             codes = _read_codes(heads[rank], start, len(values), bits, spare)
-            _add_codes(values, codes, _read_step(steps[rank], number), shares[rank], rank == 0)
+            _add_codes(values, codes, _read_step(steps[rank], number), shares[rank], rank == 0 and not adds)
 
 
 @_compile

@@ -94,12 +94,10 @@ class ChangeBucket:
             message, make_template(self._layout.numel, self._like.dtype, self._like.device), at
         )
 
-    def add_up(self, terms: Sequence[tuple[Message, float, StepContext]]) -> Tensor:
-        """Return the sum (n,) of messages, each with its weight and the context of its encoding."""
-        total = self._like.new_zeros(self._layout.numel)
+    def add(self, total: Tensor, terms: Sequence[tuple[Message, float, StepContext]]) -> None:
+        """Add messages to `total` (n,), each with its weight and the context of its encoding."""
         for message, weight, at in terms:
             total.add_(self.decode(message, at), alpha=weight)
-        return total
 
     def merge_change(self, local: Tensor, average: Tensor, change: Tensor, own: Tensor | None, at: StepContext) -> None:
         """Apply a decoded change (n,) of the average, in place; `own` is this worker's decoded part in it, if any."""
@@ -131,12 +129,10 @@ class CompiledBucket(ChangeBucket):
         super().__init__(place, layout, exchange, like)
         self.quantizer = quantizer
 
-    def add_up(self, terms: Sequence[tuple[Message, float, StepContext]]) -> Tensor:
-        """Unpack and sum in one pass."""
-        total = self._like.new_empty(self._layout.numel)
+    def add(self, total: Tensor, terms: Sequence[tuple[Message, float, StepContext]]) -> None:
+        """Unpack and add in one pass."""
         messages, weights, _ = zip(*terms, strict=True)
-        self.quantizer._weigh_messages(messages, weights, total).sum_into(total)
-        return total
+        self.quantizer._weigh_messages(messages, weights, total).sum_into(total, adds=True)
 
     def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
         """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""

@@ -25,7 +25,7 @@ _FEWEST = 3  # measurements of a link before a choice, and rounds between two ch
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
 _JITTER = 1.3  # times its delay that a result may need, since the workers don't end their steps exactly together
-_CODING_SECONDS = 3e-9  # of a worker for each entry of a round: encoding, encryption and the merge
+_CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
 _DRIFT = 1e-3  # further steps for each step of age, so that no cycle is longer than it needs to be
 # The local models run at the raised rate, and only frequent averages keep them together.

@@ -26,10 +26,13 @@ class Change(NamedTuple):
     messages: list[Message]
     context: StepContext
 
+    def select(self, number: int) -> tuple[ChangeBucket, Message, StepContext]:
+        """Return a bucket with its message and its own context."""
+        return self.buckets[number], self.messages[number], locate_context(self.context, self.buckets[number])
+
     def iterate(self) -> Iterator[tuple[ChangeBucket, Message, StepContext]]:
-        """Yield each bucket with its message and its own context."""
-        for bucket, message in zip(self.buckets, self.messages, strict=True):
-            yield bucket, message, locate_context(self.context, bucket)
+        """Yield the result of `select` for each bucket."""
+        return map(self.select, range(len(self.buckets)))
 
     def name_messages(self, fragment: int) -> dict[str, Message]:
         """Return the messages under the names that they have in a packet."""

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message
+from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.aggregators._properties import is_mean
@@ -24,6 +26,16 @@ from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
 
 _LARGEST = 1e15  # entry of an update; sums and squares of larger ones may overflow
+
+
+class _Term(NamedTuple):
+    """A worker's change of one bucket."""
+
+    worker: int
+    weight: float
+    bucket: ChangeBucket
+    message: Message
+    context: StepContext
 
 
 class OuterModel:
@@ -73,83 +85,75 @@ class OuterModel:
         """Apply a round to a version of the model; return the fragments that have changed, and the messages."""
         changed = []
         messages: dict[str, Message] = {}
+        own_context = self._method.make_context(version, self._method.server)
         for fragment, contributions in round.contributions.items():
-            valid = {worker: each for worker, each in contributions.items() if each.change is not None}
-            if not valid and not round.is_final:
+            changes = {worker: each.change for worker, each in contributions.items() if each.change is not None}
+            if not changes and not round.is_final:
                 continue
-            buckets = coding.get_buckets(fragment, is_up=False, is_final=round.is_final)
-            answer = Change(buckets, [], self._method.make_context(version, self._method.server))
-            for number, bucket in enumerate(buckets):
-                total = self._aggregate(valid, round.weights, number, bucket, version)
-                answer.messages.append(
-                    self._step(bucket, total, answer, fragment, fragment == round.scheduled, stretch)
-                )
+            answer = Change(coding.get_buckets(fragment, is_up=False, is_final=round.is_final), [], own_context)
+            for number, bucket in enumerate(answer.buckets):
+                terms = [_Term(worker, round.weights[worker], *each.select(number)) for worker, each in changes.items()]
+                context = locate_context(own_context, bucket)
+                if self._exact is not None:
+                    answer.messages.append(self._follow_exact(self._exact, bucket, terms, stretch, context))
+                else:
+                    answer.messages.append(self._step(bucket, terms, fragment, fragment == round.scheduled, context))
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
-            messages |= as_messages(self._update_extras(valid, round.weights))
+            messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
         return changed, messages
 
-    def _step(
-        self, bucket: ChangeBucket, total: Tensor, answer: Change, fragment: int, is_scheduled: bool, stretch: float
+    def _follow_exact(
+        self, exact: Tensor, bucket: ChangeBucket, terms: Sequence[_Term], stretch: float, context: StepContext
     ) -> Message:
-        """Change a bucket of the model by the aggregate of a round, and return the message for the workers."""
+        """Apply the rule of `streaming_sgd` to a bucket, and return the message for the workers."""
         parameters = self.tensors[PARAMETERS]
-        values = parameters[bucket.place]
-        context = locate_context(answer.context, bucket)
-        if self._exact is not None:
-            self._exact[bucket.place].add_(total, alpha=1 / stretch)
-            message = bucket.encode(self._exact, parameters, context)
-            values.add_(bucket.add_up([(message, 1.0, context)]))
-            return message
+        self._add_aggregate(exact[bucket.place], terms, 1 / stretch, context)
+        message = bucket.encode(exact, parameters, context)
+        bucket.add(parameters[bucket.place], [(message, 1.0, context)])
+        return message
+
+    def _step(
+        self, bucket: ChangeBucket, terms: Sequence[_Term], fragment: int, is_scheduled: bool, context: StepContext
+    ) -> Message:
+        """Apply the rule of `diloco` to a fragment, which is one bucket, and return the message for the workers."""
+        values = self.tensors[PARAMETERS][bucket.place]
+        change = torch.zeros_like(values)
+        self._add_aggregate(change, terms, 1.0, context)
         name = str(fragment)
         optimizer = self._method.outer_optimizer
         if optimizer is not None and is_scheduled:  # an incomplete period is only averaged
             state = branch(self._outer_states, name) or optimizer.init(values)
-            stepped, self._outer_states[name] = optimizer.step(values.clone(), total, state)
-            total = torch.sub(values, stepped, out=stepped)
-        message, self._codec_states[name] = bucket.encode_change(total, branch(self._codec_states, name), context)
+            stepped, self._outer_states[name] = optimizer.step(values.clone(), change, state)
+            change = torch.sub(values, stepped, out=stepped)
+        message, self._codec_states[name] = bucket.encode_change(change, branch(self._codec_states, name), context)
         values.sub_(bucket.decode(message, context))
         return message
 
-    def _aggregate(
-        self,
-        contributions: Mapping[int, Contribution],
-        weights: Mapping[int, float],
-        number: int,
-        answer: ChangeBucket,
-        version: int,
-    ) -> Tensor:
-        """Return the aggregate (n,) of the workers' changes of a bucket, which has a `number` in its fragment."""
-        terms = {}
-        for worker, each in contributions.items():
-            assert each.change is not None
-            terms[worker] = list(each.change.iterate())[number]
-        zeros = self.tensors[PARAMETERS].new_zeros(1).expand(answer.place.stop - answer.place.start)
+    def _add_aggregate(self, total: Tensor, terms: Sequence[_Term], factor: float, context: StepContext) -> None:
+        """Add a multiple of the aggregate of the workers' changes of a bucket to `total` (n,)."""
         if not terms:
-            return zeros.clone()
-        size = max(len(terms), self._method.needed_updates)
-        exchange = replace(self._method.uplink, aggregator=self._method.build_aggregator(size), layout=None)
-        if is_mean(exchange.aggregator) and not exchange.injects_at_aggregation:
+            return
+        missing = max(0, self._method.needed_updates - len(terms))
+        aggregator = self._method.build_aggregator(len(terms) + missing)
+        if is_mean(aggregator) and self._method.uplink.adversary is None:
             # The last changes of workers that have ended have another codec, and so other buckets.
-            totals = [
-                bucket.add_up(
-                    [(each[1], weights[worker], each[2]) for worker, each in terms.items() if each[0] is bucket]
-                )
-                for bucket in dict.fromkeys(each[0] for each in terms.values())
-            ]
-            return sum(totals[1:], totals[0])
-        updates = [bucket.decode(message, context) for bucket, message, context in terms.values()]
-        workers = list(terms)
-        updates += [zeros] * (size - len(terms))  # of workers that have ended, and have sent all their steps
-        workers += [self._method.server] * (size - len(terms))
-        context = locate_context(self._method.make_context(version, self._method.server), answer)
-        last = None if self._last_aggregate is None else self._last_aggregate[answer.place]
-        total = exchange.combine(updates, None, context, workers, last=last)
-        if "last" in runtime_arguments(exchange.aggregator):
+            for bucket in dict.fromkeys(each.bucket for each in terms):
+                own = [each for each in terms if each.bucket is bucket]
+                bucket.add(total, [(each.message, factor * each.weight, each.context) for each in own])
+            return
+        updates = [each.bucket.decode(each.message, each.context) for each in terms]
+        updates += [torch.zeros_like(total)] * missing  # of workers that have ended, and have sent all their steps
+        workers = [each.worker for each in terms] + [self._method.server] * missing
+        place = terms[0].bucket.place
+        last = None if self._last_aggregate is None else self._last_aggregate[place]
+        exchange = replace(self._method.uplink, aggregator=aggregator, layout=None)
+        aggregate = exchange.combine(updates, None, context, workers, last=last)
+        total.add_(aggregate, alpha=factor)
+        if "last" in runtime_arguments(aggregator):
             if self._last_aggregate is None:
                 self._last_aggregate = torch.zeros_like(self.tensors[PARAMETERS])
-            self._last_aggregate[answer.place] = total
-        return total.clone()
+            self._last_aggregate[place] = aggregate
 
     def _update_extras(
         self, contributions: Mapping[int, Contribution], weights: Mapping[int, float]

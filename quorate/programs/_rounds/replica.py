@@ -100,7 +100,7 @@ class StreamingReplica(Replica):
             return
         for number, (bucket, message, context) in enumerate(answer.iterate()):
             if not sent:
-                bucket.merge_change(local, self.common, bucket.add_up([(message, 1.0, context)]), None, context)
+                bucket.merge_change(local, self.common, bucket.decode(message, context), None, context)
                 continue
             own_bucket, own_message, own_context = sent[number]
             if _have_same_kernel(bucket, own_bucket):  # as between two workers, of which only the first one counts

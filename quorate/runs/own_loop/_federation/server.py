@@ -12,6 +12,7 @@ from typing import Any
 
 from quorate.core.errors import RunError, Stopped
 from quorate.core.files import quote_path, write_json
+from quorate.core.memory import keep_freed_memory
 from quorate.core.tensor_files import write_tensors
 from quorate.core.trees import branch, leaf
 from quorate.core.version import VERSION
@@ -38,6 +39,7 @@ def serve(identity: ServerIdentity, where: Path, ports: Ports, log: Log) -> dict
         Stopped: If an operator has stopped the server.
         RunError: If the folder holds another kind of run.
     """
+    keep_freed_memory()  # each round allocates the same buffers
     if not (where / "run.json").exists():
         _create_folder(where)
     if run_folder.read(where)["recipe"] is not None:

@@ -6,7 +6,10 @@ from functools import partial
 
 import pytest
 import torch
+from torch import nn
 
+import quorate
+from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.exchange import Exchange
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
@@ -96,3 +99,36 @@ def test_codecs_leave_the_same_trained_model_everywhere(world, program, settings
     model.load_state_dict(states[0])
     assert compute_loss(model, x) < 0.9 * before
     assert states[0]["1.num_batches_tracked"] >= 31
+
+
+@pytest.mark.parametrize("kernels", [False, True])
+def test_a_compressed_stream_equals_a_plain_loop_with_feedback_both_ways(world, monkeypatch, kernels):
+    def round_to_int8(x):
+        return torch.cat([(each / step).round() * step for each in x.split(16) for step in [each.abs().max() / 127]])
+
+    def script(machine, **settings):
+        model = nn.Linear(64, 1, bias=False)
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 1.0)
+        with quorate.distributed(model, optimizer, "streaming_sgd", codec=codec, **own, **settings):
+            for step in range(6):
+                machine.sleep(0.1)
+                model.weight.grad = -changes[step, machine.number][None]
+                optimizer.step()
+        return model.weight.detach()[0]
+
+    monkeypatch.setattr(_cpu_kernels, "_loops", _cpu_kernels._import_loops() if kernels else None)
+    changes = tiny.randn(6, 2, 64)
+    codec = {"name": "int8", "block": 16}
+    own = {"steps": 6, "workers": 2, "fragments": 1, "overlap": 1}
+    exact, common, local = torch.zeros(64), torch.zeros(64), torch.zeros(2, 64)
+    for step in range(6):
+        local += changes[step]
+        sent = torch.stack([round_to_int8(each - common) for each in local])
+        exact += sent.mean(0)
+        answer = round_to_int8(exact - common)
+        common += answer
+        local += answer - sent
+    for number in range(2):
+        world.start(script, number)
+    for each in world.run():
+        torch.testing.assert_close(each, common, rtol=0, atol=1e-5)
