@@ -108,6 +108,7 @@ class ServerAverager:
         self._arrivals: deque[Arrival] = deque()
         self._in_transit: dict[int, _InTransit] = {}
         self._last_update: Update | None = None
+        self._has_open_rounds = False  # whether it has sent an update since the last change of the pace
         self._wants_model = False
         self._measured: dict[str, float] = {}
 
@@ -123,23 +124,26 @@ class ServerAverager:
 
     def send(self, fragment: int, step: int) -> None:
         """Send a fragment for the round at a step; if its last change still waits at the server, only the step."""
-        self._send_update([fragment], step)
+        self._send_update(self._list_free([fragment]), step)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Merge results until that of the round at the step `sent`, or until there will be none."""
-        pace = self.state.pace
-        while self.state.step < sent and pace.has_same_rounds(self.state.pace) and not self._is_ending:
+        while self.state.step < sent and self._has_open_rounds and not self._is_ending:
             await self._handle_next()
 
     async def finish(self, step: int, in_transit: Collection[int]) -> None:
         """Send all that is left, and wait for the last model; a worker that leaves waits only for its own changes."""
         for fragment in in_transit:
             await self.receive(fragment, step, step)
-        pace = None
+        self._has_open_rounds = False
+        unsent: list[int] = []  # fragments whose previous change was still waiting at the server
         while not self.is_over:
-            if pace is None or not pace.has_same_rounds(self.state.pace):
-                pace = self.state.pace
-                self._send_update(range(pace.fragments), step, has_ended=True)
+            if not self._has_open_rounds:
+                unsent = list(range(self.state.pace.fragments))
+            free = self._list_free(unsent)
+            if free or not self._has_open_rounds:
+                unsent = [each for each in unsent if each not in free]
+                self._send_update(free, step, has_ended=True)
             assert self._last_update is not None
             if not self._last_update.is_done and not self._in_transit and not self._wants_model:
                 self._load_common()
@@ -149,10 +153,13 @@ class ServerAverager:
     async def poll(self, step: int) -> None:
         """Handle what has arrived by a step; with a fixed overlap, results wait for their step."""
         while (arrival := await self._link.receive(0.0)) is not None:
-            if isinstance(arrival.packet.header, Call):
+            header = arrival.packet.header
+            if isinstance(header, Call):
                 self._handle(arrival)
             else:
                 self._arrivals.append(arrival)
+            if isinstance(header, State) and header.is_last:  # the server may be gone by now, which is no error
+                break
         while self._arrivals and not self._is_early(self._arrivals[0], step):
             self._handle(self._arrivals.popleft())
 
@@ -176,9 +183,11 @@ class ServerAverager:
 
     # Sending.
 
-    def _send_update(self, fragments: Iterable[int], step: int, has_ended: bool = False) -> None:
-        # With a wrong copy of the common model, the changes would be wrong, too.
-        free = [each for each in fragments if each not in self._in_transit and not self._wants_model]
+    def _list_free(self, fragments: Iterable[int]) -> list[int]:
+        """Return the fragments that can leave now; with a wrong copy of the common model, none can."""
+        return [each for each in fragments if each not in self._in_transit and not self._wants_model]
+
+    def _send_update(self, free: list[int], step: int, has_ended: bool = False) -> None:
         own = {**self._describe(), **self._measured}
         self._measured.clear()
         update = Update(
@@ -197,6 +206,7 @@ class ServerAverager:
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
             self._in_transit[fragment] = _InTransit(update, change, extras, self._link.now())
         self._last_update = update
+        self._has_open_rounds = True
         self._transmit(update)
 
     def _read_extras(self) -> dict[str, Tensor]:
@@ -319,8 +329,8 @@ class ServerAverager:
 
     def _was_taken(self, fragment: int, update: Update, welcome: Welcome) -> bool:
         """Return whether a change is in the server's model, though this worker has seen no result that says so."""
-        if welcome.received is not None:
-            return update.sequence <= welcome.received and fragment not in welcome.pending
+        if welcome.taken is not None:
+            return welcome.taken.get(fragment) == update.sequence
         # A new server does not know. It is better to lose a late change than to apply one twice.
         return welcome.version > self.state.version and update.step <= welcome.step
 
@@ -336,6 +346,7 @@ class ServerAverager:
         """Take the server's state, and check that the copy of its model is right."""
         if not state.pace.has_same_rounds(self.state.pace):
             self._in_transit.clear()  # the server drops these changes, so they leave again with the next ones
+            self._has_open_rounds = False
             self._measured.pop("delay", None)
             self._coding = Coding(self._method, state.pace.fragments)
         self.state = state

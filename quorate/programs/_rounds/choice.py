@@ -117,7 +117,7 @@ class Chooser:
         if _WORTH * costs[period, fragments] < self._find_cost(times, pace.period, pace.fragments):
             pace = self._change(pace, step, times, period, fragments)
         boost = self._find_boost(speeds, pace.cycle)
-        if abs(boost / pace.boost - 1) > _BOOST_TOLERANCE:
+        if abs(boost / pace.boost - 1) > _BOOST_TOLERANCE or pace.boost > _find_largest_boost(pace.cycle):
             pace = pace.model_copy(update={"boost": boost})
         return pace.model_copy(update={"overlap": self._find_overlap(times, pace.fragments)})
 
@@ -177,8 +177,12 @@ class Chooser:
         """Return the factor of an adaptive optimizer's learning rate; see `needed_boost`."""
         if not self._method.is_adaptive or not sum(speeds):
             return 1.0
-        largest = _LARGEST_BOOST if cycle <= _SHORT_CYCLE else _LARGEST_BOOST_IN_LONG_CYCLES
+        largest = _find_largest_boost(cycle)
         return round(max(1.0, min(largest, needed_boost([each / sum(speeds) for each in speeds]))), 2)
+
+
+def _find_largest_boost(cycle: int) -> float:
+    return _LARGEST_BOOST if cycle <= _SHORT_CYCLE else _LARGEST_BOOST_IN_LONG_CYCLES
 
 
 def describe_pace(pace: Pace) -> str:

@@ -182,15 +182,14 @@ class Welcome(State):
     """The server's state for a worker that has connected or fallen behind, with the whole model if it lacks that.
 
     Args:
-        received: The sequence number of the worker's last update; None if this server has got none from the process.
-        pending: The fragments of the worker's updates that wait for their round.
+        taken: For each fragment, the sequence number of the worker's last update that a round has taken. None if its
+            updates may have gone to an earlier server.
         same_generator: Whether another process has begun with the same generator; likewise for the samplers.
     """
 
     kind: Literal["welcome"] = "welcome"
     training: Count
-    received: Count | None = None
-    pending: Fragments = ()
+    taken: dict[Count, Count] | None = None
     same_generator: bool = False
     same_samplers: bool = False
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
@@ -33,23 +34,31 @@ class Recovery:
         self._uploads: dict[int, tuple[Upload, dict[str, Tensor]]] = {}
         self._silent: set[int] = set()
 
-    def choose_sources(self, hellos: Mapping[int, Hello], stored: Hello | None) -> list[int]:
-        """Return the workers whose models are needed; none if the stored one stays.
+    def choose_sources(self, hellos: Mapping[int, Hello], stored: Upload | None) -> list[int] | None:
+        """Return the workers whose models are needed; none if the stored one stays, and None if that is still open.
 
         Args:
             hellos: Those of the present workers.
             stored: The training and the version of the stored model, if there is one.
         """
-        wanted = 2 * self._method.count_liars(len(hellos)) + 1
+        liars = self._method.count_liars(len(hellos))
+        wanted = 2 * liars + 1
         ordered = sorted(hellos, key=lambda each: (each in self._silent, -hellos[each].version, each))
         if stored is not None:
             own = [each for each in ordered if hellos[each].training == stored.training]
             ahead = [each for each in own if hellos[each].version > stored.version]
-            return ahead[:wanted] if len(ahead) >= wanted else []
-        running = [each for each in ordered if hellos[each].version >= 0]
-        if running:
-            return [each for each in running if hellos[each].training == hellos[running[0]].training][:wanted]
-        return ordered[:1]  # initial weights may differ between honest workers, so their median means nothing
+            if len(ahead) > liars:
+                return ahead[:wanted]
+            # Those that are ahead may all lie. No round could begin yet, so nothing is lost by waiting for witnesses.
+            return None if ahead and len(hellos) < self._method.needed_updates else []
+        trainings = Counter(hellos[each].training for each in ordered if hellos[each].version >= 0)
+        for training, count in trainings.most_common(1):
+            if count >= wanted:
+                return [each for each in ordered if hellos[each].training == training][:wanted]
+            if count > liars or len(hellos) < self._method.needed_updates:
+                return None
+        # Initial weights may differ between honest workers, so their median means nothing.
+        return [each for each in ordered if hellos[each].version < 0][:1]
 
     def take_requests(self, sources: Collection[int], now: float) -> list[int]:
         """Return those of the sources that have not been asked yet."""
@@ -74,11 +83,18 @@ class Recovery:
         self._uploads.pop(worker, None)
         self._silent.discard(worker)
 
-    def combine(self, sources: list[int]) -> Recovered | None:
-        """Return the model of the sources; None until all have sent theirs."""
+    def combine(self, sources: list[int], stored: tuple[Upload, dict[str, Tensor]] | None) -> Recovered | None:
+        """Return the model of the sources; None until all have sent theirs.
+
+        Args:
+            stored: The server's own model, which fills in for missing sources, so that liars stay a minority.
+        """
         if not all(each in self._uploads for each in sources):
             return None
-        found = sorted((self._uploads[each] for each in sources), key=lambda each: each[0].version)
+        found = [self._uploads[each] for each in sources]
+        if stored is not None:
+            found += [stored] * (2 * self._method.count_liars(len(sources)) + 1 - len(sources))
+        found.sort(key=lambda each: each[0].version)
         upload, tensors = found[len(found) // 2]
         if len(found) > 1:
             steps = sorted(each.step for each, _ in found)

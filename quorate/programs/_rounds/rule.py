@@ -161,11 +161,6 @@ class RoundRule:
         if self._end_time is None and sum(map(self._has_finished, self._present.values())) > self.count_liars():
             self._end_time = now
 
-    def list_pending(self, worker: int, process: int) -> list[int]:
-        """Return the fragments for which an update of a worker's process waits."""
-        found = ((fragment, each.get(worker)) for fragment, each in self._waiting.items())
-        return [fragment for fragment, each in found if each is not None and each.process == process]
-
     def count_liars(self) -> int:
         """Return how many of the present workers may lie."""
         return self._method.count_liars(len(self._present))

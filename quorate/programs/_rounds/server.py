@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 from pydantic import BaseModel
@@ -101,15 +101,19 @@ class _Member:
 
     Args:
         version: That of the last model which it is known to have.
+        is_fresh: Whether it has had no other server.
         received: The sequence number of its last update.
+        taken: For each fragment, that of its last update in a round.
         made: The steps that it had made by its last update in a round.
         is_welcome: Whether it has got the run's model on its present connection.
         is_behind: Whether it gets no results, since it has not confirmed old ones.
     """
 
     hello: Hello
+    is_fresh: bool
     version: int = -1
     received: int | None = None
+    taken: dict[int, int] = field(default_factory=dict)
     made: int | None = None
     is_welcome: bool = False
     is_behind: bool = False
@@ -155,7 +159,7 @@ class Server:
         self.leave(worker)
         member = self._members.get(worker)
         if member is None or member.hello.process != hello.process:
-            member = _Member(hello, made=0 if hello.version < 0 else None)
+            member = _Member(hello, is_fresh=hello.version < 0, made=0 if hello.version < 0 else None)
         member.hello = hello
         member.is_welcome = False
         self._members[worker] = member
@@ -244,14 +248,17 @@ class Server:
         hellos = {worker: each.hello for worker, each in self._present.items()}
         if self._expects_workers(hellos, now):
             return False
-        stored = (
-            Hello(process=0, training=self.record.training, version=self.record.version) if self.has_model else None
-        )
+        stored = None
+        if self.has_model:
+            stored = Upload(training=self.record.training, version=self.record.version, step=self.record.step)
         sources = self._recovery.choose_sources(hellos, stored)
+        if sources is None:
+            self._observer.note_waiting("waiting for more workers with the run's model, since some may lie")
+            return False
         if not sources:
             return self.has_model
         self._outbox += [(each, Packet(WantsModel())) for each in self._recovery.take_requests(sources, now)]
-        recovered = self._recovery.combine(sources)
+        recovered = self._recovery.combine(sources, None if stored is None else (stored, self.model.tensors))
         if recovered is not None:
             self._adopt(recovered)
         return recovered is not None
@@ -327,8 +334,7 @@ class Server:
         welcome = Welcome(
             **dict(self._describe_state()) | {"same_batch": bool(member.same_batch)},
             training=self.record.training,
-            received=member.received,
-            pending=tuple(self._rule.list_pending(worker, hello.process)),
+            taken=dict(member.taken) if member.is_fresh or member.received is not None else None,
             same_generator=scripts.is_repeated("generator", hello.generator, hello.process),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
         )
@@ -372,7 +378,8 @@ class Server:
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.received = update.sequence
-        member.version = max(member.version, update.version)
+        # A worker whose loop has ended reads all results, but confirms none.
+        member.version = max(member.version, self.record.version if update.has_ended else update.version)
         if member.same_batch is None and update.first_batch:
             member.same_batch = self.record.scripts.is_repeated("batch", update.first_batch, member.hello.process)
         if member.is_behind:
@@ -422,6 +429,8 @@ class Server:
         for fragment, contributions in round.contributions.items():
             for worker, each in contributions.items():
                 used[worker, each.process] += (fragment,)
+                if self._members[worker].hello.process == each.process:
+                    self._members[worker].taken[fragment] = each.update.sequence
                 if each.change is not None:
                     counted[worker] = each
         record.scripts.add_schedulers((each.update for each in counted.values()), self._rule.count_liars())

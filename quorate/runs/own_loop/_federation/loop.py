@@ -41,6 +41,9 @@ from quorate.runs.own_loop._federation.setup import Settings
 from quorate.runs.own_loop._federation.storage import to_worker
 from quorate.runs.own_loop._federation.team import Team
 
+_SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
+_FIRST_STEPS = 16  # of a worker, after which its speed is known
+
 
 class _RunEnded(BaseException):
     """Leaves a loop that has more steps than the run; the `with` catches it, and `except Exception` does not."""
@@ -84,6 +87,7 @@ class FederatedLoop(Loop):
         self._shows_average = False
         self._has_left = False
         self._interrupts = True
+        self._has_told_weight = False
         self._known_pace: dict[str, float] = {}
         self._boosts = [Boost(each) for each in self._optimizers]
         self._writes = ShortenedWrites(lambda: self._parts.trained, lambda: self._state.pace.stretch)
@@ -304,7 +308,19 @@ class FederatedLoop(Loop):
         self._made += 1
         if self._worker is not None:
             self._run(self._worker.after_step())
+            self._tell_weight(self._worker.speed)
         self._follow_worker()
+
+    def _tell_weight(self, speed: float) -> None:
+        """Say once what the run minimises, if this worker is so slow that the weightings differ."""
+        if self._has_told_weight or self._made < _FIRST_STEPS or not 0 < speed < _SLOW:
+            return
+        self._has_told_weight = True
+        if self._settings.aggregator == "mean" and self._settings.weighting == "samples":
+            print_event(
+                f"this worker makes {speed:.0%} of the run's steps. Each trained sample counts once, so its data count"
+                ' less than those of a faster worker; weighting="equal" minimises the mean of the workers\' losses'
+            )
 
     def _note_load(self, *_: Any) -> None:
         self._writes.forget()

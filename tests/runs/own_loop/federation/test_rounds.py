@@ -64,6 +64,8 @@ def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, 
     shares /= shares.sum()
     length = shares @ torch.tensor([fast, slow], dtype=torch.float64)
     torch.testing.assert_close(columns[:2], shares * length, rtol=0.1, atol=0)
+    notes = [sum("Each trained sample counts once" in line for line in each.lines) for each in world.machines]
+    assert notes == [0, weighting == "samples"]
 
 
 def test_a_worker_with_larger_batches_counts_more(world):
@@ -107,6 +109,18 @@ def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, pr
         # A slow worker's last steps of a fragment are left out if its previous update still waits.
         assert applied[number] <= made + 1e-6
         assert applied[number] == pytest.approx(made, abs=1e-6 if number == 0 else 8)
+
+
+@pytest.mark.parametrize("time", [0.15, 0.6, 0.8, 0.9, 1.0, 1.1, 1.2, 1.3])
+def test_a_long_break_loses_no_step_at_the_start_or_when_the_pace_changes(world, applied, time):
+    settings = {"program": "auto", "steps": 150, "workers": 2, "codec": "identity"}
+    world.start(count_up, 0, count=150, **settings)
+    distant = world.start(count_up, 1, count=50, latency=0.03, **settings)
+    world.at(time, lambda: distant.cut(5))
+    with pytest.warns(QuorateWarning, match="has left"):
+        world.run()
+    assert count_models(distant) == 1
+    assert applied[1] == pytest.approx(50, abs=1e-6)
 
 
 def test_a_worker_catches_up_by_results_after_a_short_break_and_by_the_model_after_a_long_one(world):
@@ -173,6 +187,15 @@ def test_a_worker_that_leaves_early_delivers_its_steps_and_the_run_goes_on(world
     assert made == pytest.approx(100 if others else 79, abs=1)
 
 
+@pytest.mark.parametrize("latency", [0.25, 0.3, 0.35, 0.4])
+def test_a_distant_worker_that_leaves_early_does_not_wait_for_the_end_of_the_run(world, latency):
+    settings = {"program": "streaming_sgd", "fragments": 4, "codec": "identity", "steps": 200, "workers": 2}
+    world.start(count_up, 0, count=200, copies=64, **settings)
+    world.start(count_up, 1, count=10, copies=64, latency=latency, **settings)
+    with pytest.warns(QuorateWarning, match=r"has left at step \d\d of 200"):
+        world.run()
+
+
 def test_loops_that_end_a_few_steps_early_end_the_run(world):
     for number, count in enumerate((97, 98)):
         world.start(count_up, number, count=count, steps=100, workers=2, **PROGRAMS["streaming_sgd"])
@@ -197,8 +220,9 @@ def test_a_restarted_server_recovers_the_workers_model(monkeypatch, applied, pro
     assert any("is newer" in line for line in world.lines) == keeps_folder
 
 
-@pytest.mark.parametrize("seed", range(500 if os.environ.get("QUORATE_ALL_CASES") else 12))
-def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, seed):
+@pytest.mark.parametrize("seed", range(1000) if os.environ.get("QUORATE_ALL_CASES") else [*range(12), 347])
+def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, tmp_path, seed):
+    monkeypatch.chdir(tmp_path)
     draws = random.Random(seed)
     world = World(monkeypatch, store_every=draws.choice([1, 7, 1000]))
     fragments = {"program": "diloco", "period": 2, "fragments": 3, "outer_optimizer": "sgd"}
@@ -210,15 +234,19 @@ def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twi
         for _ in range(2):
             world.at(draws.uniform(0, 9), partial(machine.cut, draws.choice([0.05, 0.5, 3.0])))
     world.at(draws.uniform(0, 8), draws.choice(world.machines).kill)
-    world.at(draws.uniform(0, 9), partial(world.crash, draws.choice([0.1, 2.0]), draws.random() < 0.8))
-    results = world.run()
-    require_same([columns for columns, _ in results])
+    world.at(min(7.9, draws.uniform(0, 9)), partial(world.crash, draws.choice([0.1, 2.0]), draws.random() < 0.8))
+    world.run(raises=False)
     assert not world.violations
-    for machine in world.machines:
-        if not machine.is_killed:
-            columns, made = machine.result
-            assert -1e-6 <= columns[machine.number] <= made + 1e-6
-    assert 20 < float(results[0][0].sum()) <= 80 * 1.5
+    survivors = [each for each in world.machines if not each.is_killed]
+    # A worker that was away when the server went back to an older model refuses to follow.
+    assert all(each.error is None or "the server's folder holds" in str(each.error) for each in survivors)
+    finished = [each for each in survivors if each.error is None]
+    assert (finished != survivors) == any(tmp_path.iterdir())
+    for machine in finished:
+        columns, made = machine.result
+        assert torch.equal(columns, finished[0].result[0])
+        assert -1e-6 <= columns[machine.number] <= made + 1e-6
+        assert 20 < float(columns.sum()) <= 80 * 1.5
 
 
 def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypatch):
@@ -293,6 +321,35 @@ def test_a_liar_sets_neither_model_nor_step_nor_end(monkeypatch, program):
     assert float(columns[0]) == pytest.approx(40, abs=1e-6)
     steps = [each.step for each in world.rounds]
     assert max(second - first for first, second in pairwise(steps)) <= 8
+
+
+@pytest.mark.parametrize("factor", [1.0, -1000.0])
+def test_a_robust_server_recovers_from_the_workers_that_have_survived_it(monkeypatch, factor):
+    world = World(monkeypatch, store_every=1000)
+    settings = {"count": 40, "steps": 40, "workers": 3, "aggregator": "median", **PROGRAMS["streaming_sgd"]}
+    for number, at in enumerate((0.0, 0.0, 0.0, 20.0)):
+        world.start(lambda machine, **own: count_up(_AsFirst(machine), **own), number, at=at, **settings)
+    world.machines[0].tamper = partial(lie, factor=factor) if factor < 0 else world.machines[0].tamper
+    world.at(2.05, lambda: (world.crash(0.5), world.machines[2].kill(), world.machines[1].cut(10)))
+    _, (columns, _), _ = world.run()
+    assert any("model of `w0`, `w1`, which is newer" in line for line in world.lines)
+    assert float(columns[0]) == pytest.approx(40, abs=4) if factor > 0 else 15 < float(columns[0]) <= 41
+
+
+def test_a_liar_that_claims_to_have_a_running_model_does_not_supply_the_first_one(world):
+    settings = {"count": 10, "steps": 10, "workers": 3, "aggregator": "median", **PROGRAMS["streaming_sgd"]}
+    for number in range(3):
+        world.start(count_up, number, **settings)
+    liar = world.machines[2]
+    connect = liar.connect
+
+    def claim():
+        liar.hello = liar.hello.model_copy(update={"training": 5, "version": 100})
+        connect()
+
+    liar.connect = claim
+    world.run()
+    assert "the run begins with the model of `w0`" in world.lines
 
 
 class _AsFirst:
