@@ -166,7 +166,7 @@ def invite(
         bundle = invitation.bundle.name
         write_output(f"on the client: quorate federation join {bundle} RECIPE --data FOLDER")
         write_output(f"or, for many training runs: quorate federation attend {bundle} --data FOLDER --rules FILE")
-        write_output(f'or, in your own script: quorate.distributed(model, optimizer, "diloco", federation="{bundle}")')
+        write_output(f'or, in your own script: quorate.distributed(model, optimizer, "auto", federation="{bundle}")')
 
 
 def _confirm_request(path: Path, name: str) -> bytes:
