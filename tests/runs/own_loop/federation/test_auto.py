@@ -79,3 +79,51 @@ def test_adam_steps_at_a_raised_rate_that_the_script_does_not_see(world, kind, w
         world.start(train, number)
     assert world.run()[0] == pytest.approx((0.01 * boost * stretch, 0.1 / boost))
     assert (f"{boost:g} times yours" in world.machines[0].lines[-1]) == (boost != 1)
+
+
+def train_by_adam(machine, seconds=STEP, steps=150, **settings):
+    model = nn.Linear(8, 1024, bias=False, dtype=torch.float64)
+    optimizer = torch.optim.Adam([nn.init.zeros_(model.weight)])
+    with quorate.distributed(model, optimizer, "auto", steps=steps, **settings):
+        for _ in range(steps):
+            machine.sleep(seconds)
+            model.weight.grad = torch.ones_like(model.weight)
+            optimizer.step()
+
+
+def test_the_raised_rate_follows_the_workers_and_their_speeds(world):
+    world.start(train_by_adam, 0)
+    world.at(6.0, world.start(train_by_adam, 1, at=2.0).kill)
+    world.start(train_by_adam, 2, at=9.0, seconds=4.1 * STEP)
+    world.run()
+    boosts = {each.step: each.pace.boost for each in world.rounds}
+    # Weights of 4/5 and 1/5 reduce the variance as 1 / (16/25 + 1/25) equal workers do.
+    assert [boosts[each] for each in (15, 55, 85, 145)] == pytest.approx([1, 2**0.5, 1, (25 / 17) ** 0.5], rel=0.09)
+
+
+def test_a_long_cycle_limits_the_raised_rate(world):
+    for number in range(4):
+        world.start(train_by_adam, number, steps=50, workers=4, rate=BYTES / STEP / 10)
+    world.run()
+    assert {each.pace.boost for each in world.rounds if each.pace.cycle > 8} == {1.42}
+
+
+def test_the_choice_forgets_a_slow_link_at_once_when_its_worker_leaves(world):
+    start(world, 0, 0.1, workers=2)
+    world.at(6.0, start(world, 1, 6, workers=2).kill)
+    world.run()
+    cycles = {each.step: each.pace.cycle for each in world.rounds}
+    assert cycles[55] >= 8
+    assert cycles[80] == 2
+
+
+def test_a_liar_does_not_make_the_rounds_rare(world):
+    def claim_a_slow_link(packet):
+        if packet.header.kind != "update":
+            return packet
+        return packet._replace(header=packet.header.model_copy(update={"download": 1.0, "step_seconds": 1e-6}))
+
+    machines = [start(world, number, 0.1, steps=40, workers=3, aggregator="median") for number in range(3)]
+    machines[1].tamper = claim_a_slow_link
+    world.run()
+    assert world.rounds[-2].pace.cycle == 2

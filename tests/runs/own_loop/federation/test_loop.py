@@ -182,3 +182,63 @@ def test_other_buffers_get_one_workers_values(world):
     for number in range(2):
         world.start(script, number)
     assert world.run() == [[7, 7, 7]] * 2
+
+
+def hold_statistics(machine, value, seconds=0.1, **settings):
+    """Keep the running mean at a value, and return the last model's."""
+    model, optimizer = create()
+    own = {"steps": 40, "period": 8, "overlap": 0} | settings
+    with quorate.distributed(model, optimizer, "local_sgd", **own):
+        for _ in range(40):
+            machine.sleep(seconds)
+            model[1].running_mean.fill_(value)
+            optimizer.step()
+    return float(model[1].running_mean[0])
+
+
+@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+@pytest.mark.parametrize(
+    ("settings", "seconds", "expected"),
+    [
+        ({"aggregator": "median"}, 0.1, 1),
+        ({"overlap": None}, 0.21, 21),  # weights of 2, 2 and 1
+        ({"overlap": None, "weighting": "equal"}, 0.21, 34.3),
+    ],
+)
+def test_running_statistics_count_as_the_data_do(world, settings, seconds, expected):
+    for number, value in enumerate((1, 1, 101)):
+        world.start(hold_statistics, number, value=value, seconds=seconds if value > 1 else 0.1, workers=3, **settings)
+    assert world.run() == pytest.approx([expected] * 3, rel=0.1)
+
+
+@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+def test_a_robust_run_refuses_changed_buffers(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        model.register_buffer("table", torch.zeros(3, dtype=torch.int32))
+        with quorate.distributed(model, optimizer, "local_sgd", period=1, aggregator="median", **settings):
+            model.table += 1
+            optimizer.step()
+
+    world.start(script, 0)
+    with pytest.raises(QuorateError, match="a buffer that is no running statistic"):
+        world.run()
+
+
+def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_reported(world):
+    def script(machine, **settings):
+        model, _ = create()
+        optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
+        with quorate.distributed(model, optimizer, "auto", workers=2, **settings):
+            model[0].weight.data += machine.number
+            for step in range(20):
+                machine.sleep(0.1 + 0.3 * machine.number)
+                take_step(model, optimizer, make_batch(machine.number, step))
+
+    for number in range(2):
+        world.start(script, number)
+    with pytest.warns(QuorateWarning) as caught:
+        world.run()
+    assert len(caught) == 2
+    assert "give `steps` to all workers" in str(caught[0].message)
+    assert "each worker keeps its own" in str(caught[1].message)

@@ -48,3 +48,29 @@ def test_a_rate_that_is_set_by_hand_is_reported():
         optimizer.param_groups[0]["lr"] = rate
         schedules.warn_if_set_by_hand()
     assert len(warnings) == 1
+
+
+@pytest.mark.parametrize("every", [1, 2])
+def test_a_slow_worker_that_skips_again_and_again_keeps_to_the_schedule(every):
+    expected, pace = list_rates("cosine", every, 0, {})
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
+    scheduler = KINDS["cosine"](optimizer)
+    schedules = Schedules([optimizer], True, pytest.fail)
+    for made in range(13):
+        schedules.catch_up(made, 2 * made, pace)
+        assert optimizer.param_groups[0]["lr"] == pytest.approx(expected[3 * made])
+        optimizer.step()
+        if (made + 1) % every == 0:
+            scheduler.step()
+
+
+@pytest.mark.parametrize("make", [KINDS["one cycle"], lambda each: lr.LambdaLR(each, lambda step: 1 - step / 39.5)])
+def test_a_schedule_is_exhausted_after_its_last_step(make):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 1.0)
+    scheduler = make(optimizer)
+    schedules = Schedules([optimizer], True, pytest.fail)
+    schedules.catch_up(0, 39, {"rate 0": 1.0})
+    assert not schedules.are_exhausted()
+    optimizer.step()
+    scheduler.step()
+    assert schedules.are_exhausted()

@@ -1,0 +1,202 @@
+"""The server's rounds and connections in this process, with a stand-in for gRPC's streams."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import closing, suppress
+from types import SimpleNamespace
+
+import grpc
+import pytest
+import torch
+
+from quorate.core.errors import Stopped
+from quorate.engines.grpc import protocol
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.network.frames import frame, unframe
+from quorate.programs._rounds.coding import as_messages
+from quorate.programs._rounds.messages import Farewell, Hello, Packet, Update, Upload
+from quorate.runs.own_loop._federation import connections, wire
+from quorate.runs.own_loop._federation.model_parts import ModelParts
+from quorate.runs.own_loop._federation.rounds import Rounds
+from quorate.runs.own_loop._federation.setup import Settings
+from quorate.runs.own_loop._federation.storage import load_run
+from tests.runs.own_loop.federation.scripts import create_plain
+
+
+async def until(condition):
+    async with asyncio.timeout(20):
+        while not condition():
+            await asyncio.sleep(0.002)
+
+
+class Stream:
+    """A worker that is driven by hand, and the context of its stream."""
+
+    def __init__(self, lab, number, process):
+        self.lab = lab
+        self.number = number
+        self.headers = []
+        self.rejected = None
+        self.frames = asyncio.Queue()
+        self.read = self.frames.get
+        self._packets = asyncio.Queue()
+        self._reader = wire.PacketReader(lab.setup.count_bytes())
+        self._sequence = 0
+        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=wire.CONFIGURATION, facts={})
+        joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process))
+        for each in (greeting, joining):
+            self.frames.put_nowait(frame(each))
+        self._writing = asyncio.create_task(wire.write_packets(self._packets, self.frames.put))
+        self.served = asyncio.create_task(lab.rounds.connections.serve(None, self))
+
+    def auth_context(self):
+        return {"x509_pem_cert": [self.number]}
+
+    async def write(self, data):
+        message, content = unframe(data, (wire.Admitted, wire.Rejected, wire.Head, wire.Piece))
+        if isinstance(message, wire.Rejected):
+            self.rejected = message
+        elif not isinstance(message, wire.Admitted) and (arrival := self._reader.add(message, content)):
+            self.headers.append(arrival.packet.header)
+            if arrival.packet.header.kind == "wants model":
+                self.send(Upload(), as_messages(self.lab.model))
+
+    def send(self, header, tensors=None):
+        self._packets.put_nowait(Packet(header, tensors or {}))
+
+    def report(self, step, **fields):
+        """Send an update without changes."""
+        self._sequence += 1
+        self.send(Update(sequence=self._sequence, version=0, step=step, **fields))
+
+    def has(self, **fields):
+        return any(all(getattr(each, name, None) == value for name, value in fields.items()) for each in self.headers)
+
+
+class Lab:
+    def __init__(self, folder, store):
+        model, optimizer = create_plain()
+        parts = ModelParts(model, [optimizer], Settings.from_arguments({"name": "streaming_sgd"}, None, {"steps": 9}))
+        self.setup = parts.setup
+        self.model = parts.read()
+        self.lines = []
+        self.clients = [SimpleNamespace(name=f"w{number}", state="active") for number in range(3)]
+        registry = SimpleNamespace(clients=self.clients)
+        identity = SimpleNamespace(federation="test", registry=registry, authenticate_client=lambda pem: (pem, None))
+        self.rounds = Rounds(folder, store, identity, self.lines.append)
+        self.training = asyncio.create_task(self.rounds.train())
+        self._processes = 0
+
+    async def join(self, number):
+        self._processes += 1
+        stream = Stream(self, number, self._processes)
+        await until(lambda: stream.served.done() or stream.has(kind="welcome"))
+        return stream
+
+    def list_states(self):
+        return [each.state for each in self.rounds.connections.describe()]
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that calls a coroutine with a `Lab`, stops the server, and returns the stored run."""
+
+    async def serve(function):
+        with closing(ServerStore(tmp_path / "federation")) as store:
+            lab = Lab(tmp_path, store)
+            await function(lab)
+            lab.rounds.stopped = Stopped("stop")
+            with suppress(Stopped):
+                await lab.training
+            await lab.rounds.close()
+            return load_run(store)
+
+    return lambda function: asyncio.run(serve(function))
+
+
+def test_a_stopped_server_stores_its_newest_round_and_its_clock_continues(run):
+    async def train(lab, step):
+        worker = await lab.join(0)
+        worker.report(step)
+        await until(lambda: worker.has(kind="result", step=step))
+        await asyncio.sleep(0.3 * (step == 2))
+        worker.report(step + 1)
+        await until(lambda: worker.has(kind="result", step=step + 1))
+
+    first = run(lambda lab: train(lab, 2))
+    second = run(lambda lab: train(lab, 5))
+    assert (first.record.step, second.record.step) == (3, 6)
+    assert second.seconds > first.seconds > 0.3
+
+
+def test_a_new_process_replaces_the_old_one_and_can_be_revoked(run):
+    async def test(lab):
+        old = await lab.join(0)
+        other = await lab.join(1)
+        new = await lab.join(0)
+        await old.served
+        assert "another process" in old.rejected.why
+        new.report(1)
+        other.frames.put_nowait(grpc.aio.EOF)
+        await until(lambda: new.has(kind="result") and other.served.done())
+        assert lab.list_states() == ["asked", "away", "never seen"]
+        lab.clients[0].state = "revoked"
+        lab.rounds.connections.disconnect_revoked()
+        await until(new.served.done)
+        assert new.rejected.is_final
+
+    run(test)
+
+
+def test_a_worker_that_breaks_the_protocol_too_often_is_excluded(run):
+    async def test(lab):
+        for _ in range(wire.TIMEOUTS.max_protocol_violations):
+            worker = await lab.join(0)
+            assert worker.rejected is None
+            worker.send(Update(sequence=1, version=0, step=1), {"other": (torch.zeros(1),)})
+            await until(worker.served.done)
+            assert "an unexpected tensor" in worker.rejected.why or worker.rejected.is_final
+        assert "it is excluded" in (await lab.join(0)).rejected.why
+        assert lab.list_states()[0] == "shut out"
+
+    run(test)
+
+
+def test_only_a_silent_worker_is_disconnected(run, monkeypatch):
+    async def test(lab):
+        silent, alive = [await lab.join(number) for number in range(2)]
+        later = SimpleNamespace(monotonic=lambda: time.monotonic() + 2 * wire.TIMEOUTS.keepalive)
+        monkeypatch.setattr(connections, "time", later)
+        monkeypatch.setattr(connections, "_TICK", 0.01)
+        alive.frames.put_nowait(frame(wire.Alive()))
+        await until(alive.frames.empty)
+        watching = asyncio.create_task(lab.rounds.connections.disconnect_silent())
+        await until(silent.served.done)
+        watching.cancel()
+        assert not silent.rejected.is_final
+        assert lab.list_states()[:2] == ["away", "asked"]
+
+    run(test)
+
+
+def test_the_last_model_is_stored_at_once_and_waits_for_an_absent_worker(run):
+    async def test(lab):
+        first, absent = [await lab.join(number) for number in range(2)]
+        absent.frames.put_nowait(grpc.aio.EOF)
+        await absent.served
+        first.report(9, has_ended=True, is_done=True)
+        await lab.training
+        assert load_run(lab.rounds._writer._store).record.is_over
+        delivering = asyncio.create_task(lab.rounds.deliver_last_model())
+        first.send(Farewell())
+        await first.served
+        await asyncio.sleep(0.3)
+        assert not delivering.done()
+        returned = await lab.join(1)
+        assert returned.has(is_last=True)
+        returned.send(Farewell())
+        await until(delivering.done)
+
+    run(test)
