@@ -60,7 +60,8 @@ def test_a_recovered_model_is_the_median_with_the_stored_one_for_missing_workers
         return Upload(version=value, step=2 * value), {"parameters": torch.tensor([1.0, -1.0]) * value}
 
     recovery = make_recovery(1)
-    sources = list(range(len(values)))
+    hellos = {worker: Hello(process=worker, version=6) for worker in range(len(values))}
+    sources = recovery.choose_sources(hellos, make_model(5)[0])
     for worker, value in enumerate(values):
         assert recovery.combine(sources, make_model(5)) is None
         recovery.add(worker, *make_model(value))

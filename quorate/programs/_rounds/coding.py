@@ -74,7 +74,9 @@ class Coding:
         if self._method.streams:
             return make_fragments(layout, self.count, exchange, like)
         # A codec with a state may treat a fragment as a whole, so it is not divided.
-        places = divide(0, layout.numel, self.count)
+        # Between workers, the running statistics follow the parameters in the last fragments, and count towards them.
+        whole = divide(0, layout.numel + len(self._method.templates[STATISTICS]), self.count)
+        places = [slice(each.start, min(each.stop, layout.numel)) for each in whole]
         return [[make_bucket(each, layout, exchange, like)] if each.start < each.stop else [] for each in places]
 
     def read_changes(

@@ -33,6 +33,7 @@ class Recovery:
         self._asked: dict[int, float | None] = {}  # when; None once the upload has begun
         self._uploads: dict[int, tuple[Upload, dict[str, Tensor]]] = {}
         self._silent: set[int] = set()
+        self._wanted = 1  # models, of which the median is taken
 
     def choose_sources(self, hellos: Mapping[int, Hello], stored: Upload | None) -> list[int] | None:
         """Return the workers whose models are needed; none if the stored one stays, and None if that is still open.
@@ -42,7 +43,7 @@ class Recovery:
             stored: The training and the version of the stored model, if there is one.
         """
         liars = self._method.count_liars(len(hellos))
-        wanted = 2 * liars + 1
+        wanted = self._wanted = 2 * liars + 1
         ordered = sorted(hellos, key=lambda each: (each in self._silent, -hellos[each].version, each))
         if stored is not None:
             own = [each for each in ordered if hellos[each].training == stored.training]
@@ -93,7 +94,7 @@ class Recovery:
             return None
         found = [self._uploads[each] for each in sources]
         if stored is not None:
-            found += [stored] * (2 * self._method.count_liars(len(sources)) + 1 - len(sources))
+            found += [stored] * (self._wanted - len(sources))
         found.sort(key=lambda each: each[0].version)
         upload, tensors = found[len(found) // 2]
         if len(found) > 1:

@@ -40,6 +40,7 @@ from quorate.programs._rounds.outer_model import OuterModel
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.programs._rounds.scripts import Scripts
+from quorate.training.outer_optimizers.sgd import Sgd
 
 _OLDEST_UPDATE = 16  # cycles
 _IDLE_SECONDS = 0.05  # between two looks at a run that has not begun
@@ -107,6 +108,7 @@ class _Member:
         made: The steps that it had made by its last update in a round.
         is_welcome: Whether it has got the run's model on its present connection.
         is_behind: Whether it gets no results, since it has not confirmed old ones.
+        has_ended: Whether its loop has ended, so that it only answers a change of the pace.
     """
 
     hello: Hello
@@ -117,6 +119,7 @@ class _Member:
     made: int | None = None
     is_welcome: bool = False
     is_behind: bool = False
+    has_ended: bool = False
     same_batch: bool | None = None
     has_last_model: bool = False
 
@@ -301,7 +304,7 @@ class Server:
             record = Record(training=upload.training or self._new_training, pace=pace, **progress)  # type: ignore[arg-type]
             state = {"model": recovered.tensors}
             loss = f"that model has step {upload.step}; the outer optimizer's state was lost, and is reset"
-        if upload.step and not self._method.streams:
+        if upload.step and not isinstance(self._method.outer_optimizer, Sgd | None):
             self._observer.log(Problem(loss))
         for member in self._present.values():  # whose models this one stands for
             member.hello = member.hello.model_copy(update={"version": min(member.hello.version, record.version)})
@@ -378,6 +381,7 @@ class Server:
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.received = update.sequence
+        member.has_ended = update.has_ended
         # A worker whose loop has ended reads all results, but confirms none.
         member.version = max(member.version, self.record.version if update.has_ended else update.version)
         if member.same_batch is None and update.first_batch:
@@ -465,12 +469,13 @@ class Server:
 
     def _send_result(self, entry: Entry) -> None:
         self._history.add(entry)
+        has_new_pace = not entry.result.pace.has_same_rounds(entry.previous.pace)
         for worker, member in sorted(self._present.items()):
             # Results would pile up for a worker that hangs. It gets the whole model when it is heard from again.
             member.is_behind |= not self._history.reaches(member.version)
             if not member.is_behind:
                 self._outbox.append((worker, entry.address(worker, member.hello.process, bool(member.same_batch))))
-            elif self.record.is_over:
+            elif self.record.is_over or (has_new_pace and member.has_ended):
                 self._welcome(worker, member, sends_model=True)
 
     def _note_missing_workers(self) -> None:

@@ -62,12 +62,6 @@ class PacedWorker:
         """Whether the run has ended, and the model is its last one."""
         return self.averager.is_over
 
-    @property
-    def speed(self) -> float:
-        """The share of the run's recent steps that this worker has made; 0 before its first update."""
-        made, passed = self._recent
-        return min(1.0, made / passed) if passed else 0.0
-
     async def begin(self) -> None:
         """Wait for the run's model and step."""
         await self.averager.connect()
@@ -162,9 +156,10 @@ class PacedWorker:
 
     def _describe(self) -> dict[str, Any]:
         """Return the fields of an update that tell how this worker trains."""
+        made, passed = self._recent
         return {
             "made": self._made,
-            "speed": self.speed,
+            "speed": min(1.0, made / passed) if passed else 0.0,
             "step_seconds": median(self._step_seconds) if self._step_seconds else 0.0,
             "is_done": self._is_done,
             **self._describe_script(),

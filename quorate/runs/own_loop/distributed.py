@@ -9,6 +9,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import wraps
+from numbers import Real
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
@@ -129,6 +130,8 @@ def distributed(
         raise QuorateError(
             f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out to use the model's device"
         )
+    if timeout is not None and not isinstance(timeout, Real):
+        raise QuorateError(f"`timeout` must be a number of seconds, got {timeout!r}", "timeout=300")
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     if federation is not None:

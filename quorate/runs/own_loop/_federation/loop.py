@@ -270,9 +270,6 @@ class FederatedLoop(Loop):
             if self._interrupts:
                 raise _RunEnded
             return
-        if self._shows_average:
-            raise QuorateError("a step within `loop.averaged()` would be undone", "train outside this context")
-        self._require_no_load()
         if self._schedules is None:
             self._schedules = Schedules(self._optimizers, self._step == 0, self._warn)
         skipped = self._step - self._made
@@ -289,9 +286,13 @@ class FederatedLoop(Loop):
 
     def _begin_update(self, boost: Boost, *_: Any) -> None:
         """Raise an optimizer's learning rates for its step, as far as the pace wants."""
-        if not self.is_over:
-            self._writes.compare(self._made)
-            boost.apply(self._state.pace.boost, self._state.pace.stretch)
+        if self.is_over:
+            return
+        if self._shows_average:
+            raise QuorateError("a step within `loop.averaged()` would be undone", "train outside this context")
+        self._require_no_load()
+        self._writes.compare(self._made)
+        boost.apply(self._state.pace.boost, self._state.pace.stretch)
 
     def _end_update(self, optimizer: torch.optim.Optimizer, boost: Boost, *_: Any) -> None:
         boost.undo()
@@ -308,18 +309,18 @@ class FederatedLoop(Loop):
         self._made += 1
         if self._worker is not None:
             self._run(self._worker.after_step())
-            self._tell_weight(self._worker.speed)
+            self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
         self._follow_worker()
 
     def _tell_weight(self, speed: float) -> None:
-        """Say once what the run minimises, if this worker is so slow that the weightings differ."""
+        """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""
         if self._has_told_weight or self._made < _FIRST_STEPS or not 0 < speed < _SLOW:
             return
         self._has_told_weight = True
         if self._settings.aggregator == "mean" and self._settings.weighting == "samples":
             print_event(
-                f"this worker makes {speed:.0%} of the run's steps. Each trained sample counts once, so its data count"
-                ' less than those of a faster worker; weighting="equal" minimises the mean of the workers\' losses'
+                f"this worker has made {speed:.0%} of the run's steps. Each trained sample counts once, so its data"
+                " count less than a faster worker's; weighting=\"equal\" minimises the mean of the workers' losses"
             )
 
     def _note_load(self, *_: Any) -> None:

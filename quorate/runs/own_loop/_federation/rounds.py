@@ -132,6 +132,8 @@ class Rounds:
         if self._server is not None:
             for worker, packet in self._server.advance(now):
                 self._actions.append(partial(self._joined[worker].packets.put_nowait, packet))
+        if self.saved is not None:  # no further round may come
+            self._writer.store_if_due(self.saved, self._method.streams)
 
     def _join(self, worker: int, connection: Connection, hello: Hello) -> None:
         if connection.setup is not self._setup:

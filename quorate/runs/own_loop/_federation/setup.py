@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
 from quorate.core import registry
-from quorate.core.errors import RecipeError, suggestion
+from quorate.core.errors import RecipeError, nearest, suggestion
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.engines.own_loop.overlap import bucket_layout
@@ -73,6 +73,8 @@ class Settings(BaseModel):
             values = {**program, **values}
             program = values.pop("name", None)
         if not isinstance(program, str) or program not in RULES:
+            if isinstance(program, str) and (close := nearest(program, RULES)):
+                raise RecipeError(f"a federation has no program {program!r}", f'did you mean "{close}"?')
             names = ", ".join(f'"{each}"' for each in RULES)
             raise RecipeError(
                 f"the workers of a federation don't wait for each other, so they can't run {program!r}",

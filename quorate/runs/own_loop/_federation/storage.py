@@ -87,7 +87,7 @@ class StateWriter:
         """Store a state unless another one is recent; only that of a stream is written in the background."""
         if self._writing is not None and self._writing.done():
             self.flush()
-        if self._writing is not None or time.monotonic() < self._due:
+        if self._writing is not None or time.monotonic() < self._due or saved.record.version == self._version:
             return
         if not streams:
             self._write(saved.record.version, saved.state, _describe(saved), _OUTER_SECONDS)

@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 import quorate
+from quorate.programs._rounds.messages import Pace
 from tests.runs.own_loop.federation.scripts import count_up
 
 ENTRIES = 8 * 1024
@@ -127,3 +128,14 @@ def test_a_liar_does_not_make_the_rounds_rare(world):
     machines[1].tamper = claim_a_slow_link
     world.run()
     assert world.rounds[-2].pace.cycle == 2
+
+
+def test_a_worker_that_waits_for_the_end_learns_of_a_new_pace(world):
+    settings = {"program": "auto", "steps": 300, "workers": 2, "codec": "identity", "copies": 64}
+    world.start(count_up, 0, count=286, **settings)
+    last = world.start(count_up, 1, count=299, **settings)
+    world.at(29.25, lambda: setattr(world.server._chooser, "choose", lambda *_: Pace(number=9, period=1, fragments=3)))
+    (first, _), (second, _) = world.run(until=60)
+    assert world.rounds[-1].pace.number == 9
+    assert last.result[1] == 299
+    assert torch.equal(first, second)

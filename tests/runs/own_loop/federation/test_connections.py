@@ -17,7 +17,7 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.frames import frame, unframe
 from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.messages import Farewell, Hello, Packet, Update, Upload
-from quorate.runs.own_loop._federation import connections, wire
+from quorate.runs.own_loop._federation import connections, storage, wire
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.rounds import Rounds
 from quorate.runs.own_loop._federation.setup import Settings
@@ -198,5 +198,16 @@ def test_the_last_model_is_stored_at_once_and_waits_for_an_absent_worker(run):
         assert returned.has(is_last=True)
         returned.send(Farewell())
         await until(delivering.done)
+
+    run(test)
+
+
+def test_an_idle_server_stores_its_last_round(run, monkeypatch):
+    async def test(lab):
+        worker = await lab.join(0)
+        worker.report(1)
+        await until(lambda: worker.has(kind="result") and lab.rounds._writer._writing is None)
+        monkeypatch.setattr(storage, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 100))
+        await until(lambda: lab.rounds._writer._version == 1)
 
     run(test)

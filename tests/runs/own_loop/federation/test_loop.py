@@ -242,3 +242,26 @@ def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_repor
     assert len(caught) == 2
     assert "give `steps` to all workers" in str(caught[0].message)
     assert "each worker keeps its own" in str(caught[1].message)
+
+
+def test_a_script_may_put_its_own_weights_back_before_any_optimizers_step(world):
+    def script(machine, **settings):
+        model = nn.Linear(1, 1)
+        optimizers = [torch.optim.SGD([each], 1.0) for each in model.parameters()]
+        with quorate.distributed(model, optimizers, "local_sgd", steps=2, **settings) as loop:
+            for _ in range(2):
+                model.load_state_dict(model.state_dict())
+                with loop.averaged(), pytest.raises(QuorateError, match="would be undone"):
+                    optimizers[1].step()
+                model(torch.ones(1)).sum().backward()
+                for each in reversed(optimizers):
+                    each.step()
+        return loop.steps
+
+    world.start(script, 0)
+    assert world.run() == [2]
+
+
+def test_a_timeout_that_is_no_number_is_refused():
+    with pytest.raises(QuorateError, match="a number of seconds"), quorate.distributed(*create(), timeout="5 min"):
+        pass

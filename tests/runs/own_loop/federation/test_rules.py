@@ -54,10 +54,14 @@ def test_a_federation_equals_a_plain_loop(world, rule, steps):
     torch.testing.assert_close(flatten(states[0]), train_by_hand(2, steps, **shared, **by_hand), rtol=0, atol=1e-12)
 
 
+def make_normalized():
+    return nn.Sequential(nn.BatchNorm1d(6, dtype=torch.float64), tiny.mlp(torch.float64))
+
+
 @pytest.mark.parametrize("rule", RULES)
 def test_a_server_gives_the_model_of_the_program_between_workers(rule):
     name, settings, _ = RULES[rule]
-    made = tiny.training(tiny.classes(partial(tiny.mlp, torch.float64), dtype=torch.float64), 2)
+    made = tiny.training(tiny.classes(make_normalized, dtype=torch.float64), 2)
     common = {"training": made, "exchange": Exchange(), "optimizer": Optimizer("adam", {"lr": 0.05}), "steps": 13}
     through_server = tiny.simulate(partial(server_rounds, rule=name, **common, **settings), 3, check_aliasing=True)
     own = dict(settings)
@@ -68,7 +72,8 @@ def test_a_server_gives_the_model_of_the_program_between_workers(rule):
     program = {"diloco": diloco, "local_sgd": local_sgd, "streaming_sgd": streaming_sgd}[name]
     between_workers = tiny.simulate(partial(program, **common, **own), 2, check_aliasing=True)
     for each in through_server:
-        torch.testing.assert_close(each, between_workers[0], rtol=0, atol=1e-12)
+        trained = slice(-made.layout.buffers)
+        torch.testing.assert_close(each[trained], between_workers[0][trained], rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(("count", "steps"), [(10, None), (8, None), (100, 10)])

@@ -32,6 +32,7 @@ from quorate.runs.own_loop._federation.setup import Settings
         ({"name": "streaming_sgd", "lookahead": 6}, "`lookahead` is 6"),
         ({"name": "streaming_sgd", "fragments": 5000}, "at most 1024"),
         ({"name": "auto", "codec": ["momentum", "int8"]}, "needs a state"),
+        ({"name": "atuo"}, 'did you mean "auto"'),
         ({"name": "synchronous_sgd"}, "can't run 'synchronous_sgd'"),
     ],
 )
