@@ -102,10 +102,12 @@ def test_the_raised_rate_follows_the_workers_and_their_speeds(world):
     assert [boosts[each] for each in (15, 55, 85, 145)] == pytest.approx([1, 2**0.5, 1, (25 / 17) ** 0.5], rel=0.09)
 
 
-def test_a_long_cycle_limits_the_raised_rate(world):
-    for number in range(4):
-        world.start(train_by_adam, number, steps=50, workers=4, rate=BYTES / STEP / 10)
+@pytest.mark.parametrize("link", [{"rate": BYTES / STEP / 10}, {"seconds": 0.002, "latency": 0.02}])
+def test_a_long_cycle_limits_the_raised_rate(world, link):
+    for number in range(3):
+        world.start(train_by_adam, number, steps=80, workers=3, **link)
     world.run()
+    assert "rate" in link or world.rounds[-2].pace.fragments <= 8 < world.rounds[-2].pace.cycle
     assert {each.pace.boost for each in world.rounds if each.pace.cycle > 8} == {1.42}
 
 

@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file
 
 from quorate.core.errors import QuorateWarning, RunError
+from quorate.programs._rounds import rule
 from quorate.programs._rounds.messages import Packet, Update, Upload, Welcome
 from quorate.programs._rounds.outer_model import OuterModel
 from tests.runs.own_loop.federation import machines
@@ -42,6 +43,12 @@ def applied(monkeypatch):
 
     monkeypatch.setattr(OuterModel, "update", add_up)
     return totals
+
+
+@pytest.fixture
+def sums(monkeypatch):
+    """Make rounds add the changes up, so that each entry of a column of `count_up` counts its worker's steps."""
+    monkeypatch.setattr(rule, "compute_weights", lambda efforts, _: dict.fromkeys(efforts, 1.0))
 
 
 def count_models(machine):
@@ -109,6 +116,22 @@ def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, pr
         # A slow worker's last steps of a fragment are left out if its previous update still waits.
         assert applied[number] <= made + 1e-6
         assert applied[number] == pytest.approx(made, abs=1e-6 if number == 0 else 8)
+
+
+def test_an_update_that_arrives_again_after_its_round_counts_once(world, applied, monkeypatch):
+    settings = {"count": 40, "steps": 40, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    slow = world.start(count_up, 1, seconds=0.55, **settings)
+    receive = world.receive
+
+    def receive_twice(machine, arrival):
+        receive(machine, arrival)
+        if machine is slow and isinstance(arrival.packet.header, Update):
+            world.after(0.25, lambda: slow.connection and receive(machine, arrival))
+
+    monkeypatch.setattr(world, "receive", receive_twice)
+    _, (_, made) = world.run()
+    assert made - 1 <= applied[1] <= made + 1e-6
 
 
 @pytest.mark.parametrize("time", [0.15, 0.6, 0.8, 0.9, 1.0, 1.1, 1.2, 1.3])
@@ -208,7 +231,7 @@ def test_loops_that_end_a_few_steps_early_end_the_run(world):
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize("time", [3.02, 3.055, 3.07, 3.09])
 @pytest.mark.parametrize("program", PROGRAMS)
-def test_a_restarted_server_recovers_the_workers_model(monkeypatch, applied, program, time, keeps_folder):
+def test_a_restarted_server_recovers_the_workers_model(monkeypatch, sums, program, time, keeps_folder):
     world = World(monkeypatch, store_every=1000)
     for number in range(2):
         settings = {"count": 60, "steps": 60, "workers": 2, "latency": 0.02 + 0.01 * number}
@@ -216,12 +239,32 @@ def test_a_restarted_server_recovers_the_workers_model(monkeypatch, applied, pro
     world.at(time + (0.2 if program == "local_sgd" else 0), lambda: world.crash(1.0, keeps_folder))
     results = world.run()
     require_same([columns for columns, _ in results])
-    assert results[0][0][:2].tolist() == pytest.approx([made / 2 for _, made in results], abs=1.1)
+    for number, (columns, made) in enumerate(results):
+        assert made - 2 <= columns[number] <= made
     assert any("is newer" in line for line in world.lines) == keeps_folder
 
 
+@pytest.mark.parametrize("keeps_folder", [True, False])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_result_that_only_one_worker_has_got_before_a_crash_counts_once(monkeypatch, sums, program, keeps_folder):
+    world = World(monkeypatch, store_every=1000)
+    settings = {"count": 32, "steps": 32, "workers": 2, **PROGRAMS[program]}
+    near, far = (world.start(count_up, number, latency=0.01 + 0.02 * number, **settings) for number in range(2))
+    deliver = near.deliver
+
+    def deliver_and_crash(arrival):
+        deliver(arrival)
+        if arrival.packet.header.kind == "result" and arrival.packet.header.step == 16:
+            world.crash(0.5, keeps_folder)
+
+    near.deliver = deliver_and_crash
+    (columns, _), (_, made) = world.run()
+    assert count_models(far) == 1
+    assert columns[:2].tolist() == [32, made]
+
+
 @pytest.mark.parametrize("seed", range(1000) if os.environ.get("QUORATE_ALL_CASES") else [*range(12), 347])
-def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, tmp_path, seed):
+def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, tmp_path, sums, seed):
     monkeypatch.chdir(tmp_path)
     draws = random.Random(seed)
     world = World(monkeypatch, store_every=draws.choice([1, 7, 1000]))
@@ -246,7 +289,7 @@ def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twi
         columns, made = machine.result
         assert torch.equal(columns, finished[0].result[0])
         assert -1e-6 <= columns[machine.number] <= made + 1e-6
-        assert 20 < float(columns.sum()) <= 80 * 1.5
+        assert float(columns.sum()) > 40
 
 
 def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypatch):
