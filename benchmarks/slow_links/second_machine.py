@@ -14,7 +14,9 @@ inbound connections if `--netlab` is given; "auto" in a process group; and torch
 Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
 of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
 link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs
-on the same machine, and so does a single gain. Gains that need over 1.85 times the steps are extrapolated.
+on the same machine, and so does a single gain. The gain by processor time takes one machine's step from the run itself,
+so it does not vary with that; it is a little too high if the other processes slow the script by displacing its caches.
+A server shares the two cores, too. Gains that need over 1.85 times the steps are extrapolated.
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ def work(job: Job) -> None:
     loss = SCRIPTS[job.script](job, watch)
     if os.environ.get("WORKER", os.environ.get("RANK", "0")) == "0":
         times = {"seconds": watch.seconds, "computing": watch.computing, "step": watch.step_seconds}
+        times["processor"] = watch.processor
         print(json.dumps({"loss": loss, **times}), flush=True)
     os._exit(0)  # torchft's threads would keep the process alive
 
@@ -142,6 +145,10 @@ class OneMachine:
         """Return the time that one machine needs for a run's loss, over that run's time."""
         return self.count_steps(result["loss"], seed) * mean(result["step_alone"]) / result["seconds"]
 
+    def find_steady_gain(self, result: dict[str, Any], steps: int, seed: int) -> float:
+        """Return the gain if a step of one machine takes the processor time that the script has used in the run."""
+        return self.count_steps(result["loss"], seed) * result["processor"] / steps / result["seconds"]
+
 
 def report(script: str, link: str, column: str, value: float, target: float | None = None, **more: Any) -> None:
     """Record a cell of the table."""
@@ -194,6 +201,9 @@ def compare_transports(series: Series, options: argparse.Namespace) -> None:
         text = f"{mean(gains[way]):.2f} ({min(gains[way]):.2f} to {max(gains[way]):.2f})"
         target = 1.4 if way == "federation" else None
         figure(f"{row}: gain", mean(gains[way]), target, column="gain", text=text, runs=runs[way], **place)
+        steady = [one.find_steady_gain(each, steps, seed) for seed, each in enumerate(runs[way])]
+        text = f"{mean(steady):.2f} ({min(steady):.2f} to {max(steady):.2f})"
+        figure(f"{row}: gain by processor time", mean(steady), column="gain by processor time", text=text, **place)
         for column, key, unit in (("held-out loss", "loss", ""), ("time", "seconds", "s")):
             figure(f"{row}: {column}", mean(each[key] for each in runs[way]), column=column, unit=unit, **place)
     if options.simulate:

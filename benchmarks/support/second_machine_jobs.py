@@ -58,9 +58,11 @@ class Stopwatch:
     def __init__(self) -> None:
         self.seconds = 0.0
         self.computing = 0.0
+        self.processor = 0.0
+        """The processor time of the computation, without the time in which other processes have had its core."""
         self.step_seconds = 0.0
         """The mean time of a step, without the first three."""
-        self._began = 0.0
+        self._began = (0.0, 0.0)
 
     @contextlib.contextmanager
     def time_all(self) -> Iterator[None]:
@@ -74,11 +76,12 @@ class Stopwatch:
 
     def start(self, *_: Any) -> None:
         """Begin a part of the computation."""
-        self._began = time.perf_counter()
+        self._began = (time.perf_counter(), time.thread_time())
 
     def stop(self, *_: Any) -> None:
         """End a part of the computation."""
-        self.computing += time.perf_counter() - self._began
+        self.computing += time.perf_counter() - self._began[0]
+        self.processor += time.thread_time() - self._began[1]
 
 
 def make_schedule(optimizer: torch.optim.Optimizer, steps: int) -> torch.optim.lr_scheduler.LambdaLR:
