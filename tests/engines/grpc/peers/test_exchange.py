@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import torch
 
 from quorate.engines.grpc import server as grpc_engine
+from quorate.engines.grpc.peers import directory
 from quorate.engines.grpc.peers import port as ports
 from quorate.engines.grpc.peers.protocol import FROM_SERVERS, PORT, Refused
 from quorate.engines.grpc.protocol import PROTOCOL, Failed, Hello, Ready
@@ -40,7 +42,10 @@ def exchanging(clients: int, rounds: int, peers: str = "true"):
     )
 
 
-def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path):
+def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path, monkeypatch):
+    # Rounds don't wait for the check of the clients' ports, so on a busy machine the server would send the first model.
+    monkeypatch.setattr(directory, "is_reachable", AsyncMock(return_value=True))
+
     async def main() -> None:
         async with lab(tmp_path, exchanging(6, 4), create_identities(tmp_path, 6)) as it:
             clients = [it.join(number) for number in range(6)]
