@@ -30,8 +30,8 @@ import torch
 from torch import nn
 
 import quorate
-from benchmarks.support import labs, network, rented_forecast, rented_lab
-from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support import labs, rented_forecast, rented_lab
+from benchmarks.support.figures import figure, run
 from benchmarks.support.paths import python_command
 from benchmarks.support.second_machine_jobs import TEXT
 from benchmarks.support.small_gpt import BATCH, SmallGpt, compute_loss, find_factor, load_rows
@@ -178,12 +178,7 @@ def main() -> None:
     if options.quick:
         options.steps = 60
         options.seeds = 1
-    netlab = options.netlab or network.command()
-    if not netlab:
-        skip("slow links need root, iproute2 and the kernel's netem, or --netlab COMMAND")
-    data = data_folder()
-    if data is None or not (data / TEXT).exists():
-        skip(f"needs {TEXT} in the folder that QUORATE_DATA names")
+    netlab = rented_lab.require_lab(options.netlab, TEXT)
     measure(netlab, options)
 
 

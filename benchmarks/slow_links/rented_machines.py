@@ -23,8 +23,8 @@ import torch
 from torch import nn
 
 import quorate
-from benchmarks.support import labs, network, rented_lab
-from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support import labs, rented_lab
+from benchmarks.support.figures import data_folder, figure, run
 from benchmarks.support.second_machine_jobs import LENGTH, TEXT, Gpt, make_schedule, split_rows
 from quorate.programs._rounds.averager import ServerAverager
 
@@ -152,12 +152,7 @@ def main() -> None:
     if options.worker:
         work(Job(*json.loads(options.worker)))
         return
-    netlab = options.netlab or network.command()
-    if not netlab:
-        skip("slow links need root, iproute2 and the kernel's netem, or --netlab COMMAND")
-    data = data_folder()
-    if data is None or not (data / TEXT).exists():
-        skip(f"needs {TEXT} in the folder that QUORATE_DATA names")
+    netlab = rented_lab.require_lab(options.netlab, TEXT)
     PARTS[options.part](netlab, 100 if options.quick else 1000)
 
 

@@ -16,7 +16,8 @@ of the seeds. The ideal gain is that of one process with both machines' batches,
 link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs
 on the same machine, and so does a single gain. The gain by processor time takes one machine's step from the run itself,
 so it does not vary with that; it is a little too high if the other processes slow the script by displacing its caches.
-A server shares the two cores, too. Gains that need over 1.85 times the steps are extrapolated.
+A server shares the two cores, too. The simulator knows no shared cores, so it is given the time for which the script
+has computed in a step of the real run. Gains that need over 1.85 times the steps are extrapolated.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from typing import Any
 
 import torch
 
-from benchmarks.support import labs, network, rented_forecast, rented_lab
-from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support import labs, rented_forecast, rented_lab
+from benchmarks.support.figures import figure, run
 from benchmarks.support.paths import python_command
 from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch, fetch_pretrained
 
@@ -209,7 +210,7 @@ def compare_transports(series: Series, options: argparse.Namespace) -> None:
     if options.simulate:
         real = runs["federation"][: options.simulate]
         jobs = [
-            ("gpt", 2, steps, seed, 1e-3 * one.rate, mean(each["step_alone"]), LINKS[link])
+            ("gpt", 2, steps, seed, 1e-3 * one.rate, each["computing"] / steps, LINKS[link])
             for seed, each in enumerate(real)
         ]
         rented_forecast.compare("two machines", jobs, real)
@@ -239,12 +240,7 @@ def main() -> None:
     if options.quick:
         options.steps = 60
         options.seeds = 1
-    netlab = options.netlab or network.command()
-    if not netlab:
-        skip("slow links need root, iproute2 and the kernel's netem, or --netlab COMMAND")
-    data = data_folder()
-    if data is None or not all((data / each).exists() for each in (TEXT, IMAGES)):
-        skip(f"needs {TEXT} and {IMAGES} in the folder that QUORATE_DATA names")
+    netlab = rented_lab.require_lab(options.netlab, TEXT, IMAGES)
     (compare_transports if options.federation else compare)(Series(netlab, options.store), options)
 
 

@@ -16,13 +16,24 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from benchmarks.support import labs
-from benchmarks.support.figures import data_folder
+from benchmarks.support import labs, network
+from benchmarks.support.figures import data_folder, skip
 from benchmarks.support.paths import ROOT, python_command
 from quorate.core.jsonl import read_lines
 from quorate.network.identity import provisioning
 
 SERVER = -1
+
+
+def require_lab(netlab: str | None, *files: str) -> str:
+    """Return the command that lays out a network; skip the benchmark without one, or without its files of data."""
+    netlab = netlab or network.command()
+    if not netlab:
+        skip("slow links need root, iproute2 and the kernel's netem, or --netlab COMMAND")
+    data = data_folder()
+    if data is None or not all((data / each).exists() for each in files):
+        skip(f"needs {' and '.join(files)} in the folder that QUORATE_DATA names")
+    return netlab
 
 
 class Machines:
