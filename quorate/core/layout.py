@@ -39,6 +39,8 @@ class Layout:
             See `at`.
         often_unused: names of parameters whose all-zero gradient counts as missing, because the run's messages don't
             mark missing gradients; see `quorate.core.missing_gradients`.
+        rate_changes: offsets of the parameters whose learning rate is far from that of those before them. Streamed
+            changes are divided there, since a quantiser would round the smaller ones in a common block to 0.
     """
 
     places: tuple[tuple[str, torch.Size, int], ...]
@@ -49,6 +51,7 @@ class Layout:
     first_steps: tuple[tuple[str, int], ...] = ()
     frozen: frozenset[str] | None = None
     often_unused: frozenset[str] = frozenset()
+    rate_changes: tuple[int, ...] = field(default=(), repr=False)
 
     @classmethod
     def from_module(

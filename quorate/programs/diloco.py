@@ -11,6 +11,7 @@ fragments are made of layers.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 
 import torch
@@ -50,6 +51,7 @@ def _plan(
     keep: float = 0.5,
     fragments: int = 1,
     merge: str = "blend",
+    finish_rounds: bool = False,
     **_: object,
 ) -> Plan:
     """Validate period, overlap, `keep` and `fragments`; return a `Plan` in which all ranks train."""
@@ -60,9 +62,11 @@ def _plan(
         raise RecipeError(f"`keep` is a fraction in [0, 1]; got {keep}", "keep = 0.5")
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 1")
+    if finish_rounds and merge != "keep_progress":
+        raise RecipeError('`finish_rounds` needs `merge` to be "keep_progress"', 'merge = "keep_progress"')
     idle: dict[str, str] = {}
     if not overlap:
-        idle = dict.fromkeys(("program.keep", "program.merge"), "`overlap` is 0")
+        idle = dict.fromkeys(("program.keep", "program.merge", "program.finish_rounds"), "`overlap` is 0")
     elif merge != "blend":
         idle["program.keep"] = f'`merge` is "{merge}"'
     return Plan(trainers=size, sends_gradients=False, messages=Messages("update", local=True), idle_settings=idle)
@@ -153,6 +157,7 @@ async def diloco(
     load_balancing: Annotated[bool, ADDED] = False,
     offload: Annotated[bool, ADDED] = False,
     merge: Annotated[Literal["blend", "keep_progress"], ADDED] = "blend",
+    finish_rounds: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of inner steps; the inner optimizer's state stays local.
 
@@ -180,6 +185,8 @@ async def diloco(
         offload: keep the outer parameters, their optimizer's state and the residuals in host memory, not on the GPU.
         merge: what becomes of a worker's progress during the overlap. "blend": the fraction `keep` stays, as in the
             paper. "keep_progress": all of it is added to the outer parameters, which takes one more copy of the model.
+        finish_rounds: apply the outer gradients in transit at the end of your own loop, as a recipe always does, and in
+            `loop.synchronize()`; it needs "keep_progress". Otherwise, both take the mean of the workers' parameters.
 
     Returns:
         The outer parameters (d,), bitwise equal on all workers.
@@ -210,8 +217,22 @@ async def diloco(
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
     del shared, own, outer, sent  # their tensors may be replaced
 
+    async def commit(done: int) -> None:
+        shared = await _gather_shared_state(averager, worker, node.should_checkpoint(done))
+        shared |= {"meetings": torch.tensor(synchronisations), **balancer.shared_state()}
+        own = _gather_own_state(averager) | {"optimizer": optimizer_state, **balancer.own_state()}
+        node.commit(done, loss, shared, own)
+
+    async def finish_now(done: int) -> None:
+        await worker.merge_all(done + 1)  # as a late merge, which keeps what the script has written after its step
+        await worker.finish(done)
+        await commit(done)
+
+    loss = float("nan")
     for step in range(start, steps):
         done = step + 1
+        if finish_rounds and overlap and training.in_loop:  # which may end after any step
+            training.offer_average(partial(finish_now, step))  # type: ignore[attr-defined]
         factor = learning_rate(step, node.size)
         began = node.now()
         samples = balancer.batch(step)
@@ -233,13 +254,7 @@ async def diloco(
         if period.due({}, done) and balancer.due():
             await averager.wait()  # no other collective may be in progress
             await balancer.balance(done)
-        node.commit(
-            done,
-            loss,
-            await _gather_shared_state(averager, worker, node.should_checkpoint(done))
-            | {"meetings": torch.tensor(synchronisations), **balancer.shared_state()},
-            _gather_own_state(averager) | {"optimizer": optimizer_state, **balancer.own_state()},
-        )
+        await commit(done)
     assert averager.common is not None
     return averager.common.to(initial.device)
 

@@ -39,7 +39,8 @@ from quorate.programs._rounds.method import (
     make_pace,
 )
 from quorate.programs._rounds.over_node import NodeLink, NodeServer
-from quorate.programs._rounds.server import Record, Server, Summary
+from quorate.programs._rounds.record import Record, Summary
+from quorate.programs._rounds.server import Server
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant

@@ -42,7 +42,7 @@ State = dict[str, Any]
 FORMAT = 1
 RESUMABLE = ("synchronous_sgd", "local_sgd", "streaming_sgd", "diloco", "auto")
 """The built-in programs that declare `Traits.resumable_in_loop`; only hints use this list."""
-_FREE = ("tau", "batch", "steps", "offload")
+_FREE = ("tau", "batch", "steps", "offload", "finish_rounds")
 """Settings that may change when a loop is resumed."""
 
 

@@ -32,9 +32,11 @@ from quorate.engines.own_loop._boost import Boost
 from quorate.engines.own_loop._gradient_exchange import GradientExchange
 from quorate.engines.own_loop._gradients_view import GradientsView, Marks, Placeholders
 from quorate.engines.own_loop._model_views import ParametersView
+from quorate.engines.own_loop._rate_changes import find_rate_changes
 from quorate.engines.own_loop.local_gradients import LocalGradients
 from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
+from quorate.engines.own_loop.replicas import Replicas
 from quorate.engines.own_loop.sharding import get_local, is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
 from quorate.engines.processes.coroutines import drive
@@ -179,7 +181,16 @@ class OptimizerLoop:
         if not self.traits.works_in_place:  # the program sums its copies in their own dtype
             dtype = torch.promote_types(dtype, torch.float32)
         layout = bucket_layout([(name, each.shape) for name, each in tensors.items()], dtype)
-        return replace(layout, buffers=sum(tensors[name].numel() for name in self.statistics))
+        buffers = sum(tensors[name].numel() for name in self.statistics)
+        rate_changes = tuple(layout.places[each][2] for each in self._find_rate_changes())
+        return replace(layout, buffers=buffers, rate_changes=rate_changes)
+
+    def _find_rate_changes(self) -> list[int]:
+        """Return the first worker's positions of very different rates, since all must divide their messages alike."""
+        if not self.traits.saves_messages:  # only these programs stream
+            return []
+        positions = find_rate_changes(self._parameters, [self.optimizer])
+        return list(Replicas(self._replicas, self._process.device).gather_json(positions)[0])
 
     def _add_hooks(self, parameters: Collection[Tensor]) -> None:
         """Replace the gradient hooks that mark gradients as local, and register the optimizer's step hooks once."""

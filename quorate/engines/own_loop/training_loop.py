@@ -196,7 +196,8 @@ class DistributedLoop(Loop):
     def synchronize(self) -> None:
         """Give all workers the same model now, as the end of the context does. All processes must call this.
 
-        Only `streaming_sgd` compresses this average. The program's own synchronisations stay at their steps.
+        Only `streaming_sgd`, and `diloco` with `finish_rounds`, compress this average. The program's own
+        synchronisations stay at their steps.
         """
         if self._has_ended:
             return

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core._flat_views import materialize, write_slice
 from quorate.core._precision import widen
-from quorate.core.messages import Message
+from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf
@@ -170,7 +170,13 @@ class AllGatherAverager:
         return {fragment: each.step for fragment, each in self._in_transit.items()}
 
     def _read_message(self, sent: Tree, fragment: str, number: int, bucket: ChangeBucket) -> Message:
-        """Return a message of `own_state`; an empty one if it is missing."""
+        """Return a message of `own_state`; an empty one if it is missing, or was made for other buckets."""
         saved = branch(sent, f"{fragment}_{number}")
         tensors = [leaf(saved, str(index)).to(self.local.device) for index in range(len(saved))]
+        if not isinstance(bucket.template, Ragged) and _list_shapes(tensors) != _list_shapes(bucket.template):
+            tensors = []
         return type(bucket.template)(tensors)
+
+
+def _list_shapes(tensors: Sequence[Tensor]) -> list[torch.Size]:
+    return [each.shape for each in tensors]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -183,8 +184,10 @@ def make_fragments(layout: Layout, count: int, exchange: Exchange, like: Tensor)
     """Return the buckets of each of `count` fragments of the trained parameters."""
     fragments = []
     for fragment in divide(0, layout.parameters.numel, count):
-        buckets = -(-(fragment.stop - fragment.start) // _BUCKET)
-        places = divide(fragment.start, fragment.stop, buckets) if buckets else []
+        buckets = max(1, -(-(fragment.stop - fragment.start) // _BUCKET))
+        ends = {fragment.stop, *(each.start for each in divide(fragment.start, fragment.stop, buckets))}
+        ends |= {each for each in layout.rate_changes if fragment.start < each < fragment.stop}
+        places = [slice(*each) for each in pairwise(sorted(ends))]
         fragments.append([make_bucket(place, layout, exchange, like) for place in places])
     return fragments
 

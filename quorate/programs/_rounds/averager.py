@@ -12,7 +12,7 @@ from quorate.core._flat_views import write_slice
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
-from quorate.programs._local_steps.merges import KeepProgress
+from quorate.programs._local_steps.merges import make_merge
 from quorate.programs._rounds.coding import Change, Coding, as_messages, read_extras, read_model
 from quorate.programs._rounds.messages import (
     BUFFERS,
@@ -108,6 +108,7 @@ class ServerAverager:
         self._arrivals: deque[Arrival] = deque()
         self._in_transit: dict[int, _InTransit] = {}
         self._last_update: Update | None = None
+        self._old_statistics = common[STATISTICS]  # as they were last sent or loaded; the rest is progress
         self._has_open_rounds = False  # whether it has sent an update since the last change of the pace
         self._wants_model = False
         self._measured: dict[str, float] = {}
@@ -143,7 +144,7 @@ class ServerAverager:
             free = self._list_free(unsent)
             if free or not self._has_open_rounds:
                 unsent = [each for each in unsent if each not in free]
-                self._send_update(free, step, has_ended=True)
+                self._send_update(free, step, has_ended=True, has_more=bool(unsent))
             assert self._last_update is not None
             if not self._last_update.is_done and not self._in_transit and not self._wants_model:
                 self._load_common()
@@ -187,7 +188,7 @@ class ServerAverager:
         """Return the fragments that can leave now; with a wrong copy of the common model, none can."""
         return [each for each in fragments if each not in self._in_transit and not self._wants_model]
 
-    def _send_update(self, free: list[int], step: int, has_ended: bool = False) -> None:
+    def _send_update(self, free: list[int], step: int, has_ended: bool = False, has_more: bool = False) -> None:
         own = {**self._describe(), **self._measured}
         self._measured.clear()
         update = Update(
@@ -197,6 +198,7 @@ class ServerAverager:
             step=step,
             fragments=tuple(free),
             has_ended=has_ended,
+            has_more=has_more,
             **own,
         )
         context = self._method.make_context(update.version, self._worker)
@@ -220,6 +222,8 @@ class ServerAverager:
             )
         if not extras[STATISTICS].numel():
             del extras[STATISTICS]
+        else:
+            self._old_statistics = extras[STATISTICS]
         return extras
 
     def _transmit(self, update: Update) -> None:
@@ -284,9 +288,13 @@ class ServerAverager:
         self._adopt(result)
 
     def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:
-        is_late = own is not None and own.update.made != self._describe()["made"]
+        is_late = own is not None and self._is_late(own)
         self._replica.merge(fragment, answer, None if own is None else own.change, is_late)
         self.changed += [each.place for each in self._coding.get_buckets(fragment, is_up=True)]
+
+    def _is_late(self, own: _InTransit) -> bool:
+        """Return whether this worker has made steps since it sent a change."""
+        return bool(own.update.made != self._describe()["made"])
 
     def _load_extras(self, extras: Mapping[str, Tensor], own: _InTransit | None = None) -> None:
         """Take the server's running statistics and other buffers, given this worker's that were in transit."""
@@ -294,13 +302,12 @@ class ServerAverager:
             return
         copies = {name: each.to("cpu", copy=True) for name, each in extras.items()}
         self.common |= copies
-        # If a result takes a whole cycle, the statistics leave again at once, and would never change.
-        is_late = self._method.streams or self._method.overlap is None
-        if is_late and own is not None and STATISTICS in copies and STATISTICS in own.extras:
-            common = copies[STATISTICS]
-            keep_progress = KeepProgress({0: own.extras[STATISTICS]})
+        if STATISTICS in copies and own is None:
+            self._old_statistics = copies[STATISTICS]
+        elif STATISTICS in copies and own is not None and self._is_late(own):
+            merge = make_merge(self._method.merge, self._method.keep, {0: self._old_statistics})
             now = self._model.read_extras()[STATISTICS]
-            copies[STATISTICS] = keep_progress(common, now, 0, slice(None), buffers=len(common))
+            copies[STATISTICS] = merge(copies[STATISTICS].clone(), now, 0, slice(None), buffers=len(now))
         self._model.write_extras(copies)
 
     def _handle_welcome(self, welcome: Welcome, tensors: Mapping[str, Message]) -> None:
@@ -345,7 +352,10 @@ class ServerAverager:
     def _adopt(self, state: State) -> None:
         """Take the server's state, and check that the copy of its model is right."""
         if not state.pace.has_same_rounds(self.state.pace):
-            self._in_transit.clear()  # the server drops these changes, so they leave again with the next ones
+            for fragment, own in self._in_transit.items():  # the server drops these changes
+                self._replica.take_back(fragment, own.change, self._is_late(own))
+                self.changed += [each.place for each in own.change.buckets]
+            self._in_transit.clear()
             self._has_open_rounds = False
             self._measured.pop("delay", None)
             self._coding = Coding(self._method, state.pace.fragments)

@@ -107,6 +107,7 @@ class Update(_Header):
         pace: The number of the pace that it follows.
         step: The step of its round, or else that at which the worker's loop has ended.
         has_ended: Whether the loop has ended; the changes then have the final codec.
+        has_more: Whether last changes of other fragments follow, when their earlier updates have been taken.
         is_done: Whether the worker waits for the last model, and does not leave before.
         made: The number of steps that this process has made itself.
         speed: The share of the run's recent steps that it has made.
@@ -125,6 +126,7 @@ class Update(_Header):
     step: Count
     fragments: Fragments = ()
     has_ended: bool = False
+    has_more: bool = False
     is_done: bool = False
     made: Count = 0
     speed: Annotated[float, Field(ge=0, le=1)] = 1.0

@@ -9,8 +9,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from quorate.programs._rounds.messages import Hello, Upload
+from quorate.programs._rounds.messages import Hello, Pace, Upload
 from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.record import Record
 
 RETURN_SECONDS = 5.0
 """The time that running workers get to find a server that has just started."""
@@ -23,6 +24,18 @@ class Recovered(NamedTuple):
     upload: Upload
     tensors: dict[str, Tensor]
     workers: list[int]
+
+    def make_record(self, training: int, pace: Pace) -> Record:
+        """Return the record of a server that has stored none; `training` is the number for one that begins here."""
+        upload = self.upload
+        return Record(training=upload.training or training, version=max(0, upload.version), step=upload.step, pace=pace)
+
+    def update_record(self, stored: Record) -> Record:
+        """Return a copy of a stored record that describes this model."""
+        # Updates for the stored model may be on their way. The new number drops them, so they leave again.
+        pace = stored.pace.model_copy(update={"number": stored.pace.number + 1})
+        upload = self.upload
+        return stored.model_copy(update={"version": max(0, upload.version), "step": upload.step, "pace": pace})
 
 
 class Recovery:

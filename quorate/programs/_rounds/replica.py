@@ -11,6 +11,7 @@ from torch import Tensor
 from quorate.core._flat_views import read_slice, write_slice
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
+from quorate.core.trees import leaves
 from quorate.exchange.codecs import State
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
 from quorate.programs._local_steps.merges import make_merge
@@ -66,6 +67,10 @@ class Replica(ABC):
             is_late: Whether the worker has made steps since it sent that change.
         """
 
+    @abstractmethod
+    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+        """Let a change that the server has dropped leave again with the next one."""
+
     def replace_common(self, values: Tensor) -> None:
         """Continue from another common model (d,), with this worker's progress since the last one."""
         for place in divide(0, len(values), -(-len(values) // _PIECE)):
@@ -109,6 +114,9 @@ class StreamingReplica(Replica):
                 own_change = own_bucket.decode(own_message, own_context)
                 bucket.merge_change(local, self.common, bucket.decode(message, context), own_change, context)
 
+    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+        """Do nothing, since a change stays in the worker's model until its merge."""
+
 
 def _have_same_kernel(first: ChangeBucket, second: ChangeBucket) -> bool:
     return (
@@ -149,6 +157,13 @@ class DilocoReplica(Replica):
                 values = self._merge(values, now, fragment, slice(0, len(values)))
             write_slice(self._model.parameters, bucket.place, values)
             self._merge.sent.pop(fragment, None)
+
+    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+        """Keep only the part that was sent, if the codec's residual holds the rest, which would count twice."""
+        if any(leaves(self._codec_states.get(fragment, {}))):
+            self.merge(fragment, None, own, is_late)
+            for bucket, message, context in own.iterate():
+                self._shift(bucket.place, bucket.decode(message, context).neg_())
 
     def _shift(self, place: slice, change: Tensor) -> None:
         """Move the values that were sent, too, since a change of the common model is no progress of this worker."""

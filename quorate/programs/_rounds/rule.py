@@ -89,6 +89,10 @@ class _Standing:
         return self.last is not None and self.last.has_ended
 
     @property
+    def has_more(self) -> bool:
+        return self.last is not None and self.last.has_more
+
+    @property
     def step_seconds(self) -> float:
         return 0.0 if self.last is None else self.last.step_seconds
 
@@ -285,13 +289,29 @@ class RoundRule:
         if len(ended | senders) < self._method.needed_updates:
             return None
         late = [worker for worker in self._present if worker not in ended]
-        if late and self._end_time is not None and now < self._end_time + self._find_longest_wait():
-            return None
+        if self._end_time is not None and now < self._end_time + self._find_longest_wait():
+            # A robust aggregator would outvote the few updates of a further round.
+            if not self._method.is_robust and any(each.has_more for each in self._present.values()):
+                return self._end_late_round()
+            if late:
+                return None
         done = sum(each.last is not None and each.last.is_done for each in self._present.values())
         is_last = self._end_time is not None or done > self.count_liars()
         if not is_last and not senders:  # the workers are leaving, and the run waits for others
             return None
         return self._end_round(self._lead, range(self.pace.fragments), late, is_final=True, is_last=is_last)
+
+    def _end_late_round(self) -> Round | None:
+        """Take the late updates before the last round, so that their workers can send their last steps, too."""
+        weights = self._compute_weights(self._waiting)
+        contributions = {}
+        for fragment, waiting in sorted(self._waiting.items()):
+            late = {worker: waiting.pop(worker) for worker in sorted(waiting) if not waiting[worker].update.has_ended}
+            if late:
+                contributions[fragment] = late
+        if not contributions:
+            return None
+        return Round(self.step, contributions, weights, scheduled=None, is_final=False, is_last=False, late=[])
 
     def _end_round(self, step: int, fragments: Iterable[int], late: list[int], is_final: bool, is_last: bool) -> Round:
         contributions = {each: dict(sorted(self._waiting.pop(each, {}).items())) for each in fragments}

@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import NamedTuple, Protocol
-
-from pydantic import BaseModel
 
 from quorate.core.log import Problem
 from quorate.core.messages import Message
@@ -15,6 +11,7 @@ from quorate.core.trees import Tree
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
 from quorate.programs._rounds.history import Entry, History
+from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,
@@ -24,7 +21,6 @@ from quorate.programs._rounds.messages import (
     Header,
     Hello,
     InvalidMessage,
-    Pace,
     Packet,
     Result,
     State,
@@ -37,91 +33,14 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.outer_model import OuterModel
+from quorate.programs._rounds.record import Observer, Record, Summary
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
-from quorate.programs._rounds.scripts import Scripts
 from quorate.training.outer_optimizers.sgd import Sgd
 
 _OLDEST_UPDATE = 16  # cycles
 _IDLE_SECONDS = 0.05  # between two looks at a run that has not begun
 _SHORTEST_PAUSE = 1e-4  # seconds, so that a virtual clock advances
-
-
-class Record(BaseModel):
-    """The state of a run besides its tensors.
-
-    Args:
-        training: A random number that tells this training's models from those of others.
-        version: The number of rounds done.
-        workers: The numbers of those that were connected at the end of the last round.
-    """
-
-    training: int
-    version: int
-    step: int
-    pace: Pace
-    is_over: bool = False
-    workers: list[int] = []
-    scripts: Scripts = Scripts()
-
-
-class Summary(NamedTuple):
-    """What a round has done.
-
-    Args:
-        steps: For each worker in it, the steps that it has made since its last round.
-        late: The workers that have no update in it, and have not reached it in time.
-    """
-
-    steps: Mapping[int, int]
-    late: list[int]
-
-
-class Observer(Protocol):
-    """Learns what a server does, before any worker does."""
-
-    def name(self, worker: int) -> str:
-        """Return a worker's name for the log."""
-
-    def log(self, text: str) -> None:
-        """Show a line."""
-
-    def note_waiting(self, text: str) -> None:
-        """Learn why the run can't go on; this is called again and again."""
-
-    def note_violation(self, worker: int, problem: str) -> None:
-        """Learn that a worker has sent an update that can't be used."""
-
-    def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
-        """Learn of a new model: after a round, or from a worker. Later rounds change the tensors and the record."""
-
-
-@dataclass
-class _Member:
-    """One process of a worker.
-
-    Args:
-        version: That of the last model which it is known to have.
-        is_fresh: Whether it has had no other server.
-        received: The sequence number of its last update.
-        taken: For each fragment, that of its last update in a round.
-        made: The steps that it had made by its last update in a round.
-        is_welcome: Whether it has got the run's model on its present connection.
-        is_behind: Whether it gets no results, since it has not confirmed old ones.
-        has_ended: Whether its loop has ended, so that it only answers a change of the pace.
-    """
-
-    hello: Hello
-    is_fresh: bool
-    version: int = -1
-    received: int | None = None
-    taken: dict[int, int] = field(default_factory=dict)
-    made: int | None = None
-    is_welcome: bool = False
-    is_behind: bool = False
-    has_ended: bool = False
-    same_batch: bool | None = None
-    has_last_model: bool = False
 
 
 class Server:
@@ -147,8 +66,8 @@ class Server:
         self._started = now
         self._new_training = training
         self._chooser = Chooser(method) if method.pace is None else None
-        self._members: dict[int, _Member] = {}
-        self._present: dict[int, _Member] = {}
+        self._members: dict[int, Member] = {}
+        self._present: dict[int, Member] = {}
         self._outbox: list[tuple[int, Packet]] = []
         self._recovery: Recovery | None = Recovery(method)  # until the first round ends
         self._whole_model: Mapping[str, Message] | None = None
@@ -162,7 +81,7 @@ class Server:
         self.leave(worker)
         member = self._members.get(worker)
         if member is None or member.hello.process != hello.process:
-            member = _Member(hello, is_fresh=hello.version < 0, made=0 if hello.version < 0 else None)
+            member = Member(hello, is_fresh=hello.version < 0, made=0 if hello.version < 0 else None)
         member.hello = hello
         member.is_welcome = False
         self._members[worker] = member
@@ -288,23 +207,21 @@ class Server:
 
     def _adopt(self, recovered: Recovered) -> None:
         """Continue from the model of workers."""
-        upload = recovered.upload
         names = ", ".join(f"`{self._observer.name(each)}`" for each in recovered.workers)
-        progress = {"version": max(0, upload.version), "step": min(upload.step, self._method.steps or upload.step)}
+        step = recovered.upload.step
         if self.has_model:
-            self._observer.log(f"step {upload.step}: the run continues with the model of {names}, which is newer")
-            # Updates for the stored model may be on their way. The new number drops them, so they leave again.
-            pace = self.record.pace.model_copy(update={"number": self.record.pace.number + 1})
-            record = self.record.model_copy(update={**progress, "pace": pace})
+            self._observer.log(f"step {step}: the run continues with the model of {names}, which is newer")
+            record = recovered.update_record(self.record)
             state = {**self.model.get_state(), "model": recovered.tensors}
             loss = f"the outer optimizer's state is that of step {self.record.step}"
         else:
             self._observer.log(f"the run begins with the model of {names}")
             pace = self._method.pace or Chooser(self._method).choose_first(len(self._present))
-            record = Record(training=upload.training or self._new_training, pace=pace, **progress)  # type: ignore[arg-type]
+            record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
-            loss = f"that model has step {upload.step}; the outer optimizer's state was lost, and is reset"
-        if upload.step and not isinstance(self._method.outer_optimizer, Sgd | None):
+            loss = f"that model has step {step}; the outer optimizer's state was lost, and is reset"
+        record.step = min(step, self._method.steps or step)
+        if step and not isinstance(self._method.outer_optimizer, Sgd | None):
             self._observer.log(Problem(loss))
         for member in self._present.values():  # whose models this one stands for
             member.hello = member.hello.model_copy(update={"version": min(member.hello.version, record.version)})
@@ -315,7 +232,7 @@ class Server:
 
     # Bringing workers up to date.
 
-    def _introduce(self, worker: int, member: _Member) -> None:
+    def _introduce(self, worker: int, member: Member) -> None:
         """Send a worker that has connected the results that it lacks, or the whole model."""
         hello = member.hello
         if hello.version < 0:
@@ -331,7 +248,7 @@ class Server:
         # A newcomer downloads the model and makes its first steps, which the others should not wait for.
         self._rule.join(worker, is_punctual=self._recovery is not None or hello.version >= 0)
 
-    def _welcome(self, worker: int, member: _Member, sends_model: bool) -> None:
+    def _welcome(self, worker: int, member: Member, sends_model: bool) -> None:
         hello = member.hello
         scripts = self.record.scripts
         welcome = Welcome(
@@ -374,7 +291,7 @@ class Server:
         """Return whether an update is for the present rounds; after a change of pace, its steps leave again."""
         return self._present[worker].is_welcome and not self.record.is_over and update.pace == self.record.pace.number
 
-    def _receive_update(self, worker: int, member: _Member, update: Update, arrival: Arrival) -> None:
+    def _receive_update(self, worker: int, member: Member, update: Update, arrival: Arrival) -> None:
         if self._takes(worker, update):
             contributions = self._read_contributions(worker, member, update, arrival.packet.tensors)
             self._rule.add(worker, update, contributions, arrival.time, arrival.seconds)
@@ -392,7 +309,7 @@ class Server:
             self._welcome(worker, member, sends_model=True)
 
     def _read_contributions(
-        self, worker: int, member: _Member, update: Update, tensors: Mapping[str, Message]
+        self, worker: int, member: Member, update: Update, tensors: Mapping[str, Message]
     ) -> dict[int, Contribution]:
         """Return an update's contribution to each of its fragments; those that can't be used have no change."""
         process = member.hello.process
@@ -440,22 +357,12 @@ class Server:
         record.scripts.add_schedulers((each.update for each in counted.values()), self._rule.count_liars())
         if self._chooser is not None and not round.is_final and not self._rule.is_ending:
             self._choose_pace(self._chooser)
-        steps = {worker: self._count_new_steps(worker, each) for worker, each in counted.items()}
+        period = record.pace.period
+        steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
         late = [each for each in round.late if each not in steps]
         self._observer.note_model(record, self.model.get_state(), Summary(steps, late))
         result = Result(**dict(self._describe_state()), fragments=tuple(changed), is_final=round.is_final)
         self._send_result(Entry(result, Packet(result, tensors), previous, dict(used)))
-
-    def _count_new_steps(self, worker: int, contribution: Contribution) -> int:
-        member = self._members[worker]
-        update = contribution.update
-        if member.hello.process != contribution.process:  # the update of a process that has been replaced
-            return 0
-        before = member.made
-        if before is None:  # its earlier steps went to the previous server
-            before = max(0, update.made - round(self.record.pace.period * update.speed))
-        member.made = max(before, update.made)
-        return member.made - before
 
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record

@@ -22,6 +22,7 @@ from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto import choice
 from tests.integrations.launch import flatten, run_cases
 from tests.programs.plain_streaming import round_to_4_bits, train_plainly
+from tests.runs.own_loop.federation import machines, scripts
 from tests.runs.own_loop.guest_program import assert_same, average, create, save, train
 
 STREAMING = {"name": "streaming_sgd", "fragments": 3, "overlap": 2}
@@ -87,6 +88,26 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
         for step in range(7):
             take_step(model, optimizer, rank, step)
     torch.testing.assert_close(nn.utils.parameters_to_vector(model.parameters()), expected, rtol=0, atol=1e-9)
+
+
+def case_a_slow_parameter_beside_fast_ones_keeps_its_change(folder):
+    join()
+    with warnings.catch_warnings(action="ignore"):  # of equal gradients
+        assert scripts.move_at_two_rates(lambda _: None) == pytest.approx((20, 0.002), rel=0.02)
+
+
+def case_diloco_may_finish_its_rounds_as_a_server_does(folder):
+    rank = join()
+    settings = {"period": 2, "overlap": 3, "fragments": 3}
+    for steps in (12, 13):
+        model, optimizer = scripts.create_plain()
+        with quorate.distributed(model, optimizer, "diloco", merge="keep_progress", finish_rounds=True, **settings):
+            for step in range(steps):
+                machines.take_step(model, optimizer, machines.make_batch(rank, step))
+            for each in model.parameters():
+                each.data += 1
+        expected = 1 + scripts.train_by_hand(3, steps, outer={"lr": 0.7, "momentum": 0.9, "nesterov": True}, **settings)
+        torch.testing.assert_close(scripts.flatten(model.state_dict()), expected, rtol=0, atol=1e-10)
 
 
 def case_lookahead_warns_of_writes_between_steps(folder):

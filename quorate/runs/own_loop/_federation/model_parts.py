@@ -11,6 +11,7 @@ from quorate.core._flat_views import materialize
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop._outside_state import Slot, is_statistic
+from quorate.engines.own_loop._rate_changes import find_rate_changes
 from quorate.engines.own_loop.program_adapter import _is_adaptive
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
@@ -47,6 +48,7 @@ class ModelParts:
             frozen=self.compute_frozen_checksum(),
             is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
             has_heavy_momentum=chooses and all(_get_beta1(each) >= HEAVY_MOMENTUM for each in optimizers),
+            rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
         )
         self._templates = self.setup.make_templates()
         self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)

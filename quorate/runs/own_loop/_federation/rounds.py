@@ -15,7 +15,8 @@ from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, InvalidMessage
-from quorate.programs._rounds.server import Record, Server, Summary
+from quorate.programs._rounds.record import Record, Summary
+from quorate.programs._rounds.server import Server
 from quorate.runs.own_loop._federation.connections import Connection, Connections, Event
 from quorate.runs.own_loop._federation.setup import Setup
 from quorate.runs.own_loop._federation.storage import RoundLog, Saved, StateWriter, load_run, to_worker

@@ -80,6 +80,8 @@ class Settings(BaseModel):
                 f"the workers of a federation don't wait for each other, so they can't run {program!r}",
                 f'name one of {names} as the program, as in `quorate.distributed(model, optimizer, "auto", ...)`',
             )
+        if program == "diloco" and not values.pop("finish_rounds", True):
+            raise RecipeError("a server always finishes its rounds", "leave out `finish_rounds`")
         if codec is not None:
             values["codec"] = codec
         for name, value in values.items():
@@ -173,6 +175,7 @@ class Setup(BaseModel):
         frozen: A checksum of the parameters that are not trained, which are never sent.
         is_adaptive: For "auto", whether the optimizers divide by the size of past gradients, as Adam does.
         has_heavy_momentum: For "auto", whether they are Adam with a momentum that a lookahead damps.
+        rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -185,11 +188,14 @@ class Setup(BaseModel):
     frozen: int
     is_adaptive: bool = False
     has_heavy_momentum: bool = False
+    rate_changes: tuple[Count, ...] = ()
 
     def make_method(self) -> Method:
         """Return the rule for the rounds, with its components."""
         settings = self.settings
         layout = self.make_layout()
+        offsets = (offset for position, (_, _, offset) in enumerate(layout.places) if position in self.rate_changes)
+        layout = replace(layout, rate_changes=tuple(offsets))
         uplink, downlink = settings.build_exchanges(layout)
         return Method(
             layout=layout,
@@ -242,6 +248,8 @@ class Setup(BaseModel):
                 return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
         if (other.is_adaptive, other.has_heavy_momentum) != (self.is_adaptive, self.has_heavy_momentum):
             return "it has another kind of optimizer, for which `auto` would choose other local steps"
+        if other.rate_changes != self.rate_changes:
+            return "the learning rates of its parameter groups have other ratios"
         return None
 
 

@@ -23,8 +23,8 @@ from quorate.core.jsonl import append_line
 from quorate.core.trees import Tree, branch, map_tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.record import Record
 from quorate.programs._rounds.scripts import Scripts
-from quorate.programs._rounds.server import Record
 from quorate.runs.own_loop._federation.setup import Setup
 
 _FORMAT = 2

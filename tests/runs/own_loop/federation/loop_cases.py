@@ -14,7 +14,6 @@ from torch.utils.data import DataLoader, DistributedSampler
 import quorate
 from tests import emulated_gpu
 from tests.integrations.launch import run_cases
-from tests.runs.own_loop.federation import scripts
 from tests.runs.own_loop.federation.machines import (
     Federation,
     compute_loss,
@@ -158,30 +157,6 @@ def case_an_empty_or_stale_folder_of_the_server_replaces_no_progress(folder):
         net.await_rounds(2)
         assert "the run continues with the model of `w0`, which is newer" in net.server.log
         assert net.rounds()[-1]["step"] > reached + 15
-
-
-def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):
-    def train_part(number, rank, size, **settings):
-        if size > 1:
-            torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=size)
-        model, optimizer = create_plain()
-        if size == 1:
-            emulated_gpu.install(pytest.MonkeyPatch())
-            optimizer = torch.optim.AdamW(model.cuda().parameters(), 0.01, weight_decay=0.3)
-        own = {"fragments": 3, "overlap": 2, "lookahead": 0.7, "codec": "identity", "steps": 13, "workers": 2}
-        with quorate.distributed(model, optimizer, "streaming_sgd", **own, **settings):
-            for step in range(15):
-                take_step(model, optimizer, make_batch(number, step)[rank::size])
-        return model.cpu().state_dict()
-
-    port = find_port()
-    with Federation(folder) as net:
-        workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
-        workers.append(net.join(train_part, 1, rank=0, size=1))
-        states = [each.result() for each in workers]
-        require_same(states)
-        expected = scripts.train_by_hand(2, 13, period=1, fragments=3, overlap=2, first=1, stretch=1.2)
-        torch.testing.assert_close(scripts.flatten(states[0]), expected, rtol=0, atol=1e-10)
 
 
 def case_a_worker_may_be_two_processes_under_ddp(folder):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 import torch
 from safetensors.torch import load_file
 
@@ -12,17 +13,21 @@ from quorate.engines.grpc import questions
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.own_loop._federation import link, wire
+from tests import emulated_gpu
 from tests.commands import until
 from tests.integrations.launch import run_cases
+from tests.runs.own_loop.federation import scripts
 from tests.runs.own_loop.federation.loop_cases import EXACT, train
 from tests.runs.own_loop.federation.machines import (
     Federation,
     create,
+    find_port,
     make_batch,
     require_same,
     take_step,
     train_by_hand,
 )
+from tests.runs.own_loop.federation.scripts import create_plain
 
 
 def case_three_workers_equal_diloco_by_hand(folder):
@@ -101,6 +106,30 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         assert "quorate resume" in net.server.wait()
         resumed = net.command("resume", net.run)
         until(lambda: f"the run has done {last} rounds" in resumed.log, 60)
+
+
+def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):
+    def train_part(number, rank, size, **settings):
+        if size > 1:
+            torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=size)
+        model, optimizer = create_plain()
+        if size == 1:
+            emulated_gpu.install(pytest.MonkeyPatch())
+            optimizer = torch.optim.AdamW(model.cuda().parameters(), 0.01, weight_decay=0.3)
+        own = {"fragments": 3, "overlap": 2, "lookahead": 0.7, "codec": "identity", "steps": 13, "workers": 2}
+        with quorate.distributed(model, optimizer, "streaming_sgd", **own, **settings):
+            for step in range(15):
+                take_step(model, optimizer, make_batch(number, step)[rank::size])
+        return model.cpu().state_dict()
+
+    port = find_port()
+    with Federation(folder) as net:
+        workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
+        workers.append(net.join(train_part, 1, rank=0, size=1))
+        states = [each.result() for each in workers]
+        require_same(states)
+        expected = scripts.train_by_hand(2, 13, period=1, fragments=3, overlap=2, first=1, stretch=1.2)
+        torch.testing.assert_close(scripts.flatten(states[0]), expected, rtol=0, atol=1e-10)
 
 
 if __name__ == "__main__":

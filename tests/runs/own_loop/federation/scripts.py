@@ -91,3 +91,17 @@ def train_by_hand(workers, steps, *, period, fragments, overlap, first=0, keep=N
 
 def flatten(state):
     return torch.cat([each.flatten() for each in state.values()])
+
+
+def move_at_two_rates(sleep, **settings):
+    """Add 1 to a weight in each of 20 steps, and 0.0001 to its bias; return both."""
+    model = nn.Linear(40, 1)
+    groups = [{"params": [nn.init.zeros_(model.weight)]}, {"params": [nn.init.zeros_(model.bias)], "lr": 1e-4}]
+    optimizer = torch.optim.SGD(groups, 1.0)
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=2, codec="int2", **settings):
+        for _ in range(20):
+            sleep(0.1)
+            model.weight.grad = torch.full_like(model.weight, -1.0)
+            model.bias.grad = torch.full_like(model.bias, -1.0)
+            optimizer.step()
+    return model.weight[0, -1].item(), model.bias.item()

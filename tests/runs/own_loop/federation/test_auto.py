@@ -141,3 +141,34 @@ def test_a_worker_that_waits_for_the_end_learns_of_a_new_pace(world):
     assert world.rounds[-1].pace.number == 9
     assert last.result[1] == 299
     assert torch.equal(first, second)
+
+
+@pytest.mark.parametrize("way", ["up", "down"])
+def test_the_slower_direction_of_a_link_decides(world, way):
+    def carry_slowly(machine, carry):
+        def call(own, *args):
+            machine.rate = BYTES / STEP / (10 if own == way else 0.01)
+            carry(own, *args)
+
+        return call
+
+    start(world, 0, 0.01, workers=2)
+    machine = start(world, 1, 0.01, workers=2)
+    machine.carry = carry_slowly(machine, machine.carry)
+    world.run()
+    assert 12 <= world.rounds[-2].pace.cycle <= 16
+
+
+def test_workers_of_nearly_equal_speeds_end_their_steps_together(world):
+    for number, seconds in enumerate((STEP, 1.02 * STEP)):
+        start(world, number, 0.5, workers=2, seconds=seconds)
+    assert [made for _, made in world.run()] == [120, 120]
+    assert not any(each.late for each in world.rounds)
+
+
+def test_a_fast_worker_waits_at_most_a_small_share_of_its_time(world):
+    for number, seconds in enumerate((STEP, 1.4 * STEP)):
+        start(world, number, 6, workers=2, seconds=seconds)
+    world.run()
+    first, last = world.rounds[10], world.rounds[-3]
+    assert 1.02 < (last.time - first.time) / (last.step - first.step) / STEP < 1.05

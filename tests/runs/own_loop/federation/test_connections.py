@@ -17,6 +17,7 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.frames import frame, unframe
 from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.messages import Farewell, Hello, Packet, Update, Upload
+from quorate.programs._rounds.outer_model import OuterModel
 from quorate.runs.own_loop._federation import connections, storage, wire
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.rounds import Rounds
@@ -211,3 +212,82 @@ def test_an_idle_server_stores_its_last_round(run, monkeypatch):
         await until(lambda: lab.rounds._writer._version == 1)
 
     run(test)
+
+
+def test_the_next_worker_decides_the_setup_only_if_the_run_has_no_model_yet(run):
+    async def test(lab):
+        first = lab.setup
+        lab.setup = first.model_copy(update={"settings": first.settings.model_copy(update={"workers": 2})})
+        early = Stream(lab, 0, 99)
+        await until(lambda: any("has joined" in line for line in lab.lines))
+        early.frames.put_nowait(grpc.aio.EOF)
+        await until(lambda: lab.rounds.connections.setup is None)
+        other, lab.setup = lab.setup, first
+        worker = await lab.join(0)
+        assert worker.rejected is None
+        worker.frames.put_nowait(grpc.aio.EOF)
+        await until(lambda: sum("has left" in line for line in lab.lines) == 2)
+        await asyncio.sleep(0.01)
+        lab.setup = other
+        refused = await lab.join(1)
+        assert (refused.rejected.why, refused.rejected.is_final) == ("its `workers` is 2, but the run's is 1", True)
+        assert lab.list_states()[1] == "refused"
+
+    run(test)
+
+
+def test_a_slow_upload_and_a_suspended_server_disconnect_nobody(run, monkeypatch):
+    async def look(lab, suspended=0.0):
+        pauses = [suspended]
+
+        async def sleep(_):
+            return pauses.pop()
+
+        monkeypatch.setattr(connections, "sleep_and_measure_stall", sleep)
+        with suppress(IndexError):
+            await lab.rounds.connections.disconnect_silent()
+
+    async def test(lab):
+        worker = await lab.join(0)
+        connection = lab.rounds.connections.peers[0].connection
+        clock = SimpleNamespace(ahead=100.0, monotonic=lambda: time.monotonic() + clock.ahead)
+        monkeypatch.setattr(connections, "time", clock)
+        await look(lab, suspended=100.0)
+        head, piece, *_ = wire.iterate_frames(Packet(Upload(), {"parameters": (torch.zeros(1 << 16),)}))
+        for each in (head, piece):
+            worker.frames.put_nowait(each)
+        await until(lambda: lab.list_states()[0] == "sending" and worker.frames.empty())
+        clock.ahead += 350  # the first piece has taken 100 seconds
+        await look(lab)
+        assert not connection.closed.done()
+        clock.ahead += 100
+        await look(lab)
+        assert connection.closed.done()
+
+    run(test)
+
+
+def test_a_first_model_that_is_not_finite_is_refused(run):
+    async def test(lab):
+        lab.model["parameters"][3] = torch.inf
+        assert "not finite" in (await lab.join(0)).rejected.why
+
+    assert run(test) is None
+
+
+def test_a_round_that_fails_is_not_stored(run, monkeypatch):
+    def fail(self, *_):
+        self.tensors["parameters"].zero_()
+        raise MemoryError
+
+    async def test(lab):
+        worker = await lab.join(0)
+        worker.report(1)
+        await until(lambda: worker.has(kind="result"))
+        monkeypatch.setattr(OuterModel, "update", fail)
+        worker.report(2)
+        with pytest.raises(MemoryError):
+            await lab.training
+        lab.training = asyncio.sleep(0)
+
+    assert run(test).state["model"]["parameters"].any()

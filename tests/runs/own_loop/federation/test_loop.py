@@ -12,7 +12,7 @@ from quorate.runs.own_loop._federation.loop import FederatedLoop
 from tests.integrations.launch import require_cases_pass
 from tests.runs.own_loop.federation import machines
 from tests.runs.own_loop.federation.machines import create, make_batch, require_same, take_step
-from tests.runs.own_loop.federation.scripts import train
+from tests.runs.own_loop.federation.scripts import move_at_two_rates, train
 
 EXACT = {"period": 4, "overlap": 0, "codec": "identity", "workers": 2}
 
@@ -265,3 +265,148 @@ def test_a_script_may_put_its_own_weights_back_before_any_optimizers_step(world)
 def test_a_timeout_that_is_no_number_is_refused():
     with pytest.raises(QuorateError, match="a number of seconds"), quorate.distributed(*create(), timeout="5 min"):
         pass
+
+
+def test_a_framework_ends_its_own_loop_and_its_further_steps_keep_the_last_model(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "diloco", steps=10, **EXACT, **settings) as loop:
+            loop.adapt_to_framework()
+            over = []
+            for step in range(12):
+                take_step(model, optimizer, make_batch(machine.number, step))
+                over.append(loop.is_over)
+        assert over == [False] * 9 + [True] * 3
+        return model.state_dict()
+
+    for number in range(2):
+        world.start(script, number)
+    require_same(world.run(), machines.train_by_hand(2, 10, 4))
+
+
+def test_a_frameworks_newcomer_has_the_runs_rate_without_any_other_scheduler(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        world.schedulers.append(torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 100))
+        with quorate.distributed(model, optimizer, "auto", steps=40, **settings) as loop:
+            loop.adapt_to_framework(schedules_each_step=True)
+            first = loop.steps
+            take_step(model, optimizer, make_batch(1, 0))
+            assert first >= 15
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * (1 - first / 100))
+
+    world.start(train, 0, program="auto", count=40, steps=40)
+    world.start(script, 1, at=2.0)
+    with pytest.warns(QuorateWarning, match="has left"):
+        world.run()
+
+
+def test_a_worker_that_comes_after_the_end_gets_the_last_model_and_a_warning(world):
+    for number, at in enumerate((0.0, 9.0)):
+        world.start(train, number, at=at, steps=10, period=4)
+    with pytest.warns(QuorateWarning, match="has ended already"):
+        require_same(world.run())
+    assert world.count_steps() == {0: 10}
+
+
+def test_a_newcomer_ends_the_run_with_its_schedule_if_the_length_is_unknown(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 30)
+        world.schedulers.append(schedule)
+        with quorate.distributed(model, optimizer, "auto", **settings) as loop:
+            optimizer.register_step_pre_hook(lambda *_: rates.append(optimizer.param_groups[0]["lr"]))
+            for step in range(30):
+                machine.sleep(0.1)
+                take_step(model, optimizer, make_batch(machine.number, step))
+                schedule.step()
+        return loop.steps
+
+    rates = []
+    world.at(2.0, world.start(script, 0).kill)
+    world.start(script, 1, at=1.0)
+    with pytest.warns(QuorateWarning, match="give `steps`"):
+        assert world.run() == [31]
+    assert min(rates) == 0
+
+
+def test_an_error_in_the_script_sends_nothing_and_leaves_no_hook(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with pytest.raises(ZeroDivisionError), quorate.distributed(model, optimizer, "diloco", **settings):  # noqa: PT012
+            take_step(model, optimizer, make_batch(0, 0))
+            raise ZeroDivisionError
+        model.load_state_dict(create()[0].state_dict())
+        take_step(model, optimizer, make_batch(0, 0))
+        machine.sleep(5)
+        return model.state_dict()
+
+    world.start(script, 0)
+    model, optimizer = create()
+    for _ in range(2):
+        model.load_state_dict(create()[0].state_dict())
+        take_step(model, optimizer, make_batch(0, 0))
+    require_same(world.run(), model.state_dict())
+    assert not world.rounds
+    assert world.machines[0].connection is None
+
+
+def test_an_error_within_averaged_restores_the_workers_own_model(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "diloco", **settings) as loop:
+            take_step(model, optimizer, make_batch(0, 0))
+            own = {name: each.clone() for name, each in model.state_dict().items()}
+            with pytest.raises(RuntimeError, match="Missing key"), loop.averaged(), loop.checkpoint():
+                model.load_state_dict({"0.weight": torch.zeros(8, 4)})
+            require_same([own, model.state_dict()])
+            take_step(model, optimizer, make_batch(0, 1))
+        last = {name: each.clone() for name, each in model.state_dict().items()}
+        with loop.averaged():
+            require_same([last, model.state_dict()])
+
+    world.start(script, 0)
+    world.run()
+    assert world.count_steps() == {0: 2}
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        (lambda model: model[0].requires_grad_(), "`0.weight` has become trainable"),
+        (lambda model: model.register_buffer("new", torch.zeros(2, dtype=torch.int32)), "has changed its size"),
+        (lambda model: model[3].load_state_dict(create()[0][3].state_dict()), "weights were loaded after step 1"),
+    ],
+)
+def test_changes_of_the_model_are_refused_even_after_the_last_step(world, change, says):
+    def script(machine, **settings):
+        model, optimizer = create()
+        model[0].requires_grad_(False)
+        with quorate.distributed(model, optimizer, "diloco", **settings):
+            take_step(model, optimizer, make_batch(0, 0))
+            change(model)
+
+    world.start(script, 0)
+    with pytest.raises(QuorateError, match=says):
+        world.run()
+
+
+@pytest.mark.parametrize("part", ["1.running_mean", "table"])
+def test_a_worker_that_differs_only_in_a_buffer_begins_with_the_runs(world, part):
+    def script(machine, **settings):
+        model, optimizer = create()
+        model.register_buffer("table", torch.zeros(8, dtype=torch.int32))
+        model.get_buffer(part).fill_(3 + machine.number)
+        with quorate.distributed(model, optimizer, "auto", workers=2, **settings):
+            return model.get_buffer(part).tolist()
+
+    for number in range(2):
+        world.start(script, number)
+    assert world.run() == [[3] * 8] * 2
+
+
+@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+def test_a_slow_parameter_beside_fast_ones_keeps_its_change(world):
+    for number in range(2):
+        world.start(lambda machine, **settings: move_at_two_rates(machine.sleep, workers=2, **settings), number)
+    assert world.run() == [pytest.approx((20, 0.002), rel=0.02)] * 2

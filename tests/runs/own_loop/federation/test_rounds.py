@@ -12,9 +12,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+import quorate
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.programs._rounds import rule
-from quorate.programs._rounds.messages import Packet, Update, Upload, Welcome
+from quorate.programs._rounds.messages import Pace, Packet, Update, Upload, Welcome
 from quorate.programs._rounds.outer_model import OuterModel
 from tests.runs.own_loop.federation import machines
 from tests.runs.own_loop.federation.machines import require_same
@@ -65,7 +66,7 @@ def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, 
     (columns, fast), (_, slow) = world.run()
     assert (fast, slow) == pytest.approx((400, 98), abs=4)
     assert world.now < 42  # nobody has waited for it
-    assert world.count_steps() == pytest.approx({0: fast, 1: slow}, abs=3)
+    assert world.count_steps() == {0: fast, 1: slow}
     # FedNova: each worker's share of the objective, times the mean length of a change.
     shares = torch.tensor([fast, slow] if weighting == "samples" else [1, 1], dtype=torch.float64)
     shares /= shares.sum()
@@ -113,9 +114,7 @@ def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, pr
     results = world.run()
     require_same([columns for columns, _ in results])
     for number, (_, made) in enumerate(results):
-        # A slow worker's last steps of a fragment are left out if its previous update still waits.
-        assert applied[number] <= made + 1e-6
-        assert applied[number] == pytest.approx(made, abs=1e-6 if number == 0 else 8)
+        assert applied[number] == pytest.approx(made)
 
 
 def test_an_update_that_arrives_again_after_its_round_counts_once(world, applied, monkeypatch):
@@ -131,7 +130,7 @@ def test_an_update_that_arrives_again_after_its_round_counts_once(world, applied
 
     monkeypatch.setattr(world, "receive", receive_twice)
     _, (_, made) = world.run()
-    assert made - 1 <= applied[1] <= made + 1e-6
+    assert applied[1] == pytest.approx(made)
 
 
 @pytest.mark.parametrize("time", [0.15, 0.6, 0.8, 0.9, 1.0, 1.1, 1.2, 1.3])
@@ -435,3 +434,140 @@ def test_a_very_late_outer_gradient_is_not_used(world, applied):
     _, (_, made) = world.run()
     assert applied[1] == pytest.approx(made - 2)
     assert any("rounds late, and is not used" in line for line in world.lines)
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_the_last_round_waits_for_the_step_of_a_slow_worker(world, program):
+    for number, seconds in enumerate((0.1, 1.9)):
+        world.start(count_up, number, count=40, steps=40, workers=2, seconds=seconds, **PROGRAMS[program])
+    _, (_, made) = world.run()
+    assert world.count_steps() == {0: 40, 1: made}
+    assert world.rounds[-1].late == []
+    assert 5.6 < world.rounds[-1].time < 5.8
+
+
+def test_the_run_ends_without_a_worker_that_hangs_which_gets_the_last_model_later(world):
+    settings = {"count": 60, "steps": 60, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    world.start(count_up, 1, seconds=lambda step: 50 if step == 5 else 0.1, **settings)
+    require_same([columns for columns, _ in world.run()])
+    assert world.rounds[-1].time < 8
+    assert not world.server.lacks_last_model(1)
+
+
+def test_a_very_late_update_of_a_stream_counts_fully(world, applied):
+    settings = {"count": 100, "steps": 100, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    late = world.start(count_up, 1, latency=0.05, **settings)
+    world.at(1.18, lambda: late.cut(5))
+    _, (_, made) = world.run()
+    assert applied[1] == pytest.approx(made)
+
+
+@pytest.mark.parametrize(("away", "begins"), [(4.0, 4.0), (20.0, 6.0)])
+def test_a_restarted_server_waits_five_seconds_for_its_workers(monkeypatch, away, begins):
+    world = World(monkeypatch)
+    settings = {"count": 60, "steps": 60, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    absent = world.start(count_up, 1, **settings)
+    world.at(2.05, lambda: (absent.cut(away), world.crash(1.0)))
+    require_same([columns for columns, _ in world.run()])
+    assert min(each.time for each in world.rounds if each.time > 2.05) == pytest.approx(2.05 + begins, abs=0.3)
+
+
+def test_a_server_without_its_folder_waits_for_the_worker_with_the_newest_model(monkeypatch, sums):
+    world = World(monkeypatch)
+    settings = {"count": 100, "steps": 100, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    stale, newest = (world.start(count_up, number, **settings) for number in range(2))
+    world.at(1.0, lambda: stale.cut(4.0))
+    world.at(4.0, lambda: (newest.cut(4.0), world.crash(0.5, keeps_folder=False)))
+    _, (columns, made) = world.run()
+    assert "the run begins with the model of `w1`" in world.lines
+    assert made - 2 <= columns[1] <= made
+
+
+def test_a_worker_refuses_a_server_that_has_trained_on_from_an_older_state(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    world = World(monkeypatch, store_every=1000)
+    first = world.start(train, 0, count=100, steps=100, period=4)
+    world.at(5.0, lambda: (first.cut(9.0), world.crash(1.0)))
+    world.start(train, 1, at=7.0, count=100, steps=100, period=4)
+    world.run(raises=False)
+    assert "holds an older state of this run" in first.error.problem
+    assert any(tmp_path.glob("*-step-48.safetensors"))
+
+
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_a_restarted_worker_begins_with_the_runs_model_and_its_updates_count_anew(world, sums, program):
+    settings = {"count": 80, "steps": 80, "workers": 2, **PROGRAMS[program]}
+    world.start(count_up, 0, **settings)
+    world.at(3.25, world.start(count_up, 1, **settings).kill)
+    world.start(count_up, 1, at=4.0, **settings)
+    (columns, own), (_, made) = world.run()
+    assert columns[0] == own
+    assert columns[1] == pytest.approx(32 + made, abs=0.51)
+    assert world.count_steps()[1] == 32 + made
+
+
+def test_a_change_of_the_pace_loses_no_step_and_counts_none_twice(world, sums):
+    for number, latency in enumerate((0.001, 0.13)):
+        world.start(count_up, number, program="auto", count=60, steps=60, workers=2, codec="identity", latency=latency)
+    for number, (period, fragments) in enumerate([(1, 5), (2, 2), (1, 3)], 1):
+        pace = Pace(number=10 * number, period=period, fragments=fragments)
+        world.at(1.3 * number, lambda pace=pace: setattr(world.server._chooser, "choose", lambda *_: pace))
+    results = world.run()
+    assert {each.pace.number for each in world.rounds} >= {10, 20, 30}
+    assert results[0][0][:2].tolist() == [made for _, made in results]
+    assert [count_models(each) for each in world.machines] == [0, 0]
+
+
+@pytest.mark.parametrize("name", ["statistics", "0.0"])
+def test_huge_values_are_left_out(world, name):
+    def spoil(packet):
+        if not isinstance(packet.header, Update) or packet.header.step != 4:
+            return packet
+        return Packet(packet.header, {**packet.tensors, name: (packet.tensors[name][0] - 1e20,)})
+
+    for number in range(2):
+        world.start(train, number, program="local_sgd", period=4, workers=2, codec="identity")
+    world.machines[1].tamper = spoil
+    assert all(each.abs().max() < 100 for each in world.run()[0].values())
+    assert [worker for worker, _ in world.violations] == [1]
+
+
+def test_a_residual_does_not_count_twice_when_a_restarted_server_drops_an_update(monkeypatch):
+    world = World(monkeypatch, store_every=1000)
+    codec = {"name": "top_k", "ratio": 0.5}
+    world.start(
+        count_up, 0, program="local_sgd", count=80, steps=80, period=4, width=1, codec=codec, downlink="identity"
+    )
+    world.at(2.0005, lambda: world.crash(1.0))
+    ((columns, _),) = world.run()
+    assert any("is newer" in line for line in world.lines)
+    assert float(columns[0]) == pytest.approx(78)  # half of the last period is still in the residual
+
+
+def test_the_statistics_of_a_late_update_take_no_other_workers_steps_for_progress(world):
+    def script(machine, **settings):
+        model, optimizer = machines.create()
+        with quorate.distributed(model, optimizer, "local_sgd", period=8, steps=64, workers=2, **settings) as loop:
+            for step in range(64):
+                machine.sleep(0.1)
+                assert model[1].num_batches_tracked <= loop.steps
+                machines.take_step(model, optimizer, machines.make_batch(machine.number, step))
+
+    world.start(script, 0)
+    late = world.start(script, 1)
+    world.at(1.55, lambda: late.cut(0.6))
+    world.run()
+    assert any(len(each.steps) == 1 for each in world.rounds)
+
+
+def test_a_late_update_at_the_end_has_its_usual_weight(world):
+    settings = {"count": 12, "steps": 12, "workers": 2, **PROGRAMS["local_sgd"]}
+    world.start(count_up, 0, **settings)
+    late = world.start(count_up, 1, **settings)
+    world.at(0.75, lambda: late.cut(0.2))
+    (columns, _), (_, made) = world.run()
+    assert [sorted(each.steps) for each in world.rounds] == [[0], [1], [0, 1]]
+    assert float(columns[1]) == pytest.approx(made / 2)

@@ -18,10 +18,12 @@ from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.training.optimizer import Optimizer
 from quorate.training.sync_periods.every import every
 from tests import tiny
+from tests.programs.plain_streaming import round_to_4_bits
 from tests.runs.own_loop.federation import machines
 from tests.runs.own_loop.federation.machines import compute_loss, make_batch, require_same
-from tests.runs.own_loop.federation.scripts import create_plain, flatten, train, train_by_hand
+from tests.runs.own_loop.federation.scripts import count_up, create_plain, flatten, train, train_by_hand
 
+pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 NESTEROV = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 RULES = {
     "local_sgd": ("local_sgd", {"period": 3, "overlap": 2}, {"fragments": 1}),
@@ -72,8 +74,7 @@ def test_a_server_gives_the_model_of_the_program_between_workers(rule):
     program = {"diloco": diloco, "local_sgd": local_sgd, "streaming_sgd": streaming_sgd}[name]
     between_workers = tiny.simulate(partial(program, **common, **own), 2, check_aliasing=True)
     for each in through_server:
-        trained = slice(-made.layout.buffers)
-        torch.testing.assert_close(each[trained], between_workers[0][trained], rtol=0, atol=1e-12)
+        torch.testing.assert_close(each, between_workers[0], rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(("count", "steps"), [(10, None), (8, None), (100, 10)])
@@ -137,3 +138,71 @@ def test_a_compressed_stream_equals_a_plain_loop_with_feedback_both_ways(world, 
         world.start(script, number)
     for each in world.run():
         torch.testing.assert_close(each, common, rtol=0, atol=1e-5)
+
+
+def follow_changes(machine, changes, program, **settings):
+    """Add the worker's row of `changes` (steps, workers, d) to a model in each step."""
+    model = nn.Linear(changes.shape[-1], 1, bias=False, dtype=changes.dtype)
+    optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 1.0)
+    with quorate.distributed(model, optimizer, program, steps=len(changes), workers=changes.shape[1], **settings):
+        for each in changes:
+            machine.sleep(0.1)
+            model.weight.grad = -each[machine.number][None]
+            optimizer.step()
+    return model.weight.detach()[0]
+
+
+def test_the_last_round_of_int2_has_four_bits_both_ways(world):
+    changes = tiny.randn(1, 2, 256)
+    for number in range(2):
+        world.start(follow_changes, number, changes=changes, program="streaming_sgd", fragments=1)
+    mean = torch.stack([round_to_4_bits(each) for each in changes[0]]).mean(0)
+    torch.testing.assert_close(world.run()[0], round_to_4_bits(mean), rtol=0, atol=1e-5)
+
+
+def test_diloco_feeds_the_errors_of_both_codecs_back(world):
+    def keep_largest(x):
+        return torch.where(x.abs() >= x.abs().topk(4).values[-1], x, 0)
+
+    changes = tiny.randn(6, 2, 16).double()
+    common = torch.zeros(16, dtype=torch.float64)
+    residuals = torch.zeros(3, 16, dtype=torch.float64)  # the last is the server's
+    for each in changes:
+        residuals[:2] += each
+        sent = torch.stack([keep_largest(residual) for residual in residuals[:2]])
+        residuals[:2] -= sent
+        answer = keep_largest(residuals[2].add_(sent.mean(0)))
+        residuals[2] -= answer
+        common += answer
+    settings = {"program": "local_sgd", "period": 1, "overlap": 0, "codec": {"name": "top_k", "ratio": 0.25}}
+    for number in range(2):
+        world.start(follow_changes, number, changes=changes, **settings)
+    torch.testing.assert_close(world.run()[0], common)
+
+
+def test_centered_clipping_begins_at_the_last_aggregate_of_its_fragment_also_after_a_restart(world):
+    changes = 1 + tiny.randn(6, 3, 4).double()
+    common = torch.zeros(4, dtype=torch.float64)
+    center = None
+    for each in changes:
+        center = each.median(0).values if center is None else center
+        distances = (each - center).norm(dim=1, keepdim=True)
+        center = center + ((each - center) * (0.5 / distances).clamp(max=1)).mean(0)
+        common += center
+    aggregator = {"name": "centered_clipping", "f": 1, "radius": 0.5, "steps": 1}
+    settings = {"program": "local_sgd", "period": 1, "overlap": 0, "codec": "identity", "aggregator": aggregator}
+    for number in range(3):
+        world.start(follow_changes, number, changes=changes, **settings)
+    world.at(0.35, lambda: world.crash(0.5))
+    torch.testing.assert_close(world.run()[0], common)
+
+
+@pytest.mark.parametrize(("pause", "is_repeatable"), [(9.0, True), (12.0, False)])
+def test_a_fixed_overlap_waits_ten_seconds_for_a_late_worker(world, pause, is_repeatable):
+    settings = {"program": "local_sgd", "period": 4, "overlap": 1, "workers": 2, "codec": "identity", "steps": 12}
+    world.start(count_up, 0, count=12, **settings)
+    world.start(count_up, 1, count=12, seconds=lambda step: pause if step == 2 else 0.1, **settings)
+    (columns, _), _ = world.run()
+    assert (columns[:2].tolist() == [6, 6]) == is_repeatable
+    assert world.rounds[0].late == [1] * (not is_repeatable)
+    assert world.rounds[0].time == pytest.approx(min(pause, 10.5) + 0.3, abs=0.3)

@@ -5,9 +5,11 @@ import torch
 from torch import nn
 
 from quorate.core.errors import RecipeError
+from quorate.exchange.aggregators import configured_f
 from quorate.programs._rounds.method import count_needed_updates
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.setup import Settings
+from tests.runs.own_loop.federation.machines import create
 
 
 @pytest.mark.parametrize(
@@ -23,6 +25,7 @@ from quorate.runs.own_loop._federation.setup import Settings
         ({"aggregator": max}, "is an object"),
         ({"aggregator": "fltrust"}, "trust"),
         ({"keep": 0.3}, 'only with merge="blend"'),
+        ({"finish_rounds": False}, "always finishes its rounds"),
         ({"lookahead": 1}, '"diloco" has no setting `lookahead`'),
         ({"weighting": "equal", "aggregator": "median"}, "takes no weights"),
         ({"weighting": "steps"}, "`weighting` is 'steps'"),
@@ -81,3 +84,29 @@ def test_a_worker_that_differs_is_told_how(settings, layers, optimizer, says):
     ours = describe({}, nn.Linear(2, 2), torch.optim.AdamW)
     assert ours.describe_difference(describe({}, nn.Linear(2, 2), torch.optim.Adam)) is None
     assert says in ours.describe_difference(describe(settings, layers, optimizer))
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        (lambda model, _: model[0].weight.data.add_(1), "its frozen parameters"),
+        (lambda model, _: model.register_buffer("table", torch.zeros(3, dtype=torch.int8)), "its buffers have 3 bytes"),
+        (lambda model, _: setattr(model[1], "running_var", None), "`1.num_batches_tracked` of shape []"),
+        (lambda _, optimizer: optimizer.param_groups[1].update(lr=1e-4), "have other ratios"),
+    ],
+)
+def test_a_worker_that_differs_in_what_is_not_trained_is_told_how(change, says):
+    def describe(change):
+        model, _ = create()
+        model[0].requires_grad_(False)
+        optimizer = torch.optim.SGD([{"params": model[number].parameters()} for number in (1, 3)], 0.1)
+        change(model, optimizer)
+        return ModelParts(model, [optimizer], Settings.from_arguments("auto", None, {})).setup
+
+    assert says in describe(lambda *_: None).describe_difference(describe(change))
+
+
+def test_a_robust_aggregator_withstands_as_many_liars_as_the_round_allows():
+    build = Settings(aggregator="median").build_aggregator
+    assert [configured_f(build(count)) for count in (1, 3, 4, 5, 7)] == [1, 1, 1, 2, 3]
+    assert configured_f(Settings(aggregator={"name": "median", "f": 1}).build_aggregator(7)) == 1

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import tests.released
+from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
 from quorate.core.trees import flatten
 from quorate.engines.grpc.server_storage import ServerStore
@@ -88,3 +89,38 @@ def test_the_rounds_of_a_stream_share_lines_and_no_step_is_missing(store, clock,
         (9, {"anna": 2}),
     ]
     assert lines[1] == "round 7, step 28: 3 steps of `anna`, `ben` is late"
+
+
+def test_writing_takes_at_most_a_twentieth_of_the_time(store, clock, monkeypatch):
+    saved = load_run(store)
+    commit = store.commit
+    versions = []
+    with closing(StateWriter(store)) as writer, monkeypatch.context() as patch:
+        patch.setattr(store, "commit", lambda *args: (commit(*args), setattr(clock, "now", clock.now + 2)))
+        for rounds, now in enumerate((100, 139, 141), 1):
+            clock.now = now
+            writer.store_if_due(advance(saved, rounds), streams=False)
+            versions.append(load_run(store).record.version)
+    assert versions == [4, 4, 6]
+
+
+def test_a_full_disk_ends_the_run_although_a_thread_writes(store, monkeypatch):
+    def fail(*_):
+        raise OSError("no space")
+
+    saved = load_run(store)
+    monkeypatch.setattr(store, "commit", fail)
+    with closing(StateWriter(store)) as writer:
+        writer.store_if_due(advance(saved, 1), streams=True)
+        writer._writing.exception()
+        with pytest.raises(OSError, match="no space"):
+            writer.store_if_due(advance(saved, 2), streams=True)
+
+
+def test_a_later_format_is_refused(store, monkeypatch):
+    saved = load_run(store)
+    with closing(StateWriter(store)) as writer, monkeypatch.context() as patch:
+        patch.setattr(storage, "_FORMAT", 3)
+        writer.store(saved)
+    with pytest.raises(RunError, match="a later version"):
+        load_run(store)

@@ -1,0 +1,61 @@
+"""What a server tells those who store and show its run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple, Protocol
+
+from pydantic import BaseModel
+
+from quorate.core.trees import Tree
+from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.scripts import Scripts
+
+
+class Record(BaseModel):
+    """The state of a run besides its tensors.
+
+    Args:
+        training: A random number that tells this training's models from those of others.
+        version: The number of rounds done.
+        workers: The numbers of those that were connected at the end of the last round.
+    """
+
+    training: int
+    version: int
+    step: int
+    pace: Pace
+    is_over: bool = False
+    workers: list[int] = []
+    scripts: Scripts = Scripts()
+
+
+class Summary(NamedTuple):
+    """What a round has done.
+
+    Args:
+        steps: For each worker in it, the steps that it has made since its last round.
+        late: The workers that have no update in it, and have not reached it in time.
+    """
+
+    steps: Mapping[int, int]
+    late: list[int]
+
+
+class Observer(Protocol):
+    """Learns what a server does, before any worker does."""
+
+    def name(self, worker: int) -> str:
+        """Return a worker's name for the log."""
+
+    def log(self, text: str) -> None:
+        """Show a line."""
+
+    def note_waiting(self, text: str) -> None:
+        """Learn why the run can't go on; this is called again and again."""
+
+    def note_violation(self, worker: int, problem: str) -> None:
+        """Learn that a worker has sent an update that can't be used."""
+
+    def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
+        """Learn of a new model: after a round, or from a worker. Later rounds change the tensors and the record."""
