@@ -7,8 +7,10 @@ import asyncio
 import pytest
 import torch
 from safetensors.torch import load_file
+from torch import nn
 
 import quorate
+from quorate.core.errors import QuorateError
 from quorate.engines.grpc import questions
 from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity
@@ -130,6 +132,45 @@ def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):
         require_same(states)
         expected = scripts.train_by_hand(2, 13, period=1, fragments=3, overlap=2, first=1, stretch=1.2)
         torch.testing.assert_close(scripts.flatten(states[0]), expected, rtol=0, atol=1e-10)
+
+
+def case_the_processes_of_a_worker_share_one_invitation_one_weight_and_one_model(folder):
+    def count_up(number, rank, sizes, federation):
+        model = nn.Linear(2, 1, bias=False, dtype=torch.float64)
+        model.register_buffer("running_mean", torch.zeros(1, dtype=torch.float64))
+        optimizer = torch.optim.SGD([nn.init.zeros_(model.weight)], 1.0)
+        own = {"period": 4, "overlap": 1, "codec": "identity", "steps": 8, "workers": 2}
+        if len(sizes) > 1:
+            torch.distributed.init_process_group("gloo", f"tcp://127.0.0.1:{port}", rank=rank, world_size=2)
+            other = folder / f"w{rank}.json"
+            until(other.exists, 60)
+            with (
+                pytest.raises(QuorateError, match="different invitations"),
+                quorate.distributed(model, optimizer, "local_sgd", federation=other, **own),
+            ):
+                pass
+        seen = []
+        with quorate.distributed(model, optimizer, "local_sgd", federation=federation, **own) as loop:
+            loop.set_batch_sizes(sizes)
+            while not loop.is_over:
+                optimizer.zero_grad()
+                (-(1 + 3 * rank) * model.weight[0, number]).backward()
+                model.running_mean.fill_(4 * number)
+                optimizer.step()
+                with loop.averaged():
+                    common = model.weight[0].tolist()
+                seen.append((loop.steps, common, model.weight[0].tolist(), model.running_mean.item()))
+        return seen
+
+    port = find_port()
+    with Federation(folder) as net:
+        workers = [net.join(count_up, 0, rank=rank, sizes=[20, 10]) for rank in range(2)]
+        workers.append(net.join(count_up, 1, rank=0, sizes=[10]))
+        first, second, _ = (each.result() for each in workers)
+        assert first == second
+        # The processes' gradients of 1 and 4 have the weights 2/3 and 1/3, and their worker has 3/4.
+        for found, expected in ((first[4], [6, 1, 8, 1, 1]), (first[7], [12, 2, 12, 2, 1])):
+            assert [*found[1], *found[2], found[3]] == pytest.approx(expected)
 
 
 if __name__ == "__main__":

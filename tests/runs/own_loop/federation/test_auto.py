@@ -172,3 +172,23 @@ def test_a_fast_worker_waits_at_most_a_small_share_of_its_time(world):
     world.run()
     first, last = world.rounds[10], world.rounds[-3]
     assert 1.02 < (last.time - first.time) / (last.step - first.step) / STEP < 1.05
+
+
+def test_a_shorter_cycle_that_the_link_has_not_carried_is_not_tried_again_soon(world):
+    machines = [start(world, number, 0.01, steps=200, workers=2) for number in range(2)]
+    world.at(3.0, lambda: [setattr(each, "rate", BYTES / STEP / 3) for each in machines])
+    world.at(6.0, lambda: [setattr(each, "rate", BYTES / STEP / 0.01) for each in machines])
+    world.run()
+    slowed = next(each.step for each in world.rounds[20:] if each.pace.cycle > 2)
+    assert all(each.pace.cycle > 2 for each in world.rounds if slowed <= each.step < slowed + 30)
+    assert world.rounds[-2].pace.cycle == 2
+
+
+@pytest.mark.parametrize("claim", [{"delay": 100.0}, {"delay": 1e-6}, {"step_seconds": 100.0}, {"speed": 0.0}])
+def test_a_liars_times_change_no_cycle(world, claim):
+    machines = [start(world, number, 3, steps=60, workers=3, aggregator="median", codec="int2") for number in range(3)]
+    machines[1].tamper = lambda packet: (
+        packet._replace(header=packet.header.model_copy(update=claim)) if packet.header.kind == "update" else packet
+    )
+    world.run()
+    assert 4 <= world.rounds[-2].pace.cycle <= 8

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import closing, suppress
+from dataclasses import astuple
 from types import SimpleNamespace
 
 import grpc
@@ -12,15 +13,17 @@ import pytest
 import torch
 
 from quorate.core.errors import Stopped
+from quorate.core.jsonl import read_lines
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.frames import frame, unframe
 from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.messages import Farewell, Hello, Packet, Update, Upload
 from quorate.programs._rounds.outer_model import OuterModel
-from quorate.runs.own_loop._federation import connections, storage, wire
+from quorate.runs.own_loop._federation import connections, rounds, storage, wire
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.rounds import Rounds
+from quorate.runs.own_loop._federation.server import _describe_status
 from quorate.runs.own_loop._federation.setup import Settings
 from quorate.runs.own_loop._federation.storage import load_run
 from tests.runs.own_loop.federation.scripts import create_plain
@@ -291,3 +294,38 @@ def test_a_round_that_fails_is_not_stored(run, monkeypatch):
         lab.training = asyncio.sleep(0)
 
     assert run(test).state["model"]["parameters"].any()
+
+
+def test_joins_and_departures_are_recorded_and_the_status_counts_rounds_and_bytes(run, tmp_path):
+    async def test(lab):
+        worker, other = [await lab.join(number) for number in range(2)]
+        other.frames.put_nowait(grpc.aio.EOF)
+        await other.served
+        change = {"1.0": (torch.zeros(3, dtype=torch.uint8), torch.ones(1, 1, dtype=torch.float64))}
+        worker.send(Update(sequence=1, version=0, step=1, made=1, fragments=(1,)), change)
+        await until(lambda: worker.has(kind="result"))
+        status = _describe_status(lab.rounds, "run")
+        assert astuple(status)[1:4] == ("running", 1, 9)
+        assert [each.rounds for each in status.clients] == [1, 0, 0]
+        assert status.clients[0].bytes_up > lab.setup.count_bytes()
+        assert status.clients[1].bytes_up < lab.setup.count_bytes()
+
+    assert run(test).record.workers == [1]
+    events = [{"step": 0, "joined": "w0"}, {"step": 0, "joined": "w1"}, {"step": 0, "left": "w1"}]
+    assert read_lines(tmp_path / "events.jsonl")[:3] == events
+
+
+def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
+    async def end(lab):
+        (await lab.join(0)).report(9, has_ended=True, is_done=True)
+        await lab.training
+
+    async def wait(lab):
+        delivering = asyncio.create_task(lab.rounds.deliver_last_model())
+        await asyncio.sleep(0.05)
+        assert not delivering.done()
+        monkeypatch.setattr(rounds, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 60))
+        await until(delivering.done)
+
+    run(end)
+    run(wait)

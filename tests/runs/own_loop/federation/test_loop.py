@@ -410,3 +410,52 @@ def test_a_slow_parameter_beside_fast_ones_keeps_its_change(world):
     for number in range(2):
         world.start(lambda machine, **settings: move_at_two_rates(machine.sleep, workers=2, **settings), number)
     assert world.run() == [pytest.approx((20, 0.002), rel=0.02)] * 2
+
+
+@pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
+@pytest.mark.parametrize("reads_steps", [False, True])
+def test_a_rate_that_is_set_by_hand_is_reported_unless_it_follows_the_runs_step(world, recwarn, reads_steps):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "auto", steps=20, workers=2, **settings) as loop:
+            for step in range(20):
+                optimizer.param_groups[0]["lr"] = 0.01 / (1 + (loop.steps if reads_steps else step))
+                machine.sleep(0.1 + 0.3 * machine.number)
+                take_step(model, optimizer, make_batch(machine.number, step))
+
+    for number in range(2):
+        world.start(script, number)
+    world.run()
+    assert sum("changes without a scheduler" in str(each.message) for each in recwarn) == (not reads_steps)
+
+
+def test_a_step_that_fails_leaves_the_scripts_rate(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        with pytest.raises(ZeroDivisionError), quorate.distributed(model, optimizer, "auto", **settings):
+            optimizer.step(lambda: 1 / 0)
+        return optimizer.param_groups[0]["lr"]
+
+    world.start(script, 0)
+    assert world.run() == [0.01]
+
+
+def test_a_newcomer_follows_a_schedule_that_is_called_in_each_epoch_and_has_begun_late(world):
+    def script(machine, **settings):
+        model, optimizer = create()
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 1 - epoch / 100)
+        schedule.last_epoch = 20 * (not machine.number)
+        world.schedulers.append(schedule)
+        with quorate.distributed(model, optimizer, "auto", steps=60, **settings) as loop:
+            for step in range(60):
+                machine.sleep(0.1)
+                before = loop.steps
+                take_step(model, optimizer, make_batch(machine.number, step))
+                assert schedule.last_epoch == pytest.approx(19.2 + before / 5, abs=1.1)
+                if step % 5 == 4:
+                    schedule.step()
+
+    for number, at in enumerate((0.0, 3.0)):
+        world.start(script, number, at=at)
+    world.run()
+    assert world.count_steps()[1] > 20

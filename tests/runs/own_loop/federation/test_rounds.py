@@ -15,7 +15,7 @@ from safetensors.torch import load_file
 import quorate
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.programs._rounds import rule
-from quorate.programs._rounds.messages import Pace, Packet, Update, Upload, Welcome
+from quorate.programs._rounds.messages import Call, InvalidMessage, Pace, Packet, Update, Upload, Welcome
 from quorate.programs._rounds.outer_model import OuterModel
 from tests.runs.own_loop.federation import machines
 from tests.runs.own_loop.federation.machines import require_same
@@ -571,3 +571,62 @@ def test_a_late_update_at_the_end_has_its_usual_weight(world):
     (columns, _), (_, made) = world.run()
     assert [sorted(each.steps) for each in world.rounds] == [[0], [1], [0, 1]]
     assert float(columns[1]) == pytest.approx(made / 2)
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        (lambda header, tensors: Packet(header.model_copy(update={"fragments": (2,)}), tensors), "fragment 2 of 2"),
+        (lambda header, tensors: Packet(header, {}), "a message without `1.0`"),
+        (lambda header, tensors: Packet(header, {"1.0": (tensors["1.0"][0][1:],)}), "`1.0` as "),
+        (lambda header, tensors: Packet(header, {"1.0": (tensors["1.0"][0].float(),)}), "`1.0` as "),
+        (lambda header, tensors: Packet(Call(step=1)), "an unexpected `call`"),
+    ],
+)
+def test_a_message_of_another_form_is_refused(world, change, says):
+    worker = world.start(count_up, 0, count=4, **PROGRAMS["streaming_sgd"])
+    worker.tamper = lambda packet: change(*packet) if isinstance(packet.header, Update) else packet
+    with pytest.raises(InvalidMessage, match=says):
+        world.run()
+
+
+def test_a_worker_whose_last_statistics_differ_gets_the_whole_model(world):
+    faulty, _ = (world.start(train, number, program="local_sgd", steps=10, workers=2) for number in range(2))
+    deliver = faulty.deliver
+
+    def damage(arrival):
+        header, tensors = arrival.packet
+        if header.kind == "result" and header.is_last:
+            arrival = arrival._replace(
+                packet=Packet(header, {**tensors, "statistics": (tensors["statistics"][0] + 1,)})
+            )
+        deliver(arrival)
+
+    faulty.deliver = damage
+    require_same(world.run())
+    assert count_models(faulty) == 1
+
+
+def test_a_worker_that_has_ended_counts_as_no_change_in_a_robust_round(world):
+    settings = {"steps": 100, "workers": 3, "aggregator": "median", **PROGRAMS["local_sgd"]}
+    for number, count in enumerate((100, 100, 95)):
+        world.start(lambda machine, **own: count_up(_AsFirst(machine), **own), number, count=count, **settings)
+    results = world.run()
+    assert [float(columns[0]) for columns, _ in results] == pytest.approx([100] * 3)
+
+
+def test_a_liar_does_not_end_a_run_of_unknown_length_or_call_the_others(world):
+    settings = {"count": 40, "workers": 4, "aggregator": "median", **PROGRAMS["streaming_sgd"]}
+    for number in range(4):
+        world.start(lambda machine, **own: count_up(_AsFirst(machine), **own), number, **settings)
+    world.machines[3].tamper = lie
+    assert [made for _, made in world.run()[:3]] == [40] * 3
+    assert world.rounds[-1].step == 40
+
+
+def test_the_weights_follow_a_worker_that_becomes_slow(world):
+    settings = {"count": 300, "steps": 300, "workers": 2, "weighting": "equal", **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    world.start(count_up, 1, seconds=lambda step: 0.1 if step < 100 else 0.41, **settings)
+    (columns, _), _ = world.run()
+    assert float(columns[1] / columns[0]) == pytest.approx(1, abs=0.15)

@@ -1,10 +1,13 @@
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
 
 from quorate.core.errors import RecipeError
+from quorate.core.prng import Rand
 from quorate.exchange.aggregators import configured_f
 from quorate.programs._rounds.method import count_needed_updates
 from quorate.runs.own_loop._federation.model_parts import ModelParts
@@ -110,3 +113,47 @@ def test_a_robust_aggregator_withstands_as_many_liars_as_the_round_allows():
     build = Settings(aggregator="median").build_aggregator
     assert [configured_f(build(count)) for count in (1, 3, 4, 5, 7)] == [1, 1, 1, 2, 3]
     assert configured_f(Settings(aggregator={"name": "median", "f": 1}).build_aggregator(7)) == 1
+
+
+@pytest.mark.parametrize(
+    ("program", "second", "expected"),
+    [
+        ("auto", torch.optim.AdamW, (True, 1.0)),
+        ("auto", torch.optim.RMSprop, (True, 0.0)),
+        ("auto", partial(torch.optim.Adam, betas=(0.5, 0.999)), (True, 0.0)),
+        ("auto", partial(torch.optim.SGD, momentum=0.9), (False, 0.0)),
+        ("streaming_sgd", torch.optim.AdamW, (False, 0.0)),
+    ],
+)
+def test_auto_raises_the_rate_and_looks_ahead_only_if_that_suits_all_optimizers(program, second, expected):
+    model = nn.Linear(2, 2)
+    optimizers = [torch.optim.Adam([model.weight]), second([model.bias], 0.1)]
+    for each in (optimizers, optimizers[::-1]):
+        method = ModelParts(model, each, Settings.from_arguments(program, None, {})).setup.make_method()
+        assert (method.is_adaptive, method.lookahead) == expected
+
+
+def test_a_model_of_mixed_dtypes_is_sent_in_the_widest_and_its_counts_are_rounded():
+    model, optimizer = create(torch.float32)
+    model[3].double()
+    model.register_buffer("table", torch.arange(6).view(2, 3).t())
+    model.register_buffer("scratch", torch.zeros(2), persistent=False)
+    parts = ModelParts(model, [optimizer], Settings())
+    assert (parts.setup.dtype, parts.setup.buffer_bytes) == ("float64", 48)
+    flat = parts.read()
+    flat["statistics"][-1] = 2.7
+    model.table.zero_()
+    parts.write(flat)
+    assert model[1].num_batches_tracked == 3
+    assert model.table.tolist() == [[0, 3], [1, 4], [2, 5]]
+
+
+def test_the_settings_reach_the_rounds():
+    given = {"codec": "int4", "downlink": "bf16", "seed": 5, "outer_optimizer": {"lr": 0.3}}
+    model, optimizer = create(torch.float32)
+    method = ModelParts(model, [optimizer], Settings.from_arguments("diloco", None, given)).setup.make_method()
+    like = torch.zeros(1 << 16)
+    assert method.uplink.message_bytes(like) < 0.6 * len(like)
+    assert method.downlink.message_bytes(like) == 2 * len(like)
+    assert method.rand.seed == Rand(5).seed
+    assert method.outer_optimizer.lr == 0.3
