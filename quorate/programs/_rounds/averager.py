@@ -108,7 +108,6 @@ class ServerAverager:
         self._arrivals: deque[Arrival] = deque()
         self._in_transit: dict[int, _InTransit] = {}
         self._last_update: Update | None = None
-        self._old_statistics = common[STATISTICS]  # as they were last sent or loaded; the rest is progress
         self._has_open_rounds = False  # whether it has sent an update since the last change of the pace
         self._wants_model = False
         self._measured: dict[str, float] = {}
@@ -143,7 +142,9 @@ class ServerAverager:
                 unsent = list(range(self.state.pace.fragments))
             free = self._list_free(unsent)
             if free or not self._has_open_rounds:
-                unsent = [each for each in unsent if each not in free]
+                # A robust aggregator would outvote the few updates of a further round.
+                is_dropped = self._method.is_robust and not self._wants_model
+                unsent = [each for each in unsent if each not in free and not is_dropped]
                 self._send_update(free, step, has_ended=True, has_more=bool(unsent))
             assert self._last_update is not None
             if not self._last_update.is_done and not self._in_transit and not self._wants_model:
@@ -222,8 +223,6 @@ class ServerAverager:
             )
         if not extras[STATISTICS].numel():
             del extras[STATISTICS]
-        else:
-            self._old_statistics = extras[STATISTICS]
         return extras
 
     def _transmit(self, update: Update) -> None:
@@ -302,10 +301,10 @@ class ServerAverager:
             return
         copies = {name: each.to("cpu", copy=True) for name, each in extras.items()}
         self.common |= copies
-        if STATISTICS in copies and own is None:
-            self._old_statistics = copies[STATISTICS]
-        elif STATISTICS in copies and own is not None and self._is_late(own):
-            merge = make_merge(self._method.merge, self._method.keep, {0: self._old_statistics})
+        if any(STATISTICS in each.extras for each in self._in_transit.values()):
+            copies.pop(STATISTICS, None)  # their later merge would take the server's values for progress
+        elif own is not None and self._is_late(own) and STATISTICS in copies and STATISTICS in own.extras:
+            merge = make_merge(self._method.merge, self._method.keep, {0: own.extras[STATISTICS]})
             now = self._model.read_extras()[STATISTICS]
             copies[STATISTICS] = merge(copies[STATISTICS].clone(), now, 0, slice(None), buffers=len(now))
         self._model.write_extras(copies)

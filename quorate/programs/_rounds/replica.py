@@ -151,19 +151,21 @@ class DilocoReplica(Replica):
             if own is None:
                 self._shift(bucket.place, change.neg_())
         for bucket in () if own is None else own.buckets:
-            values = self.common[bucket.place].clone()
-            if is_late:
-                now = self._read(bucket.place)
-                values = self._merge(values, now, fragment, slice(0, len(values)))
-            write_slice(self._model.parameters, bucket.place, values)
-            self._merge.sent.pop(fragment, None)
+            self._continue_from(self.common[bucket.place].clone(), fragment, is_late)
 
     def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
         """Keep only the part that was sent, if the codec's residual holds the rest, which would count twice."""
         if any(leaves(self._codec_states.get(fragment, {}))):
-            self.merge(fragment, None, own, is_late)
             for bucket, message, context in own.iterate():
-                self._shift(bucket.place, bucket.decode(message, context).neg_())
+                self._continue_from(self.common[bucket.place] - bucket.decode(message, context), fragment, is_late)
+
+    def _continue_from(self, values: Tensor, fragment: int, is_late: bool) -> None:
+        """Load donated values (n,) of a fragment, merged with the worker's progress since it was sent."""
+        place = self._places[fragment]
+        if is_late:
+            values = self._merge(values, self._read(place), fragment, slice(0, len(values)))
+        write_slice(self._model.parameters, place, values)
+        self._merge.sent.pop(fragment, None)
 
     def _shift(self, place: slice, change: Tensor) -> None:
         """Move the values that were sent, too, since a change of the common model is no progress of this worker."""

@@ -113,7 +113,7 @@ class RoundRule:
         self._waiting: defaultdict[int, dict[int, Contribution]] = defaultdict(dict)
         self._lead = step  # that enough workers have reached
         self._leads: deque[tuple[int, float]] = deque(maxlen=_REMEMBERED)  # with the time of each
-        self._upload_seconds = 0.0  # of the update that has last advanced the lead
+        self._upload_seconds = 0.0  # of the update that has begun the end
         self._end_time: float | None = None  # at which enough workers had finished
 
     @property
@@ -161,9 +161,9 @@ class RoundRule:
         if lead > self._lead:
             self._lead = lead
             self._leads.append((lead, now))
-            self._upload_seconds = seconds
         if self._end_time is None and sum(map(self._has_finished, self._present.values())) > self.count_liars():
             self._end_time = now
+            self._upload_seconds = seconds  # the others have all fragments to send, too
 
     def count_liars(self) -> int:
         """Return how many of the present workers may lie."""
@@ -289,19 +289,21 @@ class RoundRule:
         if len(ended | senders) < self._method.needed_updates:
             return None
         late = [worker for worker in self._present if worker not in ended]
-        if self._end_time is not None and now < self._end_time + self._find_longest_wait():
-            # A robust aggregator would outvote the few updates of a further round.
-            if not self._method.is_robust and any(each.has_more for each in self._present.values()):
-                return self._end_late_round()
-            if late:
-                return None
+        is_in_time = self._end_time is None or now < self._end_time + self._find_longest_wait()
+        if not self._method.is_robust:
+            unfinished = [worker for worker, each in self._present.items() if each.has_more]
+            if unfinished and is_in_time:
+                return self._end_late_round(now)
+            late += unfinished
+        if late and is_in_time:
+            return None
         done = sum(each.last is not None and each.last.is_done for each in self._present.values())
         is_last = self._end_time is not None or done > self.count_liars()
         if not is_last and not senders:  # the workers are leaving, and the run waits for others
             return None
         return self._end_round(self._lead, range(self.pace.fragments), late, is_final=True, is_last=is_last)
 
-    def _end_late_round(self) -> Round | None:
+    def _end_late_round(self, now: float) -> Round | None:
         """Take the late updates before the last round, so that their workers can send their last steps, too."""
         weights = self._compute_weights(self._waiting)
         contributions = {}
@@ -311,6 +313,8 @@ class RoundRule:
                 contributions[fragment] = late
         if not contributions:
             return None
+        if self._end_time is not None:
+            self._end_time = now  # their answers need time, too
         return Round(self.step, contributions, weights, scheduled=None, is_final=False, is_last=False, late=[])
 
     def _end_round(self, step: int, fragments: Iterable[int], late: list[int], is_final: bool, is_last: bool) -> Round:

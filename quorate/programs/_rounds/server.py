@@ -359,7 +359,7 @@ class Server:
             self._choose_pace(self._chooser)
         period = record.pace.period
         steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
-        late = [each for each in round.late if each not in steps]
+        late = [each for each in round.late if each not in steps or round.is_last]
         self._observer.note_model(record, self.model.get_state(), Summary(steps, late))
         result = Result(**dict(self._describe_state()), fragments=tuple(changed), is_final=round.is_final)
         self._send_result(Entry(result, Packet(result, tensors), previous, dict(used)))

@@ -547,24 +547,26 @@ def test_a_residual_does_not_count_twice_when_a_restarted_server_drops_an_update
     assert float(columns[0]) == pytest.approx(78)  # half of the last period is still in the residual
 
 
-def test_the_statistics_of_a_late_update_take_no_other_workers_steps_for_progress(world):
+def test_the_statistics_of_a_late_update_take_no_other_workers_values_for_progress(world):
     def script(machine, **settings):
         model, optimizer = machines.create()
-        with quorate.distributed(model, optimizer, "local_sgd", period=8, steps=64, workers=2, **settings) as loop:
-            for step in range(64):
+        with quorate.distributed(model, optimizer, "local_sgd", period=8, steps=12, workers=2, **settings):
+            for _ in range(12):
                 machine.sleep(0.1)
-                assert model[1].num_batches_tracked <= loop.steps
-                machines.take_step(model, optimizer, machines.make_batch(machine.number, step))
+                model[1].running_mean.fill_(10 * machine.number)
+                optimizer.step()
+        return float(model[1].running_mean[0])
 
     world.start(script, 0)
     late = world.start(script, 1)
-    world.at(1.55, lambda: late.cut(0.6))
-    world.run()
-    assert any(len(each.steps) == 1 for each in world.rounds)
+    world.at(0.75, lambda: late.cut(0.2))
+    assert world.run() == pytest.approx([5, 5], abs=0.5)
+    assert len(world.rounds[0].steps) == 1
 
 
-def test_a_late_update_at_the_end_has_its_usual_weight(world):
-    settings = {"count": 12, "steps": 12, "workers": 2, **PROGRAMS["local_sgd"]}
+@pytest.mark.parametrize("steps", [12, 13, None])
+def test_a_late_update_at_the_end_has_its_usual_weight(world, steps):
+    settings = {"count": 12, "steps": steps, "workers": 2, **PROGRAMS["local_sgd"]}
     world.start(count_up, 0, **settings)
     late = world.start(count_up, 1, **settings)
     world.at(0.75, lambda: late.cut(0.2))
@@ -630,3 +632,29 @@ def test_the_weights_follow_a_worker_that_becomes_slow(world):
     world.start(count_up, 1, seconds=lambda step: 0.1 if step < 100 else 0.41, **settings)
     (columns, _), _ = world.run()
     assert float(columns[1] / columns[0]) == pytest.approx(1, abs=0.15)
+
+
+def test_a_dropped_update_is_blended_as_if_it_had_been_the_only_one(monkeypatch):
+    world = World(monkeypatch, store_every=1000)
+    settings = {"count": 24, "steps": 24, "period": 4, "merge": "blend", "outer_optimizer": "sgd"}
+    world.start(count_up, 0, program="diloco", **settings)
+    world.at(2.0005, lambda: world.crash(0.25))
+    ((columns, _),) = world.run()
+    assert 18 < float(columns[0]) < 21.1  # a blend loses half of the steps since each update, and adds none
+
+
+def test_the_last_round_waits_for_uploads_as_long_as_the_first_one_has_taken(world):
+    settings = {"program": "streaming_sgd", "fragments": 16, "codec": "identity", "workers": 2, "copies": 16}
+    world.start(count_up, 0, count=20, rate=200, seconds=0.4, **settings)
+    world.start(count_up, 1, count=100, rate=200, seconds=0.4, **settings)
+    world.run()
+    assert world.rounds[-1].late == []
+
+
+def test_robust_workers_that_all_leave_early_do_not_wait_for_others(world):
+    settings = {"count": 12, "steps": 100, "workers": 3, "aggregator": "median", **PROGRAMS["local_sgd"]}
+    for number in range(4):
+        world.start(count_up, number, latency=0.001 + 0.02 * number, **settings)
+    world.at(0.85, lambda: world.machines[3].cut(0.3))
+    with pytest.warns(QuorateWarning, match="has left"):
+        world.run(until=10)
