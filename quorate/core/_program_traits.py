@@ -25,6 +25,7 @@ class Traits:
         chooses_strategy: The program measures the machines from its first step on, and chooses by these times how
             to synchronise and how to divide the samples.
         saves_messages: The committed state holds the messages in transit, so a checkpoint loses no exchange.
+        common_model: The key of the shared state that holds the model from which all workers' local steps began.
     """
 
     accepts_own_training: bool = False
@@ -38,6 +39,7 @@ class Traits:
     has_outer_state: bool = False
     chooses_strategy: bool = False
     saves_messages: bool = False
+    common_model: str = ""
 
 
 def get_traits(program: Any) -> Traits:

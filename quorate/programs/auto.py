@@ -84,7 +84,15 @@ def _plan(size: int, **_: Any) -> Plan:
     return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
 
 
-@with_traits(Traits(resumable_in_loop=True, works_in_place=True, chooses_strategy=True, saves_messages=True))
+@with_traits(
+    Traits(
+        resumable_in_loop=True,
+        works_in_place=True,
+        chooses_strategy=True,
+        saves_messages=True,
+        common_model="average",
+    )
+)
 @with_plan(_plan)
 @with_ending(_model)
 async def auto(

@@ -136,6 +136,7 @@ def _restore_fragments(
         works_in_place=True,
         steps_locally=True,
         has_outer_state=True,
+        common_model="parameters",
     )
 )
 @with_plan(_plan)

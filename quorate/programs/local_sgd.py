@@ -118,6 +118,7 @@ def _gather_average_state(averager: AllReduceAverager, worker: LocalSteps, overl
         accepts_sharded_model=True,
         works_in_place=True,
         steps_locally=True,
+        common_model="average",
     )
 )
 @with_plan(_plan)

@@ -96,6 +96,7 @@ async def _average(
         works_in_place=True,
         steps_locally=True,
         saves_messages=True,
+        common_model="average",
     )
 )
 @with_plan(_plan)

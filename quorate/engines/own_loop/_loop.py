@@ -63,8 +63,12 @@ class Loop(ABC):
         """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""
 
     @abstractmethod
+    def common(self) -> AbstractContextManager[None]:
+        """Return a context in which the model is the last common one, to validate or save without communication."""
+
+    @abstractmethod
     def averaged(self) -> AbstractContextManager[None]:
-        """Return a context in which the model is the common one, for validation or export."""
+        """Return a context in which the model is the workers' average; in a federation, that of the last round."""
 
     @abstractmethod
     def checkpoint(self) -> AbstractContextManager[None]:

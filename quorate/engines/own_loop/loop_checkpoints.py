@@ -52,6 +52,7 @@ class LoopCheckpoints:
         self._pending: dict[OptimizerLoop, SavedState] = {}  # loaded before the model's parameters
         self._hooks = ExitStack()
         self._model_hook = ExitStack()
+        self._saves_common = False
         self._was_saved = self._was_asked = self._has_ended = False
 
     @staticmethod
@@ -125,7 +126,7 @@ class LoopCheckpoints:
         before = self._gathered
         if not self._model.is_sharded and not before:
             self._gathered = {
-                loop: loop_state.gather(self._capture(loop, not loop.traits.equal_replicas), self._everyone)
+                loop: loop_state.gather(self._capture_own(loop, not loop.traits.equal_replicas), self._everyone)
                 for loop in self._loops
                 if self._is_worth_keeping(loop)
             }
@@ -134,14 +135,20 @@ class LoopCheckpoints:
         finally:
             self._gathered = before
 
+    @contextmanager
+    def save_common(self) -> Iterator[None]:
+        """Make state dicts taken within this context hold only what all processes have in common."""
+        self._saves_common = not self._model.is_sharded  # whose processes each save their own state
+        try:
+            yield
+        finally:
+            self._saves_common = False
+
     def state_dict(self) -> dict[str, Any]:
         """Return the loop state of each optimizer, keyed by the optimizer's index."""
         self._require_resumable()
         self._was_asked = True
-        return {
-            str(number): self._gathered.get(loop) or self._capture(loop, with_optimizer=True)
-            for number, loop in enumerate(self._loops)
-        }
+        return {str(number): self._capture(loop, with_optimizer=True) for number, loop in enumerate(self._loops)}
 
     def load_state_dict(self, states: Mapping[str, Any]) -> None:
         """Restart the programs from the result of `state_dict`; all processes must call this."""
@@ -192,6 +199,14 @@ class LoopCheckpoints:
         return not loop.traits.equal_replicas or self.has_memory(loop)
 
     def _capture(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
+        """Return the state that the present context wants saved."""
+        if loop in self._gathered:
+            return self._gathered[loop]
+        if self._saves_common:
+            return loop_state.capture_common(loop, self._everyone.node.size)
+        return self._capture_own(loop, with_optimizer)
+
+    def _capture_own(self, loop: OptimizerLoop, with_optimizer: bool) -> State:
         """Return a snapshot of this process's state for one loop.
 
         It includes the model tensors that may differ between workers.
@@ -230,7 +245,7 @@ class LoopCheckpoints:
         if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all
             self._was_saved = True
         else:
-            state_dict["param_groups"][0][KEY] = self._gathered.get(loop) or self._capture(loop, with_optimizer=False)
+            state_dict["param_groups"][0][KEY] = self._capture(loop, with_optimizer=False)
 
     def _after_loading(self, loop: OptimizerLoop, _: Any) -> None:
         """After `optimizer.load_state_dict`, restore the loop state in it, or defer that until the model is loaded."""

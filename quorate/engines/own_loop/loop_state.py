@@ -44,6 +44,7 @@ RESUMABLE = ("synchronous_sgd", "local_sgd", "streaming_sgd", "diloco", "auto")
 """The built-in programs that declare `Traits.resumable_in_loop`; only hints use this list."""
 _FREE = ("tau", "batch", "steps", "offload", "finish_rounds")
 """Settings that may change when a loop is resumed."""
+_COMMON = "common"  # in place of the ranks, in a state that is meant to lack theirs
 
 
 def describe_program(loop: OptimizerLoop) -> dict[str, str | int]:
@@ -113,22 +114,37 @@ def capture(
     optimizer = None
     if with_optimizer:
         optimizer = _encode_optimizer(loop, tensors, rank)
-    header = {
+    header = _make_header(loop, size, {str(rank): {"tensors": list(tensors), "optimizer": optimizer, "loaded": loaded}})
+    return {"header": json.dumps(header), "tensors": _copy(tensors, is_final)}
+
+
+def capture_common(loop: OptimizerLoop, size: int) -> State:
+    """Return a copy of the state that all processes have in common, without the exchanges in transit."""
+    shared = {name: each for name, each in loop.node.state.shared.items() if name != "coming"}
+    tensors = {name: each for name, each in leaves(shared, "shared.") if each is not loop.flat}
+    header = _make_header(loop, size, {_COMMON: {"tensors": list(tensors), "optimizer": None}})
+    return {"header": json.dumps(header | {"is_exchanging": False}), "tensors": _copy(tensors, lambda _: False)}
+
+
+def _make_header(loop: OptimizerLoop, size: int, ranks: Mapping[str, Any]) -> dict[str, Any]:
+    return {
         "format": FORMAT,
         "program": describe_program(loop),
         "parameters": list(loop.trained),
         "size": size,
-        "step": state.step,
+        "step": loop.node.state.step,
         "steps": loop.steps,
         "checksum": compute_checksum(get_local(each) for each in loop.trained.values()),
         "is_exchanging": loop.node.is_exchanging and not loop.traits.saves_messages,
-        "ranks": {str(rank): {"tensors": list(tensors), "optimizer": optimizer, "loaded": loaded}},
+        "ranks": ranks,
     }
-    copies = {
+
+
+def _copy(tensors: Mapping[str, Tensor], is_final: Callable[[Tensor], bool]) -> dict[str, Tensor]:
+    return {
         name: each.detach().to("cpu", copy=not is_final(each), memory_format=torch.contiguous_format).contiguous()
         for name, each in tensors.items()
     }
-    return {"header": json.dumps(header), "tensors": copies}
 
 
 def gather(state: State, everyone: Replicas) -> State:
@@ -281,7 +297,8 @@ class SavedState:
             )
         else:
             replicas.broadcast([get_local(each) for each in model.values()])
-            if not loop.traits.equal_replicas or any(".own." in name for name in self._tensors):
+            has_local_state = not loop.traits.equal_replicas or any(".own." in name for name in self._tensors)
+            if has_local_state and _COMMON not in header["ranks"]:
                 self._warn_of_missing_ranks(everyone)
         if header["is_exchanging"]:
             warn(

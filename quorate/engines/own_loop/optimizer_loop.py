@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from quorate.core._flat_views import materialize
+from quorate.core._flat_views import FlatView, materialize
 from quorate.core._program_traits import get_traits
 from quorate.core._torch_internals import call_after_backward, count_writes, get_backward_pass_id
 from quorate.core.errors import QuorateError, QuorateWarning
@@ -115,6 +115,7 @@ class OptimizerLoop:
         self._boost = Boost(optimizer)
         self._skipped = 0
         self._has_warned_of_skip = False
+        self._has_warned_of_own_model = False
         self._marks = LocalGradients(self.exchange, lambda: self._sender.note_zeroing())
         self._gradient_hooks: list[RemovableHandle] = []
         self._step_hooks: list[RemovableHandle] = []
@@ -135,6 +136,23 @@ class OptimizerLoop:
     def _get_buffer(self, name: str) -> Tensor:
         buffer: Tensor = attrgetter(name)(self.model)  # TorchScript has no `get_buffer`
         return buffer
+
+    def find_common_values(self) -> list[tuple[Tensor, Tensor]]:
+        """Return the tensors that may differ between workers, each with its last common values; warn if none exist."""
+        common = self.node.state.shared.get(self.traits.common_model)
+        if isinstance(common, Tensor) and not isinstance(common, FlatView):
+            values = self.layout.views(common)
+            return [(get_local(each), values[name]) for name, each in (self.trained | self.find_statistics()).items()]
+        has_averaged = self.traits.resumable_in_loop and self._has_synchronised
+        if self.steps and not (self.traits.equal_replicas or has_averaged or self._has_warned_of_own_model):
+            self._has_warned_of_own_model = True
+            warnings.warn(
+                f"after step {self.steps}, `{self.name or 'this program'}` has no common model, so `loop.common()`"
+                " shows this worker's own; `loop.averaged()` on all processes gives their average",
+                QuorateWarning,
+                stacklevel=2,
+            )
+        return []
 
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that the program does not know."""

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
+from quorate.core.layout import copy_to_buffer
 from quorate.engines.own_loop._outside_state import OPEN_LOOPS, OutsideState, is_statistic
 from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.own_loop.sharding import find_replicas, get_local, is_sharded, reshard
@@ -81,7 +83,7 @@ class ReplicatedModel:
 
     @property
     def shows_average(self) -> bool:
-        """Whether the model temporarily holds the workers' average, within `show_average`."""
+        """Whether the model temporarily holds the workers' average or their last common model."""
         return self._depth > 0
 
     def find_buffers(self) -> dict[str, Tensor]:
@@ -135,20 +137,36 @@ class ReplicatedModel:
     @contextmanager
     def show_average(self, weight: float | None) -> Iterator[None]:
         """Load the workers' average into the model within this context, and restore the local values afterwards."""
+        with self._show(partial(self.average, weight)), self.outside.show_unified(self._undo):
+            try:
+                yield
+            finally:
+                reshard(self.module)
+
+    def show_values(self, values: Sequence[tuple[Tensor, Tensor]]) -> AbstractContextManager[None]:
+        """Return a context in which local parts of the model's tensors have other values; it needs no communication."""
+
+        def load(own_values: list[tuple[Tensor, Tensor]]) -> None:
+            for tensor, value in values:
+                own_values.append((tensor, tensor.to("cpu", copy=True)))
+                copy_to_buffer(tensor, value)
+
+        return self._show(load)
+
+    @contextmanager
+    def _show(self, load: Callable[[list[tuple[Tensor, Tensor]]], None]) -> Iterator[None]:
+        """Undo a function at the end of this context; it must list each tensor that it changes, with its old values."""
         own_values: list[tuple[Tensor, Tensor]] = []
         before = self._own_values
-        outside = ExitStack()
         self._depth += 1
         try:
-            self.average(weight, own_values)
+            load(own_values)
             self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
-            outside.enter_context(self.outside.show_unified(self._undo))
             yield
         finally:
             self._depth -= 1
             self._own_values = before
             reshard(self.module)
-            outside.close()
             for tensor, value in own_values:
                 self._undo(tensor, value)
             if not self._depth:

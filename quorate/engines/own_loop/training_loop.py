@@ -27,7 +27,7 @@ from quorate.engines.own_loop.program_adapter import ProgramState
 from quorate.engines.own_loop.replicas import Replicas
 from quorate.engines.own_loop.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
 from quorate.engines.own_loop.same_batches import FirstBatch
-from quorate.engines.own_loop.sharding import get_local
+from quorate.engines.own_loop.sharding import get_local, reshard
 from quorate.engines.own_loop.wrappers import find_ddp_wrappers, silence_ddp, unwrap_model, unwrap_optimizers
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
@@ -225,6 +225,21 @@ class DistributedLoop(Loop):
         self._model.outside.unify_copy(model, self._share)
 
     @contextmanager
+    def common(self) -> Iterator[None]:
+        """Load the last model that all workers have in common within this context, without any communication.
+
+        Any processes may enter it, and training does not change. The model lacks the steps that have not been averaged
+        yet. All processes can resume from a checkpoint that one writes here, with that process's optimizer.
+        """
+        if self._has_ended or self._model.shows_average:
+            yield
+            return
+        reshard(self._model.module)
+        values = [pair for loop in self._loops for pair in loop.find_common_values()]
+        with self._model.show_values(values), self._checkpoints.save_common():
+            yield
+
+    @contextmanager
     def averaged(self) -> Iterator[None]:
         """Load the average of all workers into the model within this context, for validation or export.
 
@@ -339,7 +354,8 @@ class DistributedLoop(Loop):
         """Run the checks before a gradient exchange; restart the program if new parameters became trainable."""
         if self._model.shows_average:
             raise QuorateError(
-                "the loop has made a step within `loop.averaged()` or `loop.checkpoint()`, which would be undone",
+                "the loop has made a step within `loop.common()`, `loop.averaged()` or `loop.checkpoint()`, which"
+                " would be undone",
                 "train outside these contexts; to keep the average, call `loop.synchronize()`",
             )
         self._buffers.catch_up()

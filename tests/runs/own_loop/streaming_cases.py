@@ -23,7 +23,7 @@ from quorate.programs._auto import choice
 from tests.integrations.launch import flatten, run_cases
 from tests.programs.plain_streaming import round_to_4_bits, train_plainly
 from tests.runs.own_loop.federation import machines, scripts
-from tests.runs.own_loop.guest_program import assert_same, average, create, save, train
+from tests.runs.own_loop.guest_program import OUTER, assert_same, average, create, save, train, train_diloco_by_hand
 
 STREAMING = {"name": "streaming_sgd", "fragments": 3, "overlap": 2}
 
@@ -239,6 +239,102 @@ def case_checkpoints_and_validation_change_nothing_and_resume_exactly(folder):
         with quorate.distributed(model, optimizer, STREAMING, codec="int4"):
             train(model, optimizer, range(4, 10))
         assert_same(model, expected)
+
+
+def case_one_process_validates_and_saves_the_common_model_without_communication(folder):
+    rank = join()
+    programs = [STREAMING, {"name": "diloco", "period": 3}, {"name": "local_sgd", "period": 3, "overlap": 2}]
+    for program in [*programs, "synchronous_sgd"]:
+        expected, optimizer = create(norm=True)
+        with quorate.distributed(expected, optimizer, program):
+            train(expected, optimizer, range(10))
+        model, optimizer = create(norm=True)
+        with warnings.catch_warnings(action="error"), quorate.distributed(model, optimizer, program) as loop:
+            train(model, optimizer, range(7))
+            calls = loop._node.progress[1]
+            if rank == 0:
+                with loop.common():
+                    save(model, optimizer)
+            assert loop._node.progress[1] == calls
+            with loop.common():
+                shown = copy.deepcopy(model)
+                saved = save(model, optimizer, of_rank_zero=True)
+            train(model, optimizer, range(7, 10))
+        assert_same(model, expected)
+        assert torch.equal(flatten(shown), flatten(load_into(create(norm=True)[0], saved[0])))
+        model, optimizer = create(norm=True, seed=1)
+        load_into(model, saved[0])
+        optimizer.load_state_dict(saved[1])
+        with warnings.catch_warnings(action="error"), quorate.distributed(model, optimizer, program) as loop:
+            assert loop.steps == 7 or program == "synchronous_sgd"  # which saves no state
+            assert torch.equal(flatten(model), flatten(shown))
+            train(model, optimizer, range(7, 10))
+        assert_replicated(model)
+
+
+def load_into(model, state):
+    model.load_state_dict(state)
+    return model
+
+
+def case_the_common_model_is_that_of_the_last_round_and_resumes_with_its_outer_momentum(folder):
+    join()
+    settings = {"name": "diloco", "period": 3, "outer_optimizer": OUTER}
+
+    def create_without_state():
+        model, _ = create()
+        return model, torch.optim.SGD(model.parameters(), 0.1)
+
+    model, optimizer = create_without_state()
+    with quorate.distributed(model, optimizer, settings) as loop:
+        train(model, optimizer, range(7))
+        with loop.common():
+            saved = save(model, optimizer, of_rank_zero=True)
+    expected, optimizer = create_without_state()
+    train_diloco_by_hand(expected, optimizer, 6, 3)
+    assert_same(load_into(model, saved[0]), expected, exact=False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer.load_state_dict(saved[1])
+    with quorate.distributed(model, optimizer, settings):
+        train(model, optimizer, range(7, 9))
+    expected, optimizer = create_without_state()
+    optimizer.register_step_pre_hook(lambda *_: optimizer.zero_grad() if next(steps) == 6 else None)  # it is lost
+    steps = itertools.count()
+    train_diloco_by_hand(expected, optimizer, 9, 3)
+    assert_same(model, expected, exact=False)
+
+
+def case_a_program_without_a_common_model_says_so(folder):
+    join()
+    model, optimizer = create()
+    with quorate.distributed(model, optimizer, "local_sgd", period=3) as loop:
+        train(model, optimizer, range(3))
+        with warnings.catch_warnings(action="error"), loop.common():
+            assert_replicated(model)
+        train(model, optimizer, [3])
+        with pytest.warns(UserWarning, match="shows this worker's own"), loop.common():
+            pass
+
+
+def case_auto_resumes_from_its_common_model(folder):
+    rank = join()
+    model, optimizer = create()
+    checkpoints = []
+    with on_slow_link(), quorate.distributed(model, optimizer, "auto") as loop:
+        for step in range(40):
+            with warnings.catch_warnings(action="error"), loop.common():
+                assert torch.allclose(flatten(model), average(flatten(model)), rtol=0, atol=1e-6)
+                if step in (0, 2, 3, 20, 36):
+                    checkpoints.append((step, save(model, optimizer, of_rank_zero=True)))
+            take_step(model, optimizer, rank, step)
+    for first, saved in checkpoints:
+        model, optimizer = create(seed=1)
+        load_into(model, saved[0])
+        optimizer.load_state_dict(saved[1])
+        with on_slow_link(), warnings.catch_warnings(action="error"), quorate.distributed(model, optimizer, "auto"):
+            for step in range(first, 40):
+                take_step(model, optimizer, rank, step)
+        assert_replicated(model)
 
 
 def case_a_with_for_each_epoch_equals_synchronize(folder):

@@ -358,6 +358,10 @@ class FederatedLoop(Loop):
             self._parts.write(own)
         self._follow_model()
 
+    def common(self) -> AbstractContextManager[None]:
+        """Return `averaged`, which needs only this worker's own processes."""
+        return self.averaged()
+
     def checkpoint(self) -> AbstractContextManager[None]:
         """Return `averaged`, since the server keeps the state of the run."""
         return self.averaged()
