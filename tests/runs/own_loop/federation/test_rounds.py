@@ -658,3 +658,13 @@ def test_robust_workers_that_all_leave_early_do_not_wait_for_others(world):
     world.at(0.85, lambda: world.machines[3].cut(0.3))
     with pytest.warns(QuorateWarning, match="has left"):
         world.run(until=10)
+
+
+def test_a_server_that_takes_a_newer_model_keeps_its_stored_outer_momentum(monkeypatch):
+    world = World(monkeypatch, store_every=2)
+    world.start(count_up, 0, program="diloco", count=16, steps=16, period=4, overlap=0, codec="identity")
+    world.at(1.35, lambda: world.crash(0.5))
+    ((columns, _),) = world.run()
+    assert any("the outer optimizer's state is that of step 8" in line for line in world.lines)
+    velocities = [4, 4 + 0.9 * 4, 4 + 0.9 * 7.6, 4 + 0.9 * 7.6]  # the fourth follows from the second again
+    assert float(columns[0]) == pytest.approx(sum(0.7 * (4 + 0.9 * each) for each in velocities))
