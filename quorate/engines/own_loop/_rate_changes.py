@@ -15,7 +15,7 @@ def find_rate_changes(parameters: Collection[Tensor], optimizers: Sequence[torch
     """Return the positions of the parameters whose rate is far from one of those since the previous position."""
     positions = set()
     for key in ("lr", "initial_lr"):  # a scheduler's warm-up may have set all of `lr` to 0
-        rates = {}
+        rates: dict[int, float] = {}
         for group in (each for optimizer in optimizers for each in optimizer.param_groups):
             rates |= dict.fromkeys(map(id, group["params"]), float(group.get(key) or group.get("lr") or 0))
         positions.update(_find_jumps(rates[id(each)] for each in parameters))
