@@ -203,7 +203,8 @@ class LoopCheckpoints:
         if loop in self._gathered:
             return self._gathered[loop]
         if self._saves_common:
-            return loop_state.capture_common(loop, self._everyone.node.size)
+            loaded = None if self._loads is None else self._loads.find_changed(loop)
+            return loop_state._capture_common(loop, self._everyone.node.size, loaded)
         return self._capture_own(loop, with_optimizer)
 
     def _capture_own(self, loop: OptimizerLoop, with_optimizer: bool) -> State:

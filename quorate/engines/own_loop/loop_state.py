@@ -118,11 +118,11 @@ def capture(
     return {"header": json.dumps(header), "tensors": _copy(tensors, is_final)}
 
 
-def capture_common(loop: OptimizerLoop, size: int) -> State:
-    """Return a copy of the state that all processes have in common, without the exchanges in transit."""
+def _capture_common(loop: OptimizerLoop, size: int, loaded: list[str] | None) -> State:
+    """Return a copy of the state that all processes have in common, without the exchanges in transit; see `capture`."""
     shared = {name: each for name, each in loop.node.state.shared.items() if name != "coming"}
     tensors = {name: each for name, each in leaves(shared, "shared.") if each is not loop.flat}
-    header = _make_header(loop, size, {_COMMON: {"tensors": list(tensors), "optimizer": None}})
+    header = _make_header(loop, size, {_COMMON: {"tensors": list(tensors), "optimizer": None, "loaded": loaded}})
     return {"header": json.dumps(header | {"is_exchanging": False}), "tensors": _copy(tensors, lambda _: False)}
 
 

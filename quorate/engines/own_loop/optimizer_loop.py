@@ -137,12 +137,17 @@ class OptimizerLoop:
         buffer: Tensor = attrgetter(name)(self.model)  # TorchScript has no `get_buffer`
         return buffer
 
-    def find_common_values(self) -> list[tuple[Tensor, Tensor]]:
-        """Return the tensors that may differ between workers, each with its last common values; warn if none exist."""
+    def find_common_values(self, loaded: Collection[str]) -> list[tuple[Tensor, Tensor]]:
+        """Return the tensors that may differ between workers, each with its last common values; warn if none exist.
+
+        Args:
+            loaded: The names of the parameters that the script has loaded, which are the next common values.
+        """
         common = self.node.state.shared.get(self.traits.common_model)
         if isinstance(common, Tensor) and not isinstance(common, FlatView):
             values = self.layout.views(common)
-            return [(get_local(each), values[name]) for name, each in (self.trained | self.find_statistics()).items()]
+            tensors = self.trained | self.find_statistics()
+            return [(get_local(each), values[name]) for name, each in tensors.items() if name not in loaded]
         has_averaged = self.traits.resumable_in_loop and self._has_synchronised
         if self.steps and not (self.traits.equal_replicas or has_averaged or self._has_warned_of_own_model):
             self._has_warned_of_own_model = True

@@ -235,7 +235,9 @@ class DistributedLoop(Loop):
             yield
             return
         reshard(self._model.module)
-        values = [pair for loop in self._loops for pair in loop.find_common_values()]
+        values = []
+        for loop in self._loops:
+            values += loop.find_common_values(self._loads.find_changed(loop) or ())
         with self._model.show_values(values), self._checkpoints.save_common():
             yield
 

@@ -304,6 +304,25 @@ def case_the_common_model_is_that_of_the_last_round_and_resumes_with_its_outer_m
     assert_same(model, expected, exact=False)
 
 
+def case_weights_that_all_have_loaded_are_the_common_model(folder):
+    join()
+    loaded, _ = create(seed=1)
+    model, optimizer = create()
+    with quorate.distributed(model, optimizer, STREAMING) as loop:
+        train(model, optimizer, range(4))
+        model.load_state_dict(loaded.state_dict())
+        with loop.common():
+            assert_same(model, loaded)
+            saved = save(model, optimizer, of_rank_zero=True)
+    model, optimizer = create()
+    load_into(model, saved[0])
+    optimizer.load_state_dict(saved[1])
+    optimizer.param_groups[0]["lr"] = 0.0
+    with quorate.distributed(model, optimizer, STREAMING):
+        train(model, optimizer, range(4))
+    assert_same(model, loaded)
+
+
 def case_a_program_without_a_common_model_says_so(folder):
     join()
     model, optimizer = create()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import warnings
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -342,25 +342,45 @@ class FederatedLoop(Loop):
             self._warned.add(text)
             warnings.warn(text, QuorateWarning, stacklevel=2)
 
+    @property
+    def _has_own_model(self) -> bool:
+        return not (self.is_over or self._has_left or self._shows_average)
+
+    def common(self) -> AbstractContextManager[None]:
+        """Return a context with the server's last model, which only the first process of a worker has."""
+        if not self._has_own_model:
+            return nullcontext()
+        if self._worker is None:
+            warnings.warn(
+                "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
+                " here; use `loop.averaged()` on all processes",
+                QuorateWarning,
+                stacklevel=2,
+            )
+        return self._show_servers_model()
+
     @contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Load the server's last model within this context; all processes of this worker must enter it."""
-        if self.is_over or self._has_left or self._shows_average:
-            yield
-            return
+    def _show_servers_model(self) -> Iterator[None]:
         own = self._parts.read()
-        self._load_servers_model()
+        if self._worker is not None:
+            self._parts.write(self._worker.averager.common)
         self._shows_average = True
         try:
             yield
         finally:
             self._shows_average = False
             self._parts.write(own)
-        self._follow_model()
 
-    def common(self) -> AbstractContextManager[None]:
-        """Return `averaged`, which needs only this worker's own processes."""
-        return self.averaged()
+    @contextmanager
+    def averaged(self) -> Iterator[None]:
+        """Load the server's last model within this context; all processes of this worker must enter it."""
+        if not self._has_own_model:
+            yield
+            return
+        with self._show_servers_model():
+            self._follow_model()
+            yield
+        self._follow_model()
 
     def checkpoint(self) -> AbstractContextManager[None]:
         """Return `averaged`, since the server keeps the state of the run."""

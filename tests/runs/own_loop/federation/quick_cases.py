@@ -159,6 +159,9 @@ def case_the_processes_of_a_worker_share_one_invitation_one_weight_and_one_model
                 optimizer.step()
                 with loop.averaged():
                     common = model.weight[0].tolist()
+                if not rank:
+                    with loop.common():
+                        assert model.weight[0].tolist() == common
                 seen.append((loop.steps, common, model.weight[0].tolist(), model.running_mean.item()))
         return seen
 
