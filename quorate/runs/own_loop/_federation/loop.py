@@ -167,6 +167,7 @@ class FederatedLoop(Loop):
             if self._has_new_seeds:
                 note += "; it has new seeds, since another process has used the script's"
             print_event(note)
+        self._print_choice()
         if self.is_over:
             self._warn(
                 "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
@@ -236,15 +237,17 @@ class FederatedLoop(Loop):
         if news != self._news and self._team.loop is not None:
             self._share_news(places)
         self._news = news
-        if self._worker is not None and self._settings.program == "auto":
-            choice = describe_pace(self._state.pace)
-            if before is None or choice != describe_pace(before.pace):
-                print_event(f"step {self._step + 1}: {choice}")
+        if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
+            self._print_choice()
         if self._state.same_batch:
             self._warn(
                 "another process has begun with the same batch, so they may duplicate each other's work; shuffle by a"
                 " sampler that exists before the `with`, or by the global generators within it"
             )
+
+    def _print_choice(self) -> None:
+        if self._worker is not None and self._settings.program == "auto":
+            print_event(f"step {self._step + 1}: {describe_pace(self._state.pace)}")
 
     def _share_news(self, places: Sequence[slice]) -> None:
         own = None
