@@ -136,7 +136,7 @@ def test_a_worker_that_waits_for_the_end_learns_of_a_new_pace(world):
     settings = {"program": "auto", "steps": 300, "workers": 2, "codec": "identity", "copies": 64}
     world.start(count_up, 0, count=286, **settings)
     last = world.start(count_up, 1, count=299, **settings)
-    world.at(29.25, lambda: setattr(world.server._chooser, "choose", lambda *_: Pace(number=9, period=1, fragments=3)))
+    world.at(29.65, lambda: setattr(world.server._chooser, "choose", lambda *_: Pace(number=9, period=1, fragments=3)))
     (first, _), (second, _) = world.run(until=60)
     assert world.rounds[-1].pace.number == 9
     assert last.result[1] == 299
