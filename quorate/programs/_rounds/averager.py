@@ -142,9 +142,12 @@ class ServerAverager:
                 unsent = list(range(self.state.pace.fragments))
             free = self._list_free(unsent)
             if free or not self._has_open_rounds:
+                unsent = [each for each in unsent if each not in free]
                 # A robust aggregator would outvote the few updates of a further round.
-                is_dropped = self._method.is_robust and not self._wants_model
-                unsent = [each for each in unsent if each not in free and not is_dropped]
+                if unsent and self._method.is_robust and not self._wants_model:
+                    text = f"this worker's last steps are left out of {len(unsent)} fragments, whose updates are late"
+                    self._link.log(Problem(text))
+                    unsent = []
                 self._send_update(free, step, has_ended=True, has_more=bool(unsent))
             assert self._last_update is not None
             if not self._last_update.is_done and not self._in_transit and not self._wants_model:

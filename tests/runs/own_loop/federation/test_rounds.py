@@ -668,3 +668,11 @@ def test_a_server_that_takes_a_newer_model_keeps_its_stored_outer_momentum(monke
     assert any("the outer optimizer's state is that of step 8" in line for line in world.lines)
     velocities = [4, 4 + 0.9 * 4, 4 + 0.9 * 7.6, 4 + 0.9 * 7.6]  # the fourth follows from the second again
     assert float(columns[0]) == pytest.approx(sum(0.7 * (4 + 0.9 * each) for each in velocities))
+
+
+def test_a_late_worker_says_that_a_robust_run_leaves_its_last_steps_out(world):
+    settings = {"count": 12, "steps": 12, "workers": 4, "aggregator": "median", **PROGRAMS["local_sgd"]}
+    workers = [world.start(count_up, number, **settings) for number in range(4)]
+    world.at(0.75, lambda: workers[3].cut(0.2))
+    world.run()
+    assert [sum("last steps are left out" in line for line in each.lines) for each in workers] == [0, 0, 0, 1]
