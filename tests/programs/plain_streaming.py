@@ -16,6 +16,15 @@ def round_to_2_bits(change):
     return (blocks.sign() * (blocks.abs() > top / 4) * top / 2).flatten()[: len(change)]
 
 
+def keep_largest_signs(change, group=3):
+    blocks = torch.nn.functional.pad(change, (0, -len(change) % (group * 128))).view(-1, group, 128)
+    sizes, places = blocks.abs().max(1, keepdim=True)
+    is_sent = sizes > sizes.square().sum(2, keepdim=True) / sizes.sum(2, keepdim=True) / 2
+    mean = (sizes * is_sent).sum(2, keepdim=True) / is_sent.sum(2, keepdim=True).clamp(min=1)
+    sent = blocks.gather(1, places).sign() * is_sent * mean
+    return torch.zeros_like(blocks).scatter(1, places, sent).flatten()[: len(change)]
+
+
 def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.clone, weights=None, outer_lr=1.0):
     """Train equal models by `take_step(rank, step)`, and return their final average (d,)."""
     flats = [parameters_to_vector(model.parameters()).detach() for model in models]

@@ -10,7 +10,14 @@ import pytest
 from quorate.core.moved import NAMES, find_new_path
 from tests.released import inventory
 
-ADDED = {"quorate.Loop", "quorate.programs.server_rounds", "quorate.programs.server_rounds.server_rounds"}
+ADDED = {
+    "quorate.exchange.codecs.sparse_sign",
+    "quorate.exchange.codecs.sparse_sign.SparseSign",
+    "quorate.exchange.codecs.sparse_sign.EXAMPLES",
+    "quorate.Loop",
+    "quorate.programs.server_rounds",
+    "quorate.programs.server_rounds.server_rounds",
+}
 """The public modules and names that the next release adds. Empty this set when that release is recorded."""
 
 
