@@ -9,13 +9,13 @@ The choice is limited so that the result stays that of `synchronous_sgd`. The ru
 in every step, or in every fourth if all workers draw from the same data. Regular checks measure how far the workers
 drift apart and how much compression holds back. They allow a longer period and stronger compression one level at a
 time, and revert when a metric gets too large. A user's own loop on a link that can't carry its gradients begins with
-`streaming_sgd`, and is first checked after about 32 steps.
+`streaming_sgd`, with rounds as rare as the link needs, and is first checked after about 32 steps.
 
 The learning rate suits the samples of all workers together. Adaptive optimizers divide by the size of a gradient, which
 is mostly noise, and a single worker's gradient is noisier. While local steps stay stable, their learning rate therefore
 rises, by a factor of up to the square root of the number of workers (Malladi, Lyu, Panigrahi and Arora, "On the SDEs
-and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42.
-With Adam and AdamW, `streaming_sgd` also gets a `lookahead` of one step.
+and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42,
+and `streaming_sgd` has `adaptive_rate` instead. With Adam and AdamW, it also gets a `lookahead` of one step.
 
 `quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
 needs.
@@ -23,6 +23,7 @@ needs.
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from functools import partial
 from typing import Annotated, Any, Literal, cast
 
@@ -64,7 +65,7 @@ async def _model(
     """Return the parameters (d,) after a step: the average of the workers that train."""
     way, parameters = Way.from_state(branch(shared, CHOICE)), leaf(own, "parameters")
     members = way.members(node.size)
-    if way.period == 1:
+    if way.is_synchronous:
         return await node.all_reduce(parameters.clone(), float(node.rank == members[0]))
     if way.left_out:
         rates = Timings.from_state(branch(shared, CHOICE)).rates
@@ -73,7 +74,7 @@ async def _model(
         return mean.to(parameters)
     average = find_ending(partial(local_sgd, batch=batch))
     if way.streams:
-        average = find_ending(partial(streaming_sgd, batch=batch, **way.stream_settings))
+        average = find_ending(partial(streaming_sgd, batch=batch, **asdict(way.stream)))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)
     return averaged
@@ -185,11 +186,11 @@ async def _train(
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)
-    if way.period == 1:
+    if way.is_synchronous:
         await synchronous_sgd(node, training, exchange, **settings)
     elif way.streams:
         node.hands_over = until < chooser.steps
-        await streaming_sgd(node, training, exchange, **way.stream_settings, **settings)
+        await streaming_sgd(node, training, exchange, **asdict(way.stream), **settings)
     else:
         period = partial(every, tau=way.period)
         await local_sgd(node, training, exchange, period=period, overlap=way.overlap, **settings)

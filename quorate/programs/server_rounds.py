@@ -22,11 +22,11 @@ from torch import Tensor
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf, map_tree
+from quorate.exchange.aggregators import is_robust
 from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_model_check, with_plan, with_traits
-from quorate.programs._auto.ways import HEAVY_MOMENTUM
 from quorate.programs._deltas import require_single_message
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._rounds.choice import Chooser
@@ -51,7 +51,7 @@ from quorate.training.outer_optimizers.sgd import Sgd
 from quorate.training.training import Training
 
 _NESTEROV = Momentum()
-_OF_RULES = ("period", "fragments", "overlap", "lookahead", "merge", "keep")
+_OF_RULES = ("period", "fragments", "overlap", "lookahead", "merge", "keep", "interval", "adaptive_rate")
 _Count = Annotated[int, Field(ge=1)]
 
 
@@ -115,6 +115,8 @@ async def server_rounds(
     merge: Literal["blend", "keep_progress"] | None = None,
     keep: Annotated[float, Field(ge=0, le=1)] | None = None,
     weighting: Literal["samples", "equal"] = "samples",
+    interval: _Count | None = None,
+    adaptive_rate: bool | None = None,
 ) -> Tensor:
     """Train for a number of steps of the fastest worker; the optimizer's state stays local.
 
@@ -124,8 +126,8 @@ async def server_rounds(
 
     Args:
         steps: number of steps of the run, at least 1; slow workers make fewer.
-        rule: the program of the workers' loops. Without a codec, "auto" uses `int2`, or `int4` with a robust
-            aggregator; the others then send uncompressed changes.
+        rule: the program of the workers' loops. Without a codec, "auto" uses `int2` or `sparse_sign`, or `int4` with a
+            robust aggregator; the others then send uncompressed changes.
         outer_optimizer: the optimizer that applies the mean change of "diloco".
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
@@ -136,11 +138,15 @@ async def server_rounds(
         merge: that of "diloco"; "keep_progress" if not given.
         keep: that of "diloco", with merge = "blend".
         weighting: "samples": each trained sample counts once; "equal": each worker counts the same.
+        interval: that of "streaming_sgd".
+        adaptive_rate: that of "streaming_sgd".
 
     Returns:
         The server's parameters (d,), bitwise equal on all ranks.
     """
-    given = dict(zip(_OF_RULES, (period, fragments, overlap, lookahead, merge, keep), strict=True))
+    given = dict(
+        zip(_OF_RULES, (period, fragments, overlap, lookahead, merge, keep, interval, adaptive_rate), strict=True)
+    )
     _plan(node.size, steps=steps, rule=rule, exchange=exchange, **given)
     _check_model(training)
     settings = complete_settings(rule, given)
@@ -148,7 +154,8 @@ async def server_rounds(
     model = _FlatModel(leaf(shared, "parameters"), training.layout.buffers)
     if start == steps:
         return model.flat
-    if rule == "auto" and isinstance(exchange.codec, Identity):
+    chooses_codec = rule == "auto" and isinstance(exchange.codec, Identity)
+    if chooses_codec:
         exchange = replace(exchange, codec=build_candidate(choose_streamed_codec(exchange.aggregator)))
     method = Method(
         layout=training.layout.parameters,
@@ -163,7 +170,9 @@ async def server_rounds(
         workers=node.size - 1,
         weighting=weighting,
         is_adaptive=optimizer.adaptive,
-        lookahead=float(optimizer._beta1 >= HEAVY_MOMENTUM),
+        lookahead=settings.get("lookahead", optimizer._tolerance.lookahead),
+        adaptive_rate=optimizer._tolerance.adaptive_rate,
+        may_coarsen=chooses_codec and not is_robust(exchange.aggregator),
         server=node.size - 1,
         size=node.size,
         **{name: settings[name] for name in ("overlap", "merge", "keep") if name in settings},
@@ -189,13 +198,14 @@ async def _train(
     initial = model.read_parts()
     hello = Hello(process=node.rank, checksum=compute_checksum(initial[PARAMETERS]), crc=compute_crc(initial))
     link = NodeLink(node, method.server, hello)
-    described = {"samples": 0}
+    described: dict[str, float] = {"samples": 0}
     worker = PacedWorker(method, link, node.rank, model, initial, lambda: described)
     await worker.begin()
     drawn = committed  # a worker that skips steps does not skip their samples
     while not worker.is_over:
         pace = worker.averager.state.pace
-        factor = pace.boost * pace.stretch * learning_rate(worker.step, method.workers)
+        described["rate"] = learning_rate(worker.step, method.workers)
+        factor = pace.boost * pace.stretch * described["rate"]
         samples = training.batch(node.rank, drawn, batch)
         described["samples"] = samples.size
         loss, gradient = await node.compute(training.gradient, model.flat.clone(), samples, samples=samples.size)
@@ -220,7 +230,7 @@ async def _serve(node: Node, method: Method, model: _FlatModel, start: int, stat
     """Run the server; a run that is continued for more steps begins with its stored state."""
     saved = None
     if start:
-        pace = method.pace or Chooser(method).choose_first(method.workers)
+        pace = method.pace or Chooser(method).choose_first()
         saved = (Record(training=1, version=start, step=start, pace=pace), {**state, "model": model.read_parts()})
     server = Server(method, _Committer(node, model, start), node.now(), training=1, saved=saved)
     await NodeServer(node, server).run()

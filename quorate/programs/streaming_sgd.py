@@ -8,28 +8,34 @@ With averages every few steps, outer momentum makes the training worse. The oppo
 steps are longer, and the average takes only the usual length. Gradients are thus computed ahead of the model, as with
 Nesterov's momentum. That damps the oscillation which Adam's momentum causes in transformers.
 
+The mean of many workers' changes has little noise, and so allows a higher learning rate. `adaptive_rate` raises it as
+far as their changes differ, and lowers it again when they agree or explode, as they do when a model oscillates.
+
 Sources: fragments and few bits from Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv
 2501.18512, 2025; the merge from Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and
-communication decoupled stochastic gradient descent", IJCAI 2019, algorithm 1.
+communication decoupled stochastic gradient descent", IJCAI 2019, algorithm 1; the rate after
+Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
 """
 
 from __future__ import annotations
 
 from functools import partial
-from typing import Literal
+from typing import Annotated, Literal
 
 from torch import Tensor
 
 from quorate.core._flat_views import materialize
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
+from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs._properties import get_independent_block
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer, weights_at
-from quorate.programs._local_steps.all_gather import AllGatherAverager
-from quorate.programs._local_steps.change_buckets import find_stretch, require_suitable_codec
+from quorate.programs._local_steps.change_buckets import require_suitable_codec
+from quorate.programs._local_steps.stream_averager import Stream, StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
@@ -46,24 +52,35 @@ def _plan(
     fragments: int = 4,
     overlap: int = 1,
     lookahead: float = 0.0,
+    interval: int = 1,
+    scatter: bool = False,
     exchange: Exchange | None = None,
     **_: object,
 ) -> Plan:
     """Validate the settings and the exchange, and return a `Plan` in which all ranks train."""
     if fragments < 1:
         raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 4")
-    if not 1 <= overlap <= fragments:
+    if interval < 1:
+        raise RecipeError(f"`interval` is a number of steps, at least 1; got {interval}", "interval = 1")
+    cycle = fragments * interval
+    limit = "`fragments`" if interval == 1 else "`fragments` times `interval`"
+    if not 1 <= overlap <= cycle:
         raise RecipeError(
-            f"`overlap` is a number of steps from 1 to `fragments`, which is {fragments}; got {overlap}", "overlap = 1"
+            f"`overlap` is a number of steps from 1 to {limit}, which is {cycle}; got {overlap}", "overlap = 1"
         )
-    if not 0 <= lookahead <= fragments + overlap:
+    if not 0 <= lookahead <= cycle + overlap:
         raise RecipeError(
-            f"`lookahead` is a number of steps from 0 to `fragments` + `overlap`; got {lookahead}", "lookahead = 1"
+            f"`lookahead` is a number of steps from 0 to {limit} + `overlap`; got {lookahead}", "lookahead = 1"
         )
     if exchange is not None:
         if not is_mean(exchange.aggregator):
             raise RecipeError("`streaming_sgd` takes the mean of the changes", "use `local_sgd` for another aggregator")
         require_suitable_codec(exchange)
+        if scatter and get_independent_block(exchange.codec) is None:
+            raise RecipeError(
+                f"`scatter` cuts messages into shards, which those of {exchange.codec} don't allow",
+                'use the codec "sparse_sign", "int2" or "int4"',
+            )
     return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
 
 
@@ -79,11 +96,13 @@ async def _average(
     overlap: int,
     lookahead: float,
     batch: int | Literal["full"],
+    interval: int,
+    scatter: bool,
+    adaptive_rate: bool,
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters; it includes the changes that are in transit."""
-    stretch = find_stretch(fragments, overlap, lookahead)
-    average = leaf(shared, "average")
-    averager = AllGatherAverager(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
+    stream = Stream(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
+    averager = StreamAverager(node, training, exchange, stream, own, leaf(shared, "average"))
     averager.weights = weights_at(training, shared, batch, node.size)
     await averager.finish(step, ())
     return averager.local
@@ -115,6 +134,9 @@ async def streaming_sgd(
     lookahead: float = 0.0,
     load_balancing: bool = False,
     offload: bool = False,
+    interval: Annotated[int, ADDED] = 1,
+    scatter: Annotated[bool, ADDED] = False,
+    adaptive_rate: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of local steps; the optimizer's state stays local.
 
@@ -124,15 +146,19 @@ async def streaming_sgd(
         steps: number of gradients that each worker computes, at least 1.
         batch: samples per worker and step; "full": all samples of the worker.
         learning_rate: factor of the optimizer's learning rate.
-        fragments: number of parts that are sent in turn, one in each step. Take the fewest that the link carries:
-            each worker sends its part to all others.
-        overlap: steps between the sending of a fragment and its merge, from 1 to `fragments`; a worker waits for a
-            fragment that takes longer.
+        fragments: number of parts that are sent in turn, one in each round. Take the fewest that the link carries.
+        overlap: steps between the sending of a fragment and its merge, from 1 to `fragments` times `interval`; a
+            worker waits for a fragment that takes longer.
         lookahead: steps by which gradients are computed ahead of the model: 1 suits Adam, and 0 an optimizer without
-            momentum. The learning rate is multiplied by 1 + lookahead / (fragments / 2 + overlap), and the mean
-            change is divided by that.
+            momentum. The learning rate is multiplied by 1 + lookahead / (fragments interval / 2 + overlap), and
+            the mean change is divided by that.
         load_balancing: faster workers get more samples of a step, as measured in the run; `batch` is their mean.
         offload: keep the average in host memory, not on the GPU.
+        interval: steps between two rounds.
+        scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
+            sends less than twice its message, where it otherwise sends it to all others.
+        adaptive_rate: multiply the learning rate by up to workers^0.7, as measured in each round; an instability
+            lowers that factor, down to a quarter.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -141,10 +167,8 @@ async def streaming_sgd(
     initial = training.initial()
     start, shared, own = node.restore({"average": initial, "coming": {}}, {"parameters": initial, "optimizer": {}})
     average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
-    stretch = find_stretch(fragments, overlap, lookahead)
-    if training.in_loop:
-        training.stretch = stretch  # type: ignore[attr-defined]
-    averager = AllGatherAverager(node, training, exchange, fragments, leaf(own, "parameters"), average, stretch)
+    stream = Stream(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
+    averager = StreamAverager(node, training, exchange, stream, own, average)
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -163,14 +187,19 @@ async def streaming_sgd(
     for step in range(start, steps):
         done = step + 1
         averager.weights = balancer.weights
-        await worker.begin_round(step % fragments, step)
-        if training.in_loop:  # which may end after any step
+        if step % interval == 0 and (step or interval == 1):  # a slow link is spared the empty first round
+            await worker.begin_round(step // interval % fragments, step)
+        if training.in_loop:  # which may end after any step, and has its own learning rates
             training.offer_average(partial(average_now, step))  # type: ignore[attr-defined]
+            training.stretch = averager.control.stretch  # type: ignore[attr-defined]
+            if adaptive_rate:
+                training.boost = averager.control.boost  # type: ignore[attr-defined]
 
         began = node.now()
-        factor = stretch * learning_rate(step, node.size)
+        factor = averager.control.boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
+        averager.rate = training.lr if training.in_loop else learning_rate(step, node.size)  # type: ignore[attr-defined]
         averager.local, optimizer_state = await node.compute(
             update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )

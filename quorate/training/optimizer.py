@@ -20,6 +20,7 @@ from quorate.core.layout import Layout
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
+from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -181,11 +182,9 @@ class Optimizer:
         return float(self._build_example().param_groups[0]["lr"])
 
     @property
-    def _beta1(self) -> float:
-        """The momentum of Adam or AdamW; 0 for other optimizers."""
-        if not self.adaptive:
-            return 0.0
-        return _get_beta1(self._build_example())
+    def _tolerance(self) -> Tolerance:
+        """What streaming may change about its steps."""
+        return find_tolerance(self._build_example())
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether the optimizer for a model has a `momentum` above 0, also by default; Adam has none."""
@@ -199,13 +198,6 @@ class Optimizer:
     def update(self, layout: Layout) -> Update:
         """Return the `Update` that applies this optimizer to flat parameters with the given layout."""
         return Update(self, layout)
-
-
-def _get_beta1(optimizer: torch.optim.Optimizer) -> float:
-    """Return the least momentum of the groups of Adam or AdamW; 0 for other optimizers."""
-    if not isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW):
-        return 0.0
-    return min(float(group["betas"][0]) for group in optimizer.param_groups)
 
 
 @dataclass(frozen=True)

@@ -26,6 +26,7 @@ from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
+from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer, Update, state_key
 
 _STEPS = "steps"
@@ -82,6 +83,11 @@ class OwnOptimizer(Optimizer):
         if self._updates:
             return self._updates[0].first_lr
         return float(self.build_for_model(nn.Linear(1, 1))[0].param_groups[0]["lr"])
+
+    @property
+    def _tolerance(self) -> Tolerance:
+        """No change, since a user's function may return any optimizers."""
+        return Tolerance()
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether any group of the model's parameters has a `momentum` above 0."""

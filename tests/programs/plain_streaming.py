@@ -25,6 +25,59 @@ def keep_largest_signs(change, group=3):
     return torch.zeros_like(blocks).scatter(1, places, sent).flatten()[: len(change)]
 
 
+def train_with_owners(models, optimizers, take_step, steps, fragments, interval, lookahead, compress, scatter):
+    """Like `train_plainly`, with `adaptive_rate` and the merge `interval` steps later; also return the last factor.
+
+    A fragment must be no more than one block, so that it has one owner.
+    """
+    flats = [parameters_to_vector(model.parameters()).detach() for model in models]
+    for model, flat in zip(models, flats, strict=True):
+        vector_to_parameters(flat, model.parameters())
+    rate = optimizers[0].param_groups[0]["lr"]
+    average = flats[0].clone()
+    residual = torch.zeros_like(average)
+    places = [slice(len(average) * k // fragments, len(average) * (k + 1) // fragments) for k in range(fragments)]
+    age = fragments * interval / 2 + interval
+    agreement, rounds = 1.0, 0
+
+    def find_factors():
+        common = agreement**-0.7
+        return common, (1 + lookahead / age) * min(common, max(1.5, 10 / age**2))
+
+    def send(place):
+        common, local = find_factors()
+        changes = torch.stack([compress(flat[place] - average[place]) for flat in flats])
+        return place, changes, changes.mean(0) * common / local
+
+    def merge(place, changes, mean):
+        if scatter:
+            residual[place] += mean
+            mean = compress(residual[place])
+            residual[place] -= mean
+        average[place] += mean
+        for flat, own in zip(flats, changes, strict=True):
+            flat[place] += mean - own
+
+    in_transit = None
+    for step in range(steps):
+        if step and step % interval == 0:
+            in_transit = send(places[step // interval % fragments])
+        for rank, optimizer in enumerate(optimizers):
+            optimizer.param_groups[0]["lr"] = rate * find_factors()[1]
+            take_step(rank, step)
+        if in_transit and ((step + 1) % interval == 0 or step + 1 == steps):
+            merge(*in_transit)
+            measured = float(torch.nn.functional.normalize(in_transit[1]).mean(0).square().sum())
+            measured = max(measured, 1 / len(models))
+            share = max(1 - 0.95**interval, 1 / (rounds + 2), 0.5 * (measured > (1 + agreement) / 2))
+            agreement += share * (measured - agreement)
+            rounds += 1
+            in_transit = None
+    for place in places:
+        merge(*send(place))
+    return average, find_factors()[0]
+
+
 def train_plainly(models, take_step, steps, fragments, overlap, compress=torch.clone, weights=None, outer_lr=1.0):
     """Train equal models by `take_step(rank, step)`, and return their final average (d,)."""
     flats = [parameters_to_vector(model.parameters()).detach() for model in models]

@@ -204,7 +204,7 @@ def on_digits(partition, size):
 
 @pytest.mark.integration
 def test_on_skewed_data_the_result_is_that_of_synchronous_sgd_and_the_reason_is_given():
-    made, machines, sgd = on_digits(shards, 3), cluster(2e5, 20e-3, [1e-4] * 3), Optimizer("sgd", {"lr": 0.2})
+    made, machines, sgd = on_digits(shards, 3), cluster(2e5, 20e-3, [6e-4] * 3), Optimizer("sgd", {"lr": 0.2})
     seconds, end, ways = run(machines, 64, made=made, optimizer=sgd)
     trace = Trace(3)
     program = partial(synchronous_sgd, training=made, exchange=Exchange(), optimizer=sgd, steps=64, batch=16)

@@ -57,7 +57,7 @@ def test_stragglers_and_crashes_delay_nobody():
     assert sum(not isnan(recorder.losses[2, step]) for step in range(1, 25)) in (6, 7)
 
 
-@pytest.mark.parametrize(("workers", "least", "most"), [(2, 2, 4), (6, 4, 6)])
+@pytest.mark.parametrize(("workers", "least", "most"), [(2, 1, 4), (6, 2, 6)])
 def test_auto_sends_no_more_than_the_servers_link_carries(monkeypatch, workers, least, most):
     periods = []
     monkeypatch.setattr(Steps, "commit", lambda _, rank, step, *rest: rank or periods.append(rest[-1]["period"]))

@@ -8,6 +8,7 @@ import torch
 from torch import nn
 from torch.nn.utils import vector_to_parameters
 
+from quorate import Task
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.trees import nest
@@ -20,13 +21,20 @@ from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.power_sgd import PowerSgd
 from quorate.exchange.codecs.qsgd import Qsgd
+from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same, bound
-from tests.programs.plain_streaming import round_to_2_bits, round_to_4_bits, train_plainly
+from tests.programs.plain_streaming import (
+    keep_largest_signs,
+    round_to_2_bits,
+    round_to_4_bits,
+    train_plainly,
+    train_with_owners,
+)
 from tests.programs.recorders import Memory
 from tests.tiny import classes, mlp, simulate, training
 
@@ -71,6 +79,93 @@ def test_resumes_exactly_with_fragments_in_transit(codec, step):
     ends = simulate(program, 3, recorder=whole)
     assert nest(whole.kept[0, step][0])["coming"]
     assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
+
+
+@pytest.mark.parametrize(("fragments", "interval"), [(1, 1), (2, 1), (2, 3)])
+@pytest.mark.parametrize("scatter", [False, True])
+@pytest.mark.parametrize(("codec", "compress"), [(Int4(), round_to_4_bits), (SparseSign(), keep_largest_signs)])
+def test_adaptive_rate_equals_a_plain_loop(fragments, interval, scatter, codec, compress):
+    made = training(classes(partial(mlp, torch.float64), dtype=torch.float64), 4)
+    models = [mlp(torch.float64) for _ in range(4)]
+    for model in models:
+        vector_to_parameters(made.initial().clone(), model.parameters())
+    optimizers = [torch.optim.Adam(model.parameters(), 0.05) for model in models]
+
+    def take_step(rank, step):
+        x, y = made.train.take(made.batch(rank, step, 5).indices, made.rand)
+        optimizers[rank].zero_grad()
+        nn.functional.cross_entropy(models[rank](x), y).backward()
+        optimizers[rank].step()
+
+    expected, factor = train_with_owners(models, optimizers, take_step, 20, fragments, interval, 1, compress, scatter)
+    assert factor > 1.2
+    settings = {"fragments": fragments, "interval": interval, "overlap": interval, "scatter": scatter}
+    program = bound("streaming_sgd", made, Exchange(codec), steps=20, lookahead=1, adaptive_rate=True, **settings)
+    torch.testing.assert_close(simulate(program, 4)[0], expected, rtol=1e-8, atol=1e-10)
+
+
+def wide():
+    return nn.Sequential(nn.Linear(6, 300), nn.BatchNorm1d(300), nn.Tanh(), nn.Linear(300, 3)).double()
+
+
+@pytest.mark.parametrize("size", [1, 3, 5])
+def test_shards_of_uncompressed_changes_give_the_gathered_mean(size):
+    made = training(classes(wide, dtype=torch.float64), size, unequal=True)
+    gathered, scattered = (
+        simulate(bound("streaming_sgd", made, fragments=3, overlap=2, lookahead=1, scatter=each), size)
+        for each in (False, True)
+    )
+    torch.testing.assert_close(scattered, gathered)
+
+
+@pytest.mark.parametrize("codec", [Int2(), SparseSign()], ids=str)
+def test_the_errors_of_both_hops_leave_with_later_rounds(codec):
+    # One step, and then rounds without progress, which can only make up for the rounding.
+    made = training(classes(lambda: wide()[::3], dtype=torch.float64), 3)
+    settings = {"fragments": 1, "steps": 200, "learning_rate": lambda step, size: float(step == 0)}
+    exact = simulate(bound("streaming_sgd", made, **settings), 3)[0]
+    ends = simulate(bound("streaming_sgd", made, Exchange(codec), scatter=True, **settings), 3)
+    assert all(torch.equal(each, ends[0]) for each in ends)
+    torch.testing.assert_close(ends[0], exact, rtol=0, atol=1e-6)
+
+
+@pytest.mark.parametrize("size", [4, 16])
+def test_a_workers_traffic_does_not_grow_with_the_workers(size):
+    made = training(classes(lambda: nn.Sequential(nn.Linear(6, 6000), nn.Linear(6000, 3)), n=200), size)
+    trace = Trace(size)
+    program = bound("streaming_sgd", made, Exchange(SparseSign()), steps=3, fragments=1, scatter=True)
+    Simulator(size, Cluster(), trace=trace).run(program)
+    bits = 8 * max(trace.sent_bytes) / made.layout.numel / 4  # three rounds, and the last one
+    assert 1.5 < bits < 2.3
+
+
+@pytest.mark.parametrize("scatter", [False, True])
+@pytest.mark.parametrize("step", [3, 4, 7])
+def test_the_rate_and_the_residuals_resume_exactly(scatter, step):
+    whole = Memory()
+    settings = {"fragments": 2, "interval": 2, "overlap": 3, "steps": 12, "scatter": scatter, "adaptive_rate": True}
+    made = training(classes(wide, dtype=torch.float64), 3)
+    program = bound("streaming_sgd", made, Exchange(SparseSign()), **settings)
+    ends = simulate(program, 3, recorder=whole)
+    assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
+
+
+@pytest.mark.parametrize("rate", [0.3, 0.7])  # one machine is stable up to 0.87
+def test_a_rate_near_the_limit_of_stability_is_not_raised_beyond_it(rate):
+    # Least squares with so much noise that the changes are independent until the model oscillates.
+    generator = torch.Generator().manual_seed(0)
+    x = torch.randn(4096, 30, generator=generator)
+    data = (x, torch.randn(4096, 1, generator=generator))
+    made = training(Task(lambda: nn.Linear(30, 1), nn.functional.mse_loss, data, data), 8)
+    settings = {"fragments": 1, "steps": 80, "batch": 256, "optimizer": Optimizer("sgd", {"lr": rate})}
+
+    def find_loss(**more):
+        weights = simulate(bound("streaming_sgd", made, **settings, **more), 8)[0]
+        return float(nn.functional.mse_loss(x @ weights[:30, None] + weights[30], data[1]))
+
+    with pytest.raises(RunError, match="not finite"):
+        find_loss(learning_rate=lambda step, size: 8**0.7)
+    assert find_loss(adaptive_rate=True) < 1.2
 
 
 def test_resuming_on_fewer_workers_loses_none_of_their_progress():
@@ -122,6 +217,9 @@ def test_a_change_that_is_not_finite_is_refused():
         ({"overlap": 0}, "from 1 to `fragments`"),
         ({"fragments": 2, "overlap": 3}, "which is 2; got 3"),
         ({"exchange": Exchange(aggregator=partial(median, f=1))}, "takes the mean"),
+        ({"interval": 0}, "`interval` is a number of steps"),
+        ({"fragments": 2, "interval": 2, "overlap": 5}, "times `interval`, which is 4; got 5"),
+        ({"scatter": True, "exchange": Exchange(ErrorFeedback(TopK(0.1)))}, "cuts messages into shards"),
         ({"exchange": Exchange(PowerSgd())}, "needs a state"),
         ({"exchange": Exchange(ErrorFeedback(TopK(0.1), momentum=0.9))}, "needs a state"),
         ({"exchange": Exchange(ErrorFeedback(TopK(0.1), decay=0.9))}, "needs a state"),

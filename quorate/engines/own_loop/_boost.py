@@ -6,6 +6,8 @@ from typing import Any
 
 import torch
 
+from quorate.training._rate_tolerance import has_decoupled_decay
+
 
 class Boost:
     """Changes an optimizer's settings from `apply` to `undo`."""
@@ -21,7 +23,7 @@ class Boost:
             return
         for group in self._optimizer.param_groups:
             self._replace(group, "lr", group["lr"] * factor * stretch)
-            if group.get("decoupled_weight_decay"):
+            if has_decoupled_decay(self._optimizer, group):
                 self._replace(group, "weight_decay", group["weight_decay"] / factor)
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:

@@ -63,8 +63,9 @@ class ShortenedWrites:
                 self._has_warned = True
                 warnings.warn(
                     f"`{names[differs.tolist().index(True)]}` was changed outside the optimizer after step {step},"
-                    f" which `lookahead` takes for progress and shortens to {1 / self._get_stretch():.0%};"
-                    ' use `load_state_dict` to continue from other weights, or "streaming_sgd" without `lookahead`',
+                    f" which streaming takes for progress and scales to {1 / self._get_stretch():.0%};"
+                    ' use `load_state_dict` to continue from other weights, or "streaming_sgd" without `lookahead`'
+                    " and `adaptive_rate`",
                     QuorateWarning,
                     stacklevel=2,
                 )

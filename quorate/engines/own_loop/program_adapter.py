@@ -22,8 +22,8 @@ from quorate.core.trees import Tree, map_tree
 from quorate.engines.own_loop.sharding import get_local
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
+from quorate.training._rate_tolerance import Tolerance, find_tolerance
 from quorate.training.gradient import Batch
-from quorate.training.optimizer import _get_beta1
 
 UNLIMITED = 1 << 62
 _ADAPTIVE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop)
@@ -287,9 +287,9 @@ class LoopTraining:
         return _is_adaptive(self._optimizer)
 
     @property
-    def _beta1(self) -> float:
-        """The momentum of Adam or AdamW; 0 for other optimizers."""
-        return _get_beta1(self._optimizer)
+    def _tolerance(self) -> Tolerance:
+        """What streaming may change about the optimizer's steps."""
+        return find_tolerance(self._optimizer)
 
     def has_momentum(self, _: Layout) -> bool:
         """Return whether any group of parameters has a `momentum` above 0."""

@@ -26,6 +26,7 @@ from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, val
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
+from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
 from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
 from quorate.engines.processes.packing import (
@@ -127,6 +128,9 @@ class Worker(Node, WaitingWorker, Protocol):
     def connect_group(self, connect: Callable[[], T]) -> T:
         """Call `connect`, which connects a subgroup's process group on its own thread, and return its result."""
 
+    def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
+        """Begin to connect a further gloo group of some ranks, in which this worker has the number `rank`."""
+
     def require_alive(self, ranks: Sequence[int]) -> None:
         """Raise an error if any of the ranks has failed, or its program has ended."""
 
@@ -155,6 +159,7 @@ class Communication:
         self._to_itself: deque[Message] = deque()
         self._gathers = OrderedCompletion()
         self._unawaited = UnawaitedSends()
+        self._hops: TwoHops | None = None
 
     def _process_group(self, device: torch.device) -> Any:
         """Return torch's process group for tensors on a device; None for the default one."""
@@ -445,6 +450,27 @@ class Communication:
             lambda _: self._trace_collective(sum(leaving), self.size - 1),
             self._members,
         )
+
+    def _open_hops(self) -> Callable[..., Work[list[Message]]]:
+        """Begin to connect for `quorate.exchange.collectives._two_hops`, and return its `StartHops`."""
+        if self._hops is None:
+            self._hops = self._worker._connect_hops(tuple(self._members), self.rank)
+        hops = self._hops
+
+        def start(
+            parts: Sequence[Message], combine: Callable[[list[Message]], Message], like: Sequence[Message], lane: int
+        ) -> Work[list[Message]]:
+            size = sum(map(size_in_bytes, parts)) - size_in_bytes(parts[self.rank])
+            size += (self.size - 1) * size_in_bytes(like[self.rank])
+            return self._worker.start_call(
+                "reduce_scatter",
+                partial(hops.start, parts, combine, like),
+                lambda call: call.result(),
+                lambda _: self._trace_collective(size, 2 * (self.size - 1)),
+                self._members,
+            )
+
+        return start
 
     def _awaitable(self, work: Any, device: torch.device) -> Any:
         """Wrap torch's work handle so that `wait` blocks until the call is complete, on GPUs too."""

@@ -30,6 +30,7 @@ from quorate.core.trees import Tree, map_tree
 from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
 from quorate.engines.processes._gloo_interface import choose_interface_beside_nccl
 from quorate.engines.processes._gpu_setup import has_cpu_backend
+from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.communication import Communication
 from quorate.engines.processes.coroutines import Work, drive
 from quorate.engines.processes.groups import GroupBackends, ProcessGroupNode
@@ -94,6 +95,7 @@ class ProcessNode(RealRank, Communication):
         self.timeout = timeout
         self.supports_point_to_point = store is not None
         self._peers: PeerConnections | None = None
+        self._all_hops: list[TwoHops] = []
         self._groups: dict[tuple[int, ...], ProcessGroupNode] = {}
         self.between_gpus = self.device.type == "cuda" and "nccl" in dist.get_backend_config()
         self._init_communication(self, range(self.size))
@@ -112,6 +114,17 @@ class ProcessNode(RealRank, Communication):
             prefix = f"quorate-cpu-backend-{next(_NODES)}"
         store = PrefixStore(prefix, self.store)
         return GroupBackends(tuple(range(self.size)), self.rank, store, self.timeout, "cpu", self.connect_group)
+
+    def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
+        """Begin to connect a further gloo group of some ranks, in which this worker has the number `rank`."""
+        prefix = "two-hops"
+        if self._store is None:
+            prefix = f"quorate-two-hops-{next(_NODES)}"
+        backends = GroupBackends(ranks, rank, PrefixStore(prefix, self.store), self.timeout, "cpu", self.connect_group)
+        # A rank that leaves closes its connections, and reading the heartbeats would fill a slow link.
+        hops = TwoHops(rank, lambda: backends.get_backend(torch.device("cpu"), lambda _: None), backends.close)
+        self._all_hops.append(hops)
+        return hops
 
     def _process_group(self, device: torch.device) -> Any:
         """Return None for the default process group, or a gloo group for CPU tensors that the default one refuses."""
@@ -342,6 +355,8 @@ class ProcessNode(RealRank, Communication):
     def close(self) -> None:
         """Close this rank's connections, and report to the others that its program has ended."""
         self._end_sends()
+        for hops in self._all_hops:
+            hops.close()
         for group in self._groups.values():
             group.close()
         if self._cpu_backends is not None:

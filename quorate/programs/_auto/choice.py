@@ -6,7 +6,7 @@ It chooses the fastest strategy within the limits that protect model quality.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from math import ceil
+from math import ceil, inf
 from statistics import median
 from typing import Self
 
@@ -23,7 +23,7 @@ from quorate.programs._auto.timings import (
     Timings,
     find_slow_links,
     find_slow_machines,
-    forecast_stream,
+    forecast_streams,
     gather_scalar,
     measure_links,
     measure_speeds,
@@ -32,12 +32,10 @@ from quorate.programs._auto.ways import (
     CAUTION,
     COMPRESSION_ERROR,
     FINAL_LOSS,
-    FIRST_FRAGMENTS,
-    HEAVY_MOMENTUM,
+    LOOP_STEPS,
     LOW_RANK,
     NO_REASON,
     PERIODS,
-    STREAMED,
     Way,
 )
 from quorate.programs._load_balancing import LOAD, split_by_speed
@@ -52,7 +50,8 @@ _MARGIN = 1.07  # forecast speed-up that more machines must bring: forecasts omi
 _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than load balancing takes
 _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
-_LOOP_STEPS = 1000  # steps that a user's own loop is assumed to have left, when trials are weighed against savings
+_FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
+_STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
 
@@ -130,8 +129,8 @@ class Chooser:
     optimizer: Optimizer
 
     def find_boost(self, choice: Choice) -> float:
-        """Return the factor of the learning rate under a choice."""
-        if self.boosts and choice.way.period > 1:
+        """Return the factor of the learning rate under a choice, without that of `adaptive_rate`."""
+        if self.boosts and not choice.way.is_synchronous and not choice.way.adaptive_rate:
             return choice.boost()
         return 1.0
 
@@ -171,11 +170,11 @@ class Chooser:
                 0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
             )
             seconds = min(max(_SECONDS, spent / _SHARE), _LONGEST)
-            fewest = max(_FEWEST, done // 4) if way.streams else _FEWEST  # at a check, the link is idle
+            fewest = max(_FEWEST, self._steps_to_stream_check(way, done // 4)) if way.streams else _FEWEST
             speeds_due = done + max(fewest, ceil(seconds / way.seconds)) if way.seconds else self.steps
             node.reset_timer()
         choice = Choice(way, limits, timings, speeds_due)
-        is_new = changes or (self.boosts and way.period > 1 and choice.boost() > before.boost())
+        is_new = changes or (self.find_boost(choice) > 1 and choice.boost() > before.boost())
         until = min(speeds_due, done + self._steps_to_drift_check(choice, drift, is_new))
         return replace(choice, way=replace(way, until=-(-until // way.drift_period) * way.drift_period))
 
@@ -183,19 +182,27 @@ class Chooser:
         """Choose the strategy of a loop's first steps, which tell how long it computes.
 
         If the link can't carry the gradients, even a cautious start would take long. The loop then begins with local
-        steps, which the first check of the drift may end.
+        steps, which the first check of the drift may end. It sends nothing until it knows what the link carries in a
+        step.
         """
         node, training = self.node.worker, self.training
         timings = await measure_links(node, training, Timings((0.0,) * node.size, 0.0))
         choice = replace(first, way=Way(until=_TIMED), timings=timings)
         exchanging = self.exchange.message_bytes(training.initial()) / timings.rate
-        if exchanging <= _AFFORDABLE or forecast_stream(training, self.exchange, timings) is None:
+        streams = forecast_streams(training, self.exchange, timings, self.optimizer)
+        if exchanging <= _AFFORDABLE or not streams:
             return choice
         computing = min(await gather_scalar(node, training, await self.node.time_next_gradient()))
         if exchanging <= computing / 2:
             return choice
-        way = Way(period=FIRST_FRAGMENTS, codec=STREAMED, overlap=_TIMED, until=_TIMED)
-        return replace(choice, way=way, limits=Limits(period=FIRST_FRAGMENTS))
+        way = replace(streams[0].way, period=_FIRST_PERIOD, interval=_FIRST_PERIOD, overlap=1, until=_TIMED)
+        return replace(choice, way=replace(way, lookahead=0.0), limits=Limits(period=_FIRST_PERIOD, cycle=inf))
+
+    def _steps_to_stream_check(self, way: Way, fewest: int) -> int:
+        """Return at least `fewest` steps. A loop is checked rarely, since all workers wait for a check."""
+        if not self.training.as_loop or not way.seconds:
+            return fewest
+        return max(fewest, min(2 * self.node.done, ceil(_STREAMED_SECONDS / way.seconds)))
 
     def _steps_to_drift_check(self, choice: Choice, drift: Drift, is_new: bool) -> int:
         """Return after how many steps the drift is checked: soon after a change, and then less and less often."""
@@ -206,7 +213,7 @@ class Chooser:
             return self.steps
         fewest = _WATCHED * max(way.period, 2 if is_exact else 4)
         if way.streams:  # whose first verdict can end it
-            fewest = max(fewest, _FEWEST)
+            fewest = max(_WATCHED * way.drift_period, _FEWEST, self._steps_to_stream_check(way, 0))
         if is_new or drift.is_unstable:
             return fewest
         if self.training.any_data and drift.is_calm and not is_low_rank and way.reason != CAUTION:
@@ -227,7 +234,7 @@ class Chooser:
         """
         done = self.node.done
         if self.training.as_loop:
-            return longest_period(max(2 * done, _LOOP_STEPS), len(timings.members))
+            return longest_period(max(2 * done, LOOP_STEPS), len(timings.members))
         return min(longest_period(self.steps, len(timings.members)), max(1, self.steps - done))
 
     def _forecaster(self, timings: Timings) -> Forecaster:
@@ -277,7 +284,7 @@ class Chooser:
         else:
             timings = await measure_links(node, training, timings)
         exchange = way.exchange(self.exchange, training.layout)
-        if way.period > 1 or not isinstance(exchange.codec, Identity):
+        if not way.is_synchronous or not isinstance(exchange.codec, Identity):
             return timings
         # Real exchanges can beat the measured rate: they begin in the backward pass, or use shared memory in place.
         seconds = min(await gather_scalar(node, training, self.node.exchange_seconds))
@@ -297,15 +304,17 @@ class Chooser:
     async def _pick_strategy(self, timings: Timings, limits: Limits) -> tuple[Way, Timings]:
         """Return the best strategy within the limits, noting why no faster one is allowed, and the updated timings."""
         forecaster, longest, done = self._forecaster(timings), self._longest_period(timings), self.node.done
+        if self.training.as_loop:  # which leaves no worker out, so its period must be as long as the link needs
+            forecaster.options = replace(forecaster.options, longest_cycle=limits.cycle)
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
-        left = _LOOP_STEPS if self.training.as_loop else self.steps - done
+        left = LOOP_STEPS if self.training.as_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)
         way, timings = forecaster.best(*allowed), forecaster.timings
-        if way.streams and self.optimizer._beta1 >= HEAVY_MOMENTUM:
-            way = replace(way, lookahead=1.0)
         cost = options.cost(way)
         if self._may_leave_out and 0 < timings.alone < _MARGIN * self._best_future_cost(timings, limits):
             way, cost = Way(alone=timings.fastest, seconds=timings.alone, gain=1.0), timings.alone
+        if self.training.as_loop:
+            forecaster.options = replace(options, longest_cycle=inf)
         faster = forecaster.best(longest, len(LOW_RANK))
         if _MARGIN * options.cost(faster) < cost:
             reason, evidence = limits.reason(faster)

@@ -206,6 +206,7 @@ class Limits:
         growth: the growth of the gradients at the last check; 1 if the period was shortened for it.
         period_hold: the step before which the period does not grow, after it has been too long.
         compression_hold: the step before which compression does not increase, after it has been too strong.
+        cycle: the longest period of streaming that the workers' data allow; it may exceed all of `PERIODS`.
     """
 
     period: int = 1
@@ -217,6 +218,7 @@ class Limits:
     growth: float = 1.0
     period_hold: int = 0
     compression_hold: int = 0
+    cycle: float = 0.0
 
     def state(self) -> Tensor:
         """Return the limits as a float64 tensor, to be committed."""
@@ -225,12 +227,13 @@ class Limits:
     @classmethod
     def from_state(cls, state: Tensor) -> Self:
         """Restore the limits from the tensor that `state` returned."""
-        period, compression, boost, reason, evidence, lag, growth, *holds = state.tolist()
-        return cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, holds))
+        period, compression, boost, reason, evidence, lag, growth, *rest = state.tolist()
+        limits = cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, rest[:2]))
+        return replace(limits, cycle=rest[2]) if len(rest) > 2 else limits
 
     def reason(self, faster: Way) -> tuple[int, float]:
         """Return the reason code for why a faster strategy is not allowed, and the measured value behind it."""
-        if faster.period > self.period:
+        if faster.period > self.period or (faster.streams and self.period == 1):
             return self.period_reason, self.period_evidence
         return (COMPRESSION_ERROR, self.lag) if self.lag else (CAUTION, 0.0)
 
@@ -259,7 +262,7 @@ class Limits:
     def _adapt_period(self, drift: Drift, way: Way, done: int, mixed: bool) -> Limits:
         """Return limits whose period and boost are adapted to the measured gradient growth and systematic drift."""
         share = 0.0 if mixed else drift.systematic
-        if way.period > 1 and drift.is_unstable and (share is None or share <= _MAX_SYSTEMATIC * (1 - share)):
+        if not way.is_synchronous and drift.is_unstable and (share is None or share <= _MAX_SYSTEMATIC * (1 - share)):
             shorter, boost = _round_down_to_period(way.period / 2), max(1.0, self.boost / _BOOST)
             # The growth in the longer period is no evidence against the shorter one.
             limits = replace(self, period=shorter, boost=boost, growth=1.0, period_hold=3 * done)
@@ -267,11 +270,12 @@ class Limits:
         if share is None:
             return self
         # Systematic drift over drift by noise is share / (1 - share), and grows in proportion to the period.
-        by_data = _round_down_to_period(way.drift_period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9))
+        cycle = way.drift_period * _MAX_SYSTEMATIC * (1 - share) / max(share, 1e-9)
+        by_data = _round_down_to_period(cycle)
         may_grow = drift.is_calm and done >= self.period_hold
         longest = max(self.period, _round_down_to_period(max(PERIODS[1], 2 * way.period))) if may_grow else self.period
-        limits = replace(self, period=min(by_data, longest))
-        if by_data < way.period:
+        limits = replace(self, period=min(by_data, longest), cycle=cycle if may_grow else min(cycle, self.cycle))
+        if cycle < (max(way.period, PERIODS[1]) if way.streams else way.period):
             limits = replace(limits, period_hold=3 * done)
         if by_data <= longest:
             return replace(limits, period_reason=DIFFERENT_DATA, period_evidence=share) if share else limits
@@ -279,7 +283,7 @@ class Limits:
             return replace(limits, period_reason=UNSTABLE_STEPS, period_evidence=drift.growth)
         if not may_grow:
             return limits
-        boost = min(self.boost * _BOOST, _MAX_BOOST) if way.period > 1 else self.boost
+        boost = min(self.boost * _BOOST, _MAX_BOOST) if not way.is_synchronous else self.boost
         return replace(limits, boost=boost, period_reason=CAUTION, period_evidence=0.0)
 
     def _adapt_compression(self, drift: Drift, way: Way, done: int) -> Limits:

@@ -17,8 +17,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import DriftMonitor
 from quorate.programs._auto.ways import CHOICE, LOW_RANK, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, weights_at
-from quorate.programs._local_steps.all_gather import AllGatherAverager
-from quorate.programs._local_steps.change_buckets import find_stretch
+from quorate.programs._local_steps.stream_averager import OWN_STATE, StreamAverager
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer
@@ -26,7 +25,7 @@ from quorate.training.training import Training
 
 _GROUP = "group"  # in a worker's own state: what only the workers that train have in common
 _TICK = 1 << 19  # tag of the messages that tell a waiting rank 0 how far the training is
-_ROUNDING = ("bf16", "int8", "int4", STREAMED)  # codecs that `auto` chooses where the links are too slow for float32
+_ROUNDING = ("bf16", "int8", "int4", *STREAMED)  # codecs that `auto` chooses where the links are too slow for float32
 # Running means in the state of torch's optimizers. Other entries may be copies of parameters, which must be exact.
 _MOMENTS = frozenset({"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer"})
 
@@ -175,7 +174,7 @@ class HandoverNode:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
             return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
-        if donate and self._training.as_loop and self._way.period == 1:
+        if donate and self._training.as_loop and self._way.is_synchronous:
             self.exchange_seconds = min(self.exchange_seconds, self.worker.now() - self._gradient_time)
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
             self.monitor.add_aggregate(args[1], self.weight)
@@ -196,7 +195,7 @@ class HandoverNode:
         found = []
         for given, before in ((shared, self.shared), (own, self.own)):
             found.append({name: held.get(name, value) for name, value in given.items()})
-            found[-1] |= {name: before[name] for name in (LOAD, "sent") if name in before}  # in no initial state
+            found[-1] |= {name: before[name] for name in (LOAD, *OWN_STATE) if name in before}  # in no initial state
         return self.done, found[0], found[1]
 
     def commit(
@@ -314,7 +313,12 @@ class HandoverNode:
             await self._end_stream()
         if self.done and not before.uses_all and not set(way.members(size)) <= set(before.members(size)):
             await self._share_state()
-        elif before.period > 1 and way.period == 1 and way.alone < 0 and self.worker.rank in before.members(size):
+        elif (
+            not before.is_synchronous
+            and way.is_synchronous
+            and way.alone < 0
+            and self.worker.rank in before.members(size)
+        ):
             await self._average_optimizer(self._group, self.weight, rounds_moments=before.codec in _ROUNDING)
         self._reset_exchange()
 
@@ -323,8 +327,7 @@ class HandoverNode:
         training, way = self._training, self._way
         exchange = way.exchange(Exchange(), training.layout)
         average = leaf(self.shared, "average")
-        stretch = find_stretch(**way.stream_settings)
-        averager = AllGatherAverager(self.worker, training, exchange, way.period, self.parameters, average, stretch)
+        averager = StreamAverager(self.worker, training, exchange, way.stream, self.own, average)
         group: Any = GroupTraining(training, way.members(self.worker.size), self._total)
         averager.weights = weights_at(group, self.shared, "full", self.worker.size)
         await averager.finish(self.done, ())
@@ -344,7 +347,7 @@ class HandoverNode:
     async def _share_state(self) -> None:
         """Give all workers the mean parameters and optimizer state of those who have trained."""
         way = self._way
-        weight = self.weight if way.period > 1 else float(self.worker.rank == way.members(self.worker.size)[0])
+        weight = self.weight if not way.is_synchronous else float(self.worker.rank == way.members(self.worker.size)[0])
         self.own["parameters"] = await self._average_parameters(weight)
         await self._average_optimizer(self.worker, weight)
 
@@ -378,7 +381,7 @@ class HandoverNode:
 
     def _reset_exchange(self) -> None:
         """Drop the state of the last codec and period; all workers that train next have the same parameters."""
-        for name in ("exchange", "period", "coming", "sent"):
+        for name in ("exchange", "period", "coming", *OWN_STATE):
             self.shared.pop(name, None)
             self.own.pop(name, None)
         self.shared["average"] = self.parameters

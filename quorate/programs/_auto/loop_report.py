@@ -88,6 +88,8 @@ class LoopReport:
             f"steps {self._first_step + 1} to {done}: measured {steps / seconds:.3g} steps a second;"
             f" rank 0 spent {share:.0%} of the time on communication and waiting"
         )
+        if self._way is not None and self._way.adaptive_rate:
+            text += f"; the learning rate is now {self._training.boost:.1f} times yours"
         if share > 1 - 1 / self._node.size and 0 < alone < seconds / steps:
             text += "; one process that reads all data would be faster"
         self._print(text)

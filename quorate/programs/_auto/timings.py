@@ -17,15 +17,17 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import read_slice
-from quorate.core.node import Node
+from quorate.core.messages import Message
+from quorate.core.node import MAX_FULL_MESH, Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
+from quorate.exchange.collectives._halves import _native_all_to_all, all_to_all
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
+from quorate.programs._auto.ways import GIVEN, SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
 from quorate.programs._local_steps.change_buckets import can_stream
 from quorate.programs._transfer import Transfer, make_buckets
@@ -41,7 +43,10 @@ _NOTICEABLE = 0.01  # seconds that a message must add to the latency, so that th
 _LONG, _LONG_IN_LATENCIES = 0.5, 50
 _TRIAL_SHARE = 0.25  # of the time that an exchange may save, which its trial may take
 _ONE_PASS = 1e-9  # seconds per entry that a codec needs at least
-_STREAM_CALLS = 5e-4  # seconds per step
+_WITHOUT_KERNELS = 4  # times the coding time of `int2`, which the other codecs of `streaming_sgd` need
+_STREAM_CALLS = 5e-4  # seconds per round and peer
+_DISTANT = 0.01  # seconds of a small all-to-all from which on a ring takes long to measure
+_FIRST_PROBE = 1 << 10  # bytes for each peer
 _STEADY = 4  # latencies that a transfer must take in a loop, so that TCP's slow start does not decide its time
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
@@ -151,9 +156,10 @@ class Forecaster:
         if optimizer is not None:
             self.options = replace(
                 self.options,
-                stream=forecast_stream(training, exchange, timings, on_gpus),
+                streams=forecast_streams(training, exchange, timings, optimizer, on_gpus),
                 is_adaptive=optimizer.adaptive,
                 has_momentum=optimizer.has_momentum(training.layout),
+                keeps_loss=not training.as_loop,
             )
 
     def _exchange_seconds(self, untimed: Sequence[float]) -> list[float]:
@@ -221,22 +227,34 @@ class Forecaster:
         return max(await gather_scalar(node, training, min(taken[1:] or taken)))
 
 
-def forecast_stream(
-    training: Training, exchange: Exchange, timings: Timings, on_gpus: bool = False
-) -> StreamSeconds | None:
-    """Return the times of `streaming_sgd`; None if the recipe's own exchange, the model or idle workers rule it out."""
+def forecast_streams(
+    training: Training, exchange: Exchange, timings: Timings, optimizer: Optimizer, on_gpus: bool = False
+) -> list[StreamSeconds]:
+    """Return the times of `streaming_sgd`; [] if the recipe's own exchange, the model or idle workers rule it out."""
     like = training.initial()
     is_default = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
     if not is_default or exchange.collective is not backend or exchange.adversary is not None:
-        return None
+        return []
     if timings.left_out or like.is_complex() or not can_stream(like):
-        return None
+        return []
     size = len(timings.rates)
-    # A worker receives n - 1 messages, where the all-reduce that was measured moves 2 (n - 1) / n times its size.
-    transfer = Way(codec=STREAMED).exchange(exchange, training.layout).message_bytes(like) / timings.rate * size / 2
-    coding = 0.0 if on_gpus else _ONE_PASS * len(like) * (1 + size / 4)
+    hops = 2 if size > 2 else 1
     # The messages go directly, where the all-reduce passes through all workers.
-    return StreamSeconds(timings.latency / max(1, size - 1), transfer, coding, _STREAM_CALLS)
+    latency = hops * timings.latency / max(1, size - 1)
+    # A recipe's learning rate suits the samples of all workers, and so has no room to rise further.
+    adaptive_rate = training.as_loop and optimizer._tolerance.adaptive_rate
+    lookahead = optimizer._tolerance.lookahead if adaptive_rate or optimizer.adaptive else 0.0
+    first = Way(collective=SCATTERED if hops == 2 else GIVEN, lookahead=lookahead, adaptive_rate=adaptive_rate)
+    streams = []
+    for codec in STREAMED:
+        way = replace(first, codec=codec)
+        # Either route moves as many bytes as an all-reduce of one message.
+        transfer = way.exchange(exchange, training.layout).message_bytes(like) / timings.rate
+        coding = 0.0 if on_gpus else 1.5 * hops * _ONE_PASS * len(like)
+        if codec != "int2":
+            coding *= _WITHOUT_KERNELS
+        streams.append(StreamSeconds(way, latency, transfer, coding, _STREAM_CALLS * (size - 1)))
+    return streams
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:
@@ -247,7 +265,16 @@ async def gather_scalar(node: Node, training: Training, number: float) -> list[f
 async def _gather_rows(node: Node, training: Training, numbers: Sequence[float]) -> list[list[float]]:
     """All-gather a list of numbers from each worker, and return the lists by rank."""
     mine = torch.tensor(numbers, dtype=torch.float64, device=training.initial().device)
+    if training.as_loop and node.size <= MAX_FULL_MESH:  # a ring would take one latency for each worker
+        return [each.tolist() for (each,) in await _send_to_all(node, (mine,))]
     return [each.tolist() for (each,) in await node.all_gather((mine,))]
+
+
+async def _send_to_all(node: Node, message: Message) -> list[Message]:
+    """Send a message directly to all workers, and return theirs by rank."""
+    messages = [message] * node.size
+    at_once = _native_all_to_all(node)
+    return await (all_to_all(node, messages) if at_once is None else at_once(messages, messages))
 
 
 async def measure_speeds(
@@ -292,11 +319,43 @@ async def measure_links(node: Node, training: Training, timings: Timings) -> Tim
     """Measure all-reduce latency and bandwidth among the workers that train, and return the updated timings."""
     found = [0.0, 0.0]
     if node.rank in timings.members:
-        found = await _time_all_reduces(node.among(timings.members), training)
+        group = node.among(timings.members)
+        found = await _probe_distant_links(group, training) or await _time_all_reduces(group, training)
     if timings.left_out:
         found = (await _gather_rows(node, training, found))[timings.members[0]]
     latency, per_byte = found
     return replace(timings, latency=latency, rate=1 / per_byte if per_byte else inf, timed=())
+
+
+async def _probe_distant_links(node: Node, training: Training) -> list[float]:
+    """Return the result of `_time_all_reduces` from a few direct messages; [] if those all-reduces are quick anyway.
+
+    The worker that starts a probe last waits for nobody, so the shortest time counts.
+    """
+    if not training.as_loop or not 2 < node.size <= MAX_FULL_MESH:
+        return []
+    device = training.initial().device
+
+    async def probe(size: int, last: float) -> tuple[float, float]:
+        """Send `size` bytes to each worker; return the seconds of this probe, and all workers' of the one before."""
+        message = (torch.tensor([last], dtype=torch.float64, device=device), torch.zeros(size // 4, device=device))
+        began = node.now()
+        received = await _send_to_all(node, message)
+        return node.now() - began, min(float(each[0]) for each in received)
+
+    taken, _ = await probe(0, 0.0)
+    size = _FIRST_PROBE
+    taken, latency = await probe(size, taken)
+    if latency < _DISTANT:
+        return []
+    while True:
+        empty, taken = await probe(0, taken)
+        if taken >= max(_STEADY * _DISTANT + 2 * latency, _QUICK) or size >= 4 * _MOST_IN_LOOP // node.size:
+            # A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each.
+            return [latency * (node.size - 1), 2 * max(0.0, taken - latency) / size / node.size]
+        size *= 4
+        taken, empty = await probe(size, empty)
+        latency = min(latency, empty)
 
 
 async def _time_all_reduces(node: Node, training: Training) -> list[float]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import ceil, inf
-from typing import Any, Final, NamedTuple, Self
+from math import ceil, floor, inf
+from typing import Final, NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -19,6 +19,7 @@ from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.stream_averager import Stream
 
 CHOICE: Final = "choice"
 """The key of the committed state that holds the current strategy."""
@@ -27,32 +28,35 @@ GIVEN = ""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
-STREAMED = "int2"
-"""The codec of `streaming_sgd`, which no other strategy has."""
+STREAMED = {"int2": 1.0, "sparse_sign": 1.25, "sparse_sign 15": 2.5}
+"""The codecs of `streaming_sgd`, which no other strategy has, each with the factor by which its error ages a change."""
 SCATTERED = "reduce_scatter"
-"""The sparse collective that sums quantised gradients of more than two workers."""
-_FRAGMENTS = (3, 4, 6, 8, 12, 16, 24, 32)  # two take more CPU time than their slightly better loss is worth
-_MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", STREAMED), 1.0)
-_MORE_STEPS["int4"] = 1.03
+"""The collective that sums quantised gradients or streamed changes of more than two workers."""
+_FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
+_FEWEST_UNWATCHED = 3  # with fewer fragments, workers may oscillate at a rate that one machine bears
+_MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", "int2"), 1.0)
+_MORE_STEPS |= {"int4": 1.03, "sparse_sign": 1.04, "sparse_sign 15": 1.04}
 _MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
 _LOCAL = 1.05  # more steps that local steps need with the shortest period
 # The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
 _HALF_AGE = 20.0
 _HALF_AGE_ADAPTIVE = 8.0
+_HALF_AGE_WITH_RATE = 12.0  # beyond `_FRESH`, with `adaptive_rate`
+_FRESH = 1.5  # the age of one fragment that is merged after one step
+_DRIFT = 1e-3  # further steps for each step of age, so that no cycle is longer than it needs to be
+LOOP_STEPS = 1000
+"""The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
 _NOTICEABLE = 1.25  # times the steps, from which on a run of a given length ends with a clearly worse model
 _WORTH_LOSS = 3.0  # times as fast to the same loss, which a strategy must be to justify that
 _LOW_RANK_ADAPTIVE = 1.4  # more steps that Adam needs with low-rank gradients, compared with SGD
 RESERVE = 1.15
 """The factor of a fragment's transfer time that is planned for, since steps and transfers vary."""
-FIRST_FRAGMENTS = 16
-"""The number of fragments with which a loop begins on a slow or unknown link."""
-HEAVY_MOMENTUM = 0.85
-"""The momentum of Adam from which on a lookahead of one step damps it, and does not overshoot."""
 # Checkpoints hold positions in these two tuples, so new names are appended.
-_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", "int4", STREAMED)
+_CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", "int4", *STREAMED)
 _COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling", SCATTERED)
 _SUMMED = (DENSE, "bf16", *LOW_RANK)  # codecs whose messages a collective sums
 _CLEARLY = 0.95  # a way that loses more information must cost less than this times the best one so far
+_CLEARLY_STREAMED = 0.88  # the same for streaming in place of exact steps, whose result does not rest on a forecast
 _REASONS = (
     "",
     "a cautious start, until drift and compression error have been measured",
@@ -85,14 +89,28 @@ def count_stale_steps(age: float, workers: int, is_adaptive: bool) -> float:
     return float(workers ** (age / (age + half_age)))
 
 
+def count_streamed_steps(age: float, workers: int, is_adaptive: bool, adaptive_rate: bool) -> float:
+    """Return the forecast streamed steps that make the progress of one synchronous step at the same learning rate.
+
+    Args:
+        is_adaptive: whether the optimizer is like Adam.
+        adaptive_rate: that of `streaming_sgd`.
+    """
+    steps = count_stale_steps(age, workers, is_adaptive)
+    if adaptive_rate:
+        stale = max(0.0, age - _FRESH)
+        steps = workers ** (stale / (stale + _HALF_AGE_WITH_RATE))
+    return steps * (1 + _DRIFT * age)
+
+
 @dataclass(frozen=True)
 class Way:
     """A training strategy: which workers train, how often they synchronise, and with which codec and collective.
 
     Args:
         alone: the rank that trains alone; -1 if several workers train.
-        period: steps between two synchronisations: with 1, workers average gradients, otherwise parameters. With the
-            codec `STREAMED`, it is the number of fragments.
+        period: steps between two synchronisations: with 1, workers average gradients, otherwise parameters. With a
+            codec of `STREAMED`, it is the number of steps between two rounds of one fragment.
         codec: the name of the codec.
         collective: the name of the collective that sums its messages.
         until: the step after which the strategy is reconsidered.
@@ -102,7 +120,7 @@ class Way:
         left_out: the ranks that wait while several others train.
         reason: why a faster strategy is not used, such as `DIFFERENT_DATA`.
         evidence: the measured value behind the reason.
-        lookahead: that of `streaming_sgd`.
+        lookahead: that of `streaming_sgd`, as are `interval` and `adaptive_rate`.
     """
 
     alone: int = -1
@@ -117,6 +135,8 @@ class Way:
     reason: int = NO_REASON
     evidence: float = 0.0
     lookahead: float = 0.0
+    interval: int = 1
+    adaptive_rate: bool = False
 
     def members(self, size: int) -> list[int]:
         """Return the ranks that train, in a run of `size` workers."""
@@ -130,26 +150,38 @@ class Way:
     @property
     def streams(self) -> bool:
         """Whether the program is `streaming_sgd`."""
-        return self.period > 1 and self.codec in (STREAMED, "int4")  # checkpoints may have the latter
+        return self.codec in STREAMED or (self.period > 1 and self.codec == "int4")  # checkpoints may have the latter
 
     @property
-    def stream_settings(self) -> dict[str, Any]:
+    def is_synchronous(self) -> bool:
+        """Whether the workers average their gradients, and so have equal parameters."""
+        return self.period == 1 and not self.streams
+
+    @property
+    def stream(self) -> Stream:
         """The settings of `streaming_sgd`."""
-        return {"fragments": self.period, "overlap": self.overlap, "lookahead": self.lookahead}
+        fragments = self.period // self.interval
+        scatter = self.collective == SCATTERED
+        return Stream(fragments, self.interval, self.overlap, self.lookahead, scatter, self.adaptive_rate)
 
     @property
     def is_exact(self) -> bool:
         """Whether a step makes the progress of `synchronous_sgd` without compression."""
-        return self.period == 1 and self.codec not in LOW_RANK
+        return self.is_synchronous and self.codec not in LOW_RANK
 
     @property
     def drift_period(self) -> int:
         """The steps over which drift is summed; fewer than 4 would give a noisy verdict on local steps."""
-        return max(self.period, PERIODS[1]) if self.streams else self.period
+        if not self.streams:
+            return self.period
+        steps = min(max(self.period, PERIODS[1]), PERIODS[-1])
+        return ceil(steps / self.interval) * self.interval  # so that no check waits for a round
 
     def exchange(self, given: Exchange, layout: Layout) -> Exchange:
         """Return a copy of the given exchange with this strategy's codec and collective."""
         codec = build_candidate(self.codec) if self.codec else given.codec
+        if self.streams:
+            return replace(given, codec=codec).laid_out(layout)
         if self.collective == SCATTERED:
             scattered = registry.find("sparse_collective", SCATTERED)
             return replace(given, codec=codec, sparse_collective=scattered).laid_out(layout)
@@ -158,7 +190,17 @@ class Way:
 
     def is_equivalent_to(self, other: Way) -> bool:
         """Return whether two strategies differ only in their forecasts and reasons."""
-        names = ("alone", "period", "codec", "collective", "overlap", "left_out", "lookahead")
+        names = (
+            "alone",
+            "period",
+            "codec",
+            "collective",
+            "overlap",
+            "left_out",
+            "lookahead",
+            "interval",
+            "adaptive_rate",
+        )
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
     def should_report_after(self, other: Way) -> bool:
@@ -175,10 +217,11 @@ class Way:
     def state(self) -> Mapping[str, Tensor]:
         """Return the strategy and its forecast as tensors, to be committed."""
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
+        of_stream = [self.lookahead, self.interval, self.adaptive_rate]
         return {
             "way": torch.tensor([self.alone, self.period, *parts, self.until, self.overlap, *self.left_out]),
             "forecast": torch.tensor(
-                [self.seconds, self.gain, self.reason, self.evidence, self.lookahead], dtype=torch.float64
+                [self.seconds, self.gain, self.reason, self.evidence, *of_stream], dtype=torch.float64
             ),
         }
 
@@ -186,9 +229,10 @@ class Way:
     def from_state(cls, state: Tree) -> Self:
         """Restore a strategy from committed state, with defaults for values that earlier versions did not store."""
         alone, period, codec, collective, until, *rest = leaf(state, "way").tolist()
-        seconds, gain, reason, evidence, ahead = [*leaf(state, "forecast").tolist(), 0.0, 0.0, 0.0][:5]
+        seconds, gain, reason, evidence, ahead, interval, adapts = [*leaf(state, "forecast").tolist(), *[0.0] * 5][:7]
         names, overlap = (_CODECS[codec], _COLLECTIVES[collective]), rest[0] if rest else 0
-        return cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence, ahead)
+        way = cls(alone, period, *names, until, seconds, gain, overlap, tuple(rest[1:]), int(reason), evidence, ahead)
+        return replace(way, interval=int(interval) or 1, adaptive_rate=bool(adapts))
 
     def __str__(self) -> str:
         """Describe the training strategy in words, with the reason for choosing it."""
@@ -198,17 +242,29 @@ class Way:
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
         overlap = "with overlap" if self.overlap else ""
         if self.streams:
-            program = f"streaming_sgd, {self.period} fragments"
+            program = describe_stream(self.stream.fragments, self.interval)
             overlap = f"overlap {self.overlap}"
             if self.lookahead:
                 overlap += f", lookahead {self.lookahead:g}"
-        codec = "" if self.codec == DENSE else self.codec.replace(" ", " of rank ")
+            if self.adaptive_rate:
+                overlap += ", adaptive rate"
+        codec = (
+            "" if self.codec == DENSE else self.codec.replace(" ", " in groups of " if self.streams else " of rank ")
+        )
         collective = "" if self.collective == "backend" else self.collective
         if self.seconds and not reason:
             reason = ": the fastest way on these machines, by forecast"
         ranks = "ranks" if len(self.left_out) > 1 else "rank"
         without = f"without {ranks} {format_ranks(self.left_out)} (the others read all data)" if self.left_out else ""
         return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + reason
+
+
+def describe_stream(fragments: int, interval: int) -> str:
+    """Return the rounds of `streaming_sgd` in words."""
+    text = f"streaming_sgd, {fragments} fragment{'s' * (fragments > 1)}"
+    if interval > 1:
+        text += f", a round every {interval} steps"
+    return text
 
 
 def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
@@ -235,19 +291,21 @@ def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]
 
 
 class StreamSeconds(NamedTuple):
-    """The forecast times of `streaming_sgd`.
+    """The forecast times of `streaming_sgd` with one codec.
 
     Args:
-        latency: of a message.
+        way: the settings that do not depend on the number of fragments.
+        latency: of a round that carries nothing.
         transfer: of all fragments, without the latency.
         coding: of all fragments.
-        per_step: of the calls in each step.
+        per_round: of the calls in each round.
     """
 
+    way: Way
     latency: float
     transfer: float
     coding: float
-    per_step: float
+    per_round: float
 
 
 @dataclass(frozen=True)
@@ -260,10 +318,12 @@ class Options:
         alone: seconds of a step that the fastest worker computes alone; 0 if they are not known.
         travelling: the seconds of each strategy's exchange that can overlap with computation; () without overlap.
         mixed: whether all workers draw from the same data.
-        stream: the times of `streaming_sgd`; None if it can't be used.
+        streams: the times of `streaming_sgd` with each codec; () if it can't be used.
         is_adaptive: whether the optimizer is like Adam.
         has_momentum: whether the optimizer has a `momentum`, with which late averages cause oscillation.
         workers: the number of workers that train.
+        longest_cycle: the longest period of `streaming_sgd`, if it may exceed that of other local steps.
+        keeps_loss: whether a strategy that needs clearly more steps must be far faster, as the steps are fixed.
     """
 
     ways: Sequence[Way]
@@ -271,13 +331,20 @@ class Options:
     alone: float
     travelling: Sequence[float] = ()
     mixed: bool = False
-    stream: StreamSeconds | None = None
+    streams: Sequence[StreamSeconds] = ()
     is_adaptive: bool = False
     has_momentum: bool = False
     workers: int = 2
+    longest_cycle: float = 0.0
+    keeps_loss: bool = True
 
     def count_steps(self, way: Way) -> float:
         """Return the forecast steps that a strategy needs to make the progress of one synchronous step."""
+        if way.streams:
+            age = (way.period / 2 + way.overlap) * STREAMED.get(way.codec, 1.0)
+            steps = count_streamed_steps(age, self.workers, self.is_adaptive, way.adaptive_rate)
+            last_average = way.period / LOOP_STEPS
+            return _LOCAL * _MORE_STEPS[way.codec] * steps * (1 + last_average)
         steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
         if way.period > 1:
             age = way.period / 2 + way.overlap
@@ -302,11 +369,11 @@ class Options:
         """
         allowed = list(self._allowed_strategies(exchanging, longest, compression))
         chosen = self._find_cheapest(allowed)
-        streamed = self._best_stream(longest)
-        margin = _CLEARLY if chosen.is_exact else 1.0
+        streamed = self._best_stream(max(longest, self.longest_cycle))
+        margin = _CLEARLY_STREAMED if chosen.is_exact else 1.0
         if streamed is not None and self.cost(streamed) < margin * self.cost(chosen):
             chosen = streamed
-        if self.count_steps(chosen) > _NOTICEABLE:
+        if self.keeps_loss and self.count_steps(chosen) > _NOTICEABLE:
             exact = self._find_cheapest([each for each in allowed if each.is_exact])
             if self.cost(exact) < _WORTH_LOSS * self.cost(chosen) and self._beats_one_machine(exact):
                 chosen = replace(exact, reason=FINAL_LOSS)
@@ -326,19 +393,22 @@ class Options:
                 chosen = way
         return chosen
 
-    def _best_stream(self, longest: int) -> Way | None:
-        """Return the cheapest way to stream with at most `longest` fragments, if there is one."""
-        if self.stream is None or not self.computing:
+    def _best_stream(self, longest: float) -> Way | None:
+        """Return the cheapest way to stream with a period of at most `longest` steps, if there is one."""
+        if not self.computing or longest < PERIODS[1]:  # on such data, even the freshest local steps do harm
             return None
-        latency, transfer, coding, per_step = self.stream
         ways = []
-        for fragments in (each for each in _FRAGMENTS if each <= longest):
-            travelling = RESERVE * transfer / fragments
-            busy = max(self.computing + per_step + coding / fragments, travelling)
-            latest = max(1, fragments // (4 if self.has_momentum else 2))
-            overlap = min(latest, ceil(RESERVE * (latency + travelling) / busy))
-            seconds = max(busy, (latency + travelling) / overlap)
-            ways.append(Way(period=fragments, codec=STREAMED, seconds=seconds, overlap=overlap))
+        for way, latency, transfer, coding, per_round in self.streams:
+            fewest = 1 if way.adaptive_rate else _FEWEST_UNWATCHED
+            for fragments in (each for each in _FRAGMENTS if fewest <= each <= longest):
+                travelling = RESERVE * (latency + transfer / fragments)
+                needed = min(travelling / self.computing, longest // fragments)
+                for interval in {max(1, floor(needed)), max(1, ceil(needed))}:  # one round is in transit at a time
+                    if self.has_momentum and interval > 1 and fragments < 4:  # most of a cycle would be delay
+                        continue
+                    busy = self.computing + (per_round + coding / fragments) / interval
+                    timing = {"interval": interval, "overlap": interval, "seconds": max(busy, travelling / interval)}
+                    ways.append(replace(way, period=fragments * interval, **timing))  # type: ignore[arg-type]
         return min(ways, key=self.cost, default=None)
 
     def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:

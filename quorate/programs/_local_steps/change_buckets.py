@@ -23,7 +23,7 @@ from quorate.core.node import once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.core.trees import leaves
 from quorate.exchange.codecs import State
-from quorate.exchange.codecs._properties import has_cpu_kernels, keeps_residual
+from quorate.exchange.codecs._properties import get_independent_block, has_cpu_kernels, keeps_residual
 from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
@@ -33,6 +33,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.worker import divide
 
 _BUCKET = 1 << 21  # entries, at most; this bounds the memory of a codec without kernels
+_SAMPLED = 1 << 13  # entries of a sample, at least
 
 
 class ChangeBucket:
@@ -52,6 +53,41 @@ class ChangeBucket:
         self._like = like
         self.template = self._exchange.emits(torch.empty(layout.numel, dtype=like.dtype, device="meta"))
         """Tensors with the shapes and dtypes of a message."""
+        self.codec = self._exchange.codec
+        self.dtype = like.dtype
+        self.has_statistics = bool(layout.buffers)
+        self.block = get_independent_block(self.codec)
+        """The length of the blocks that the codec encodes independently; None if a message can't be cut."""
+
+    @cached_property
+    def _rows_of_block(self) -> list[int]:
+        """The number of rows that a block has in each tensor of a message."""
+        assert self.block is not None
+        return [len(each) for each in self.codec.emits(torch.empty(self.block, dtype=self.dtype, device="meta"))]
+
+    def cut(self, message: Message, part: slice) -> Message:
+        """Return the message of a slice of the parameters (d,) that consists of blocks of this bucket."""
+        assert self.block is not None
+        first = (part.start - self.place.start) // self.block
+        last = -(-(part.stop - self.place.start) // self.block)
+        return tuple(each[first * rows : last * rows] for each, rows in zip(message, self._rows_of_block, strict=True))
+
+    def sample(self, terms: Sequence[tuple[Message, float, StepContext]]) -> tuple[Tensor, int]:
+        """Decode evenly spaced blocks of k messages; return their entries (k, m), and the spacing."""
+        blocks = self._layout.numel // self.block if self.block else 0
+        if not blocks or not self.block:
+            return torch.stack([self.decode(message, at) for message, _, at in terms]), 1
+        at = terms[0][2]
+        stride = max(1, blocks * self.block // _SAMPLED // 2 * 2 - 1)  # odd, so that all blocks get their turn
+        stride = min(stride, blocks)
+        chosen = slice(at.step % stride, blocks, stride)
+        head, *side = (
+            torch.stack([each[0][index][: blocks * rows].unflatten(0, (blocks, rows))[chosen] for each in terms])
+            for index, rows in enumerate(self._rows_of_block)
+        )
+        like = make_template(head.shape[0] * head.shape[1] * self.block, self.dtype, head.device)
+        decoded = self.codec.decode(head.flatten(0, 2), tuple(each.flatten(0, 2) for each in side), like, at)
+        return decoded.view(len(terms), -1), stride
 
     @cached_property
     def _may_be_variance(self) -> Tensor:
@@ -104,6 +140,10 @@ class ChangeBucket:
         """Apply a decoded change (n,) of the average, in place; `own` is this worker's decoded part in it, if any."""
         self._apply(local, self._read(local), average, change, torch.zeros_like(change) if own is None else own, at)
 
+    def merge_answer(self, local: Tensor, average: Tensor, answer: Message, own: Message, at: StepContext) -> None:
+        """Apply an encoded change of the average, in place; `own` is this worker's message in it."""
+        self.merge_change(local, average, self.decode(answer, at), self.decode(own, at), at)
+
     def _apply(
         self, local: Tensor, values: Tensor, average: Tensor, total: Tensor, own: Tensor, at: StepContext
     ) -> None:
@@ -134,6 +174,10 @@ class CompiledBucket(ChangeBucket):
         """Unpack and add in one pass."""
         messages, weights, _ = zip(*terms, strict=True)
         self.quantizer._weigh_messages(messages, weights, total).sum_into(total, adds=True)
+
+    def merge_answer(self, local: Tensor, average: Tensor, answer: Message, own: Message, at: StepContext) -> None:
+        """Merge as between two workers, of which only the first one counts."""
+        self.merge(local, average, [answer, own], [1.0, 0.0], at._replace(rank=1))
 
     def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
         """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""
@@ -190,11 +234,6 @@ def make_fragments(layout: Layout, count: int, exchange: Exchange, like: Tensor)
         places = [slice(*each) for each in pairwise(sorted(ends))]
         fragments.append([make_bucket(place, layout, exchange, like) for place in places])
     return fragments
-
-
-def find_stretch(fragments: int, overlap: int, lookahead: float) -> float:
-    """Return the factor of the local steps that puts a worker `lookahead` steps ahead, on average."""
-    return 1 + lookahead / (fragments / 2 + overlap)
 
 
 def can_stream(parameters: Tensor) -> bool:

@@ -318,7 +318,7 @@ class ServerAverager:
         if not self.training:
             self.welcome = welcome
             self.state = welcome
-            self._coding = Coding(self._method, welcome.pace.fragments)
+            self._coding = Coding(self._method, welcome.pace)
         elif self.state.version > 0:
             self._require_same_training(welcome)
         if model is not None:
@@ -360,7 +360,7 @@ class ServerAverager:
             self._in_transit.clear()
             self._has_open_rounds = False
             self._measured.pop("delay", None)
-            self._coding = Coding(self._method, state.pace.fragments)
+            self._coding = Coding(self._method, state.pace)
         self.state = state
         is_right = compute_checksum(self._replica.common) == state.checksum
         if not is_right or (state.is_last and compute_crc(self.common) != state.crc):

@@ -9,17 +9,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import product
 from math import ceil
 from statistics import median
 from typing import NamedTuple
 
-from quorate.programs._auto.drift import needed_boost
-from quorate.programs._auto.ways import FIRST_FRAGMENTS, RESERVE, count_stale_steps
-from quorate.programs._local_steps.change_buckets import find_stretch
+from quorate.exchange.exchange import Exchange
+from quorate.programs._auto.ways import RESERVE, STREAMED, count_streamed_steps, describe_stream
+from quorate.programs._local_steps.step_lengths import find_stretch
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
-from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.method import COARSE, Method
 
-_FRAGMENTS = (2, 3, 4, 6, 8, 12, 16, 24, 32)
+_FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
 _PERIODS = tuple(1 << power for power in range(16))
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
@@ -27,11 +28,8 @@ _WORTH = 1.02  # times the progress that another pace must promise, since a chan
 _JITTER = 1.3  # times its delay that a result may need, since the workers don't end their steps exactly together
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
-_DRIFT = 1e-3  # further steps for each step of age, so that no cycle is longer than it needs to be
-# The local models run at the raised rate, and only frequent averages keep them together.
-_LARGEST_BOOST, _LARGEST_BOOST_IN_LONG_CYCLES = 2.0, 1.42
-_SHORT_CYCLE = 8
-_BOOST_TOLERANCE = 0.08  # the speeds of workers vary a little
+_FIRST_FRAGMENTS = 16  # until the links have been measured
+_COARSE_CODING_SECONDS = 16e-9  # it has no compiled kernels
 
 
 @dataclass
@@ -42,6 +40,19 @@ class _Link:
     uploads: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
     downloads: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
     delays: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
+
+
+class _Rounds(NamedTuple):
+    """The fields of a `Pace` among which `auto` chooses."""
+
+    period: int
+    fragments: int
+    is_coarse: bool
+
+    @property
+    def cycle(self) -> int:
+        """The steps between two rounds of one fragment."""
+        return self.period * self.fragments
 
 
 class _Times(NamedTuple):
@@ -68,6 +79,9 @@ class Chooser:
         like = method.templates[PARAMETERS]
         self._upload_bytes = method.uplink.message_bytes(like)
         self._download_bytes = method.downlink.message_bytes(like)
+        self._sizes = {False: 1.0}  # of the messages, by `is_coarse`
+        if method.may_coarsen:
+            self._sizes[True] = Exchange(COARSE).message_bytes(like) / self._upload_bytes
         self._links: dict[int, _Link] = {}
         self._hold = 0  # the step before which no shorter cycle is tried
         self._has_sped_up = False
@@ -75,11 +89,10 @@ class Chooser:
         self._members: set[int] = set()
         self.reason = "a cautious start, until the links have been measured"
 
-    def choose_first(self, workers: int) -> Pace:
+    def choose_first(self) -> Pace:
         """Return the pace of the first rounds."""
-        boost = self._find_boost([1.0] * max(1, workers), FIRST_FRAGMENTS)
-        stretch = find_stretch(FIRST_FRAGMENTS, 1, self._method.lookahead)
-        return Pace(period=1, fragments=FIRST_FRAGMENTS, stretch=stretch, boost=boost)
+        stretch = find_stretch(_FIRST_FRAGMENTS, 1, self._method.lookahead)
+        return Pace(period=1, fragments=_FIRST_FRAGMENTS, stretch=stretch, adaptive_rate=self._method.adaptive_rate)
 
     def add(self, worker: int, update: Update, arrival: Arrival, pace: Pace) -> None:
         """Note the measurements of an update."""
@@ -106,27 +119,29 @@ class Chooser:
         times = self._measure(pace, liars) if self._rounds % _FEWEST == 0 else None
         if times is None:
             return pace
-        speeds = [each.last.speed for each in self._links.values()]
+        # With one fragment, workers may oscillate at a rate that one machine bears, which `adaptive_rate` would notice.
+        fragments = _FRAGMENTS if pace.adaptive_rate else _FRAGMENTS[1:]
         costs = {
-            (period, fragments): self._find_cost(times, period, fragments)
-            for period in _PERIODS
-            for fragments in _FRAGMENTS
-            if step >= self._hold or period * fragments >= pace.cycle
+            each: self._find_cost(times, each)
+            for each in map(_Rounds._make, product(_PERIODS, fragments, self._sizes))
+            if step >= self._hold or self._find_load(each) <= self._find_load(_describe_rounds(pace))
         }
-        period, fragments = min(costs, key=costs.__getitem__)
-        if _WORTH * costs[period, fragments] < self._find_cost(times, pace.period, pace.fragments):
-            pace = self._change(pace, step, times, period, fragments)
-        boost = self._find_boost(speeds, pace.cycle)
-        if abs(boost / pace.boost - 1) > _BOOST_TOLERANCE or pace.boost > _find_largest_boost(pace.cycle):
-            pace = pace.model_copy(update={"boost": boost})
-        return pace.model_copy(update={"overlap": self._find_overlap(times, pace.fragments)})
+        best = min(costs, key=costs.__getitem__)
+        if _WORTH * costs[best] < self._find_cost(times, _describe_rounds(pace)):
+            pace = self._change(pace, step, times, best)
+        return pace.model_copy(update={"overlap": self._find_overlap(times, _describe_rounds(pace))})
 
-    def _change(self, pace: Pace, step: int, times: _Times, period: int, fragments: int) -> Pace:
-        cycle = period * fragments
-        if cycle > pace.cycle and self._has_sped_up:
+    def _find_load(self, rounds: _Rounds) -> float:
+        """Return the share of the model's changes that rounds send in a step."""
+        return self._sizes[rounds.is_coarse] / rounds.cycle
+
+    def _change(self, pace: Pace, step: int, times: _Times, rounds: _Rounds) -> Pace:
+        cycle = rounds.cycle
+        load, before = self._find_load(rounds), self._find_load(_describe_rounds(pace))
+        if load < before and self._has_sped_up:
             # A shared link looks faster than it is while it has room. So a failed trial is not repeated soon.
             self._hold = step + max(step // 2, 8 * cycle)
-        self._has_sped_up |= cycle < pace.cycle
+        self._has_sped_up |= load > before
         for link in self._links.values():
             link.delays.clear()
             for rates in (link.uploads, link.downloads):  # messages of the new size soon outvote these
@@ -137,8 +152,8 @@ class Chooser:
             f"a step takes {times.step:.3g} s; the model's changes take {times.upload:.3g} s to the server,"
             f" and {times.download:.3g} s back"
         )
-        stretch = find_stretch(cycle, self._find_overlap(times, fragments), self._method.lookahead)
-        return Pace(number=pace.number + 1, period=period, fragments=fragments, stretch=stretch, boost=pace.boost)
+        stretch = find_stretch(cycle, self._find_overlap(times, rounds), self._method.lookahead)
+        return pace.model_copy(update={"number": pace.number + 1, "stretch": stretch, **rounds._asdict()})
 
     def _measure(self, pace: Pace, liars: int) -> _Times | None:
         """Return the times of the fastest worker and of the slowest links, without those that may be lies."""
@@ -151,44 +166,41 @@ class Chooser:
             return None
         upload = uploads[-1 - liars] * self._upload_bytes
         download = downloads[-1 - liars] * self._download_bytes
-        latency = max(0.0, delays[liars] - (upload + download) / pace.fragments)
+        latency = max(0.0, delays[liars] - (upload + download) * self._sizes[pace.is_coarse] / pace.fragments)
         return _Times(steps[liars], upload, download, latency, max(0.0, median(delays) - delays[liars]))
 
-    @staticmethod
-    def _find_delay(times: _Times, fragments: int) -> float:
-        return times.latency + (times.upload + times.download) / fragments
+    def _find_delay(self, times: _Times, rounds: _Rounds) -> float:
+        return times.latency + (times.upload + times.download) * self._sizes[rounds.is_coarse] / rounds.fragments
 
-    def _find_overlap(self, times: _Times, fragments: int, reserve: float = 1.0) -> int:
+    def _find_overlap(self, times: _Times, rounds: _Rounds, reserve: float = 1.0) -> int:
         """Return the steps within which a result arrives if the workers end their steps together."""
-        return max(1, ceil(reserve * self._find_delay(times, fragments) / times.step))
+        return max(1, ceil(reserve * self._find_delay(times, rounds) / times.step))
 
-    def _find_cost(self, times: _Times, period: int, fragments: int) -> float:
+    def _find_cost(self, times: _Times, rounds: _Rounds) -> float:
         """Return the forecast seconds for the progress of one step with all workers' samples."""
-        cycle = period * fragments
-        delay = self._find_delay(times, fragments) + times.waiting
-        coding = _ROUND_SECONDS / period + _CODING_SECONDS * self._method.layout.numel / cycle
+        method, cycle = self._method, rounds.cycle
+        delay = self._find_delay(times, rounds) + times.waiting
+        per_entry = _COARSE_CODING_SECONDS if rounds.is_coarse else _CODING_SECONDS
+        coding = _ROUND_SECONDS / rounds.period + per_entry * method.layout.numel / cycle
         # A step waits if a link can't carry the rounds, or if a fragment is due before its last result has arrived.
-        seconds = max(times.step + coding, RESERVE * max(times.upload, times.download, delay) / cycle)
-        age = cycle / 2 + min(cycle, self._find_overlap(times, fragments, _JITTER))
+        transfer = max(times.upload, times.download) * self._sizes[rounds.is_coarse]
+        seconds = max(times.step + coding, RESERVE * max(transfer, delay) / cycle)
+        age = cycle / 2 + min(cycle, self._find_overlap(times, rounds, _JITTER))
+        if rounds.is_coarse:
+            age *= STREAMED[str(COARSE)]
         workers = max(2, len(self._members))
-        return seconds * count_stale_steps(age, workers, self._method.is_adaptive) * (1 + _DRIFT * age)
-
-    def _find_boost(self, speeds: list[float], cycle: int) -> float:
-        """Return the factor of an adaptive optimizer's learning rate; see `needed_boost`."""
-        if not self._method.is_adaptive or not sum(speeds):
-            return 1.0
-        largest = _find_largest_boost(cycle)
-        return round(max(1.0, min(largest, needed_boost([each / sum(speeds) for each in speeds]))), 2)
+        return seconds * count_streamed_steps(age, workers, method.is_adaptive, method.adaptive_rate)
 
 
-def _find_largest_boost(cycle: int) -> float:
-    return _LARGEST_BOOST if cycle <= _SHORT_CYCLE else _LARGEST_BOOST_IN_LONG_CYCLES
+def _describe_rounds(pace: Pace) -> _Rounds:
+    return _Rounds(pace.period, pace.fragments, pace.is_coarse)
 
 
 def describe_pace(pace: Pace) -> str:
     """Return a pace of `auto` in words."""
-    text = f"streaming_sgd, {pace.fragments} fragments, one every "
-    text += "step" if pace.period == 1 else f"{pace.period} steps"
-    if pace.boost != 1:
-        text += f"; the learning rate is {pace.boost:g} times yours, as local steps need"
+    text = describe_stream(pace.fragments, pace.period)
+    if pace.adaptive_rate:
+        text += ", adaptive rate"
+    if pace.is_coarse:
+        text += f", {COARSE}"
     return text

@@ -15,8 +15,8 @@ from quorate.exchange.codecs._properties import get_final_codec
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments
 from quorate.programs._local_steps.worker import divide
-from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, InvalidMessage
-from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, InvalidMessage, Pace
+from quorate.programs._rounds.method import COARSE, Method
 
 
 class Change(NamedTuple):
@@ -47,15 +47,16 @@ def locate_context(context: StepContext, bucket: ChangeBucket) -> StepContext:
 
 
 class Coding:
-    """The buckets of `count` fragments, for both directions.
+    """The buckets of a pace's fragments, for both directions.
 
     All of them work in host memory: a GPU draws other random numbers, and would decode some messages to other values
     than the server.
     """
 
-    def __init__(self, method: Method, count: int) -> None:
+    def __init__(self, method: Method, pace: Pace) -> None:
         self._method = method
-        self.count = count
+        self.count = pace.fragments
+        self._is_coarse = pace.is_coarse
         self._buckets: dict[tuple[bool, bool], list[list[ChangeBucket]]] = {}
 
     def get_buckets(self, fragment: int, *, is_up: bool, is_final: bool = False) -> list[ChangeBucket]:
@@ -65,6 +66,8 @@ class Coding:
             exchange = self._method.uplink if is_up else self._method.downlink
             if key[1]:
                 exchange = replace(exchange, codec=get_final_codec(exchange.codec))
+            elif self._is_coarse:
+                exchange = replace(exchange, codec=COARSE)
             self._buckets[key] = self._make_buckets(exchange)
         return self._buckets[key][fragment]
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.core.tensor_files import iterate_bytes
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST
 
 MOST_FRAGMENTS = 1024
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
@@ -44,19 +45,23 @@ class Pace(_Header):
     """When the rounds are, and how long the local steps.
 
     Args:
-        number: It rises when `period` or `fragments` change; updates for an earlier number are dropped.
+        number: It rises when `period`, `fragments` or `is_coarse` change; updates for an earlier number are dropped.
         period: The steps between two rounds. Each round has the next fragment.
         overlap: The steps after which a worker waits a moment for a result, which should have arrived; 0 for never.
         stretch: The factor by which local steps are too long; the server divides the mean change by it.
         boost: A further factor of the workers' learning rates, which stays in the mean change.
+        adaptive_rate: Whether `boost` follows the workers' agreement.
+        is_coarse: Whether changes have the method's coarse codec.
     """
 
     number: Count = 0
     period: Annotated[int, Field(ge=1, lt=1 << 53)]
     fragments: Annotated[int, Field(ge=1, le=MOST_FRAGMENTS)]
     overlap: Count = 0
-    stretch: Annotated[float, Field(ge=1, le=4)] = 1.0
-    boost: Annotated[float, Field(ge=1, le=4)] = 1.0
+    stretch: Annotated[float, Field(gt=0, le=4)] = 1.0
+    boost: Annotated[float, Field(gt=0, le=LARGEST_BOOST)] = 1.0
+    adaptive_rate: bool = False
+    is_coarse: bool = False
 
     @property
     def cycle(self) -> int:
@@ -65,7 +70,8 @@ class Pace(_Header):
 
     def has_same_rounds(self, other: Pace) -> bool:
         """Return whether an update for the other pace is valid under this one."""
-        return (self.number, self.period, self.fragments) == (other.number, other.period, other.fragments)
+        names = ("number", "period", "fragments", "is_coarse")
+        return all(getattr(self, name) == getattr(other, name) for name in names)
 
 
 class Hello(_Header):
@@ -112,6 +118,7 @@ class Update(_Header):
         made: The number of steps that this process has made itself.
         speed: The share of the run's recent steps that it has made.
         samples: The number of samples of a step; 0 if it is unknown.
+        rate: A number that is proportional to the user's learning rate; 0 if it is unknown.
         first_batch: A checksum of the process's first batch; 0 if it is unknown.
         step_seconds: The time of a step, without waiting.
         download: The seconds for each byte of the last result; 0 if there is no new one.
@@ -131,6 +138,7 @@ class Update(_Header):
     made: Count = 0
     speed: Annotated[float, Field(ge=0, le=1)] = 1.0
     samples: Count = 0
+    rate: Annotated[float, Field(ge=0)] = 0.0
     first_batch: Count = 0
     step_seconds: Seconds = 0.0
     download: Seconds = 0.0

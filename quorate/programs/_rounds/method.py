@@ -14,20 +14,23 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregators import Aggregator, configured_f, is_robust, max_byzantine
 from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.change_buckets import find_stretch
 from quorate.programs._local_steps.merges import MergeName
+from quorate.programs._local_steps.step_lengths import find_stretch
 from quorate.programs._rounds.messages import MOST_FRAGMENTS, PARAMETERS, Pace
 from quorate.training.outer_optimizers import OuterOptimizer
 
 Weighting = Literal["samples", "equal"]
 RULES: Mapping[str, Mapping[str, Any]] = {
     "auto": {},
-    "streaming_sgd": {"fragments": 4, "overlap": None, "lookahead": 0.0},
+    "streaming_sgd": {"fragments": 4, "interval": 1, "overlap": None, "lookahead": 0.0, "adaptive_rate": False},
     "local_sgd": {"period": 50, "overlap": None},
     "diloco": {"period": 50, "fragments": 1, "overlap": None, "merge": "keep_progress", "keep": 0.5},
 }
 """The programs that run through a server, each with its own settings and their defaults."""
+COARSE = SparseSign()
+"""The codec of `auto` on links for which `int2` is too large."""
 _MOST_WORKERS = 4096
 
 
@@ -46,7 +49,9 @@ class Method:
         workers: The number of workers for which the first round waits.
         overlap: The steps between an update and its merge; None: a result is merged when it arrives.
         is_adaptive: Whether the workers' optimizers divide by the size of past gradients, as Adam does.
-        lookahead: That of `streaming_sgd`, if the server chooses the pace.
+        lookahead: That of `streaming_sgd`.
+        adaptive_rate: That of `streaming_sgd`, if the server chooses the pace.
+        may_coarsen: Whether the server may choose the codec `COARSE`.
         server: The number that stands for the server in a codec's context; the workers have the others.
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
     """
@@ -67,6 +72,8 @@ class Method:
     weighting: Weighting = "samples"
     is_adaptive: bool = False
     lookahead: float = 0.0
+    adaptive_rate: bool = False
+    may_coarsen: bool = False
     server: int = 0
     size: int = 0
 
@@ -144,12 +151,15 @@ def make_pace(rule: str, settings: Mapping[str, Any]) -> Pace | None:
                 f"`overlap` is {overlap}, but must be below {limit}, {period * fragments}", "leave it out"
             )
         return Pace(period=period, fragments=fragments)
-    if overlap is not None and not 1 <= overlap <= fragments:
-        raise RecipeError(f"`overlap` is {overlap}, but must be from 1 to `fragments`, {fragments}", "leave it out")
+    cycle = fragments * own["interval"]
+    limit = "`fragments`" if cycle == fragments else "`fragments` times `interval`"
+    if overlap is not None and not 1 <= overlap <= cycle:
+        raise RecipeError(f"`overlap` is {overlap}, but must be from 1 to {limit}, {cycle}", "leave it out")
     overlap = overlap or 1
-    if own["lookahead"] > fragments + overlap:
-        raise RecipeError(f"`lookahead` is {own['lookahead']}, but at most `fragments` + `overlap`", "lookahead=1")
-    return Pace(period=1, fragments=fragments, stretch=find_stretch(fragments, overlap, own["lookahead"]))
+    if own["lookahead"] > cycle + overlap:
+        raise RecipeError(f"`lookahead` is {own['lookahead']}, but at most {limit} + `overlap`", "lookahead=1")
+    stretch = find_stretch(cycle, overlap, own["lookahead"])
+    return Pace(period=own["interval"], fragments=fragments, stretch=stretch, adaptive_rate=own["adaptive_rate"])
 
 
 def choose_streamed_codec(aggregator: Aggregator) -> str:

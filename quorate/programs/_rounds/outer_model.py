@@ -20,8 +20,9 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.programs._local_steps.change_buckets import ChangeBucket
+from quorate.programs._local_steps.step_lengths import measure_agreement
 from quorate.programs._rounds.coding import Change, Coding, as_messages, locate_context
-from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
+from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Pace
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
 
@@ -36,6 +37,18 @@ class _Term(NamedTuple):
     bucket: ChangeBucket
     message: Message
     context: StepContext
+
+
+class Answer(NamedTuple):
+    """What a round has changed.
+
+    Args:
+        agreement: The results of `measure_agreement`, by fragment, if the pace needs them.
+    """
+
+    fragments: list[int]
+    messages: dict[str, Message]
+    agreement: dict[int, list[Tensor]]
 
 
 class OuterModel:
@@ -79,11 +92,10 @@ class OuterModel:
             return "it holds NaN or huge values"
         return None
 
-    def update(
-        self, round: Round, coding: Coding, version: int, stretch: float
-    ) -> tuple[list[int], dict[str, Message]]:
-        """Apply a round to a version of the model; return the fragments that have changed, and the messages."""
+    def update(self, round: Round, coding: Coding, version: int, pace: Pace) -> Answer:
+        """Apply a round to a version of the model."""
         changed = []
+        agreement: dict[int, list[Tensor]] = {}
         messages: dict[str, Message] = {}
         own_context = self._method.make_context(version, self._method.server)
         for fragment, contributions in round.contributions.items():
@@ -94,14 +106,17 @@ class OuterModel:
             for number, bucket in enumerate(answer.buckets):
                 terms = [_Term(worker, round.weights[worker], *each.select(number)) for worker, each in changes.items()]
                 context = locate_context(own_context, bucket)
+                if pace.adaptive_rate and terms and len({each.bucket for each in terms}) == 1:  # none has ended
+                    measured = [(each.message, each.weight, each.context) for each in terms]
+                    agreement.setdefault(fragment, []).append(measure_agreement(terms[0].bucket, measured))
                 if self._exact is not None:
-                    answer.messages.append(self._follow_exact(self._exact, bucket, terms, stretch, context))
+                    answer.messages.append(self._follow_exact(self._exact, bucket, terms, pace.stretch, context))
                 else:
                     answer.messages.append(self._step(bucket, terms, fragment, fragment == round.scheduled, context))
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
-        return changed, messages
+        return Answer(changed, messages, agreement)
 
     def _follow_exact(
         self, exact: Tensor, bucket: ChangeBucket, terms: Sequence[_Term], stretch: float, context: StepContext

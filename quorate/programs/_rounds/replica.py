@@ -108,8 +108,8 @@ class StreamingReplica(Replica):
                 bucket.merge_change(local, self.common, bucket.decode(message, context), None, context)
                 continue
             own_bucket, own_message, own_context = sent[number]
-            if _have_same_kernel(bucket, own_bucket):  # as between two workers, of which only the first one counts
-                bucket.merge(local, self.common, [message, own_message], [1.0, 0.0], context._replace(rank=1))
+            if _have_same_kernel(bucket, own_bucket):
+                bucket.merge_answer(local, self.common, message, own_message, context)
             else:
                 own_change = own_bucket.decode(own_message, own_context)
                 bucket.merge_change(local, self.common, bucket.decode(message, context), own_change, context)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from statistics import median
+
+from torch import Tensor
 
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, RateControl
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
 from quorate.programs._rounds.history import Entry, History
@@ -39,6 +43,7 @@ from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.training.outer_optimizers.sgd import Sgd
 
 _OLDEST_UPDATE = 16  # cycles
+_LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _IDLE_SECONDS = 0.05  # between two looks at a run that has not begun
 _SHORTEST_PAUSE = 1e-4  # seconds, so that a virtual clock advances
 
@@ -156,7 +161,11 @@ class Server:
         self._whole_model = None
         self._crc = None
         self._rule = RoundRule(self._method, record.pace, record.step)
-        self._coding = Coding(self._method, record.pace.fragments)
+        self._coding = Coding(self._method, record.pace)
+        self._control = RateControl(_LARGEST_ROBUST_BOOST if self._method.is_robust else LARGEST_BOOST)
+        self._control.assume_boost(record.pace.boost)
+        if record.pace.adaptive_rate:
+            self._adapt_rate()
         self._history = History(sum(each.nbytes for each in self.model.tensors.values()))
         self.has_model = True
         for member in self._members.values():
@@ -216,7 +225,7 @@ class Server:
             loss = f"the outer optimizer's state is that of step {self.record.step}"
         else:
             self._observer.log(f"the run begins with the model of {names}")
-            pace = self._method.pace or Chooser(self._method).choose_first(len(self._present))
+            pace = self._method.pace or Chooser(self._method).choose_first()
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
             loss = f"that model has step {step}; the outer optimizer's state was lost, and is reset"
@@ -336,7 +345,7 @@ class Server:
         """Update the model, let the observer store it, and send the result."""
         record = self.record
         previous = self._describe_state()
-        changed, tensors = self.model.update(round, self._coding, record.version, record.pace.stretch)
+        changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
         self._whole_model = None
         self._crc = None
@@ -355,8 +364,11 @@ class Server:
                 if each.change is not None:
                     counted[worker] = each
         record.scripts.add_schedulers((each.update for each in counted.values()), self._rule.count_liars())
+        self._measure_rate(agreement, counted.values())
         if self._chooser is not None and not round.is_final and not self._rule.is_ending:
             self._choose_pace(self._chooser)
+        if record.pace.adaptive_rate and not round.is_final:
+            self._adapt_rate()
         period = record.pace.period
         steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
         late = [each for each in round.late if each not in steps or round.is_last]
@@ -367,12 +379,24 @@ class Server:
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record
         pace = chooser.choose(record.pace, record.step, self._present, self._rule.count_liars())
-        if pace.fragments != record.pace.fragments:
-            self._coding = Coding(self._method, pace.fragments)
+        if not pace.has_same_rounds(record.pace):
+            self._coding = Coding(self._method, pace)
         if describe_pace(pace) != describe_pace(record.pace):
             self._observer.log(f"step {record.step}: {describe_pace(pace)}; {chooser.reason}")
         record.pace = pace
         self._rule.change_pace(pace)
+
+    def _measure_rate(self, measured: Mapping[int, Sequence[Tensor]], counted: Collection[Contribution]) -> None:
+        """Tell the control of the learning rate of a round."""
+        for fragment, each in measured.items():
+            self._control.add(fragment, each, median(own.update.rate for own in counted))
+
+    def _adapt_rate(self) -> None:
+        """Set the pace's factors of the learning rate."""
+        method, pace, control = self._method, self.record.pace, self._control
+        overlap = method.overlap or min(pace.overlap, pace.cycle) or 1
+        control.set_rounds(pace.fragments, pace.period, overlap, method.lookahead)
+        self.record.pace = pace.model_copy(update={"boost": control.boost, "stretch": control.stretch})
 
     def _send_result(self, entry: Entry) -> None:
         self._history.add(entry)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -107,13 +108,13 @@ def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) 
     chosen: dict[str, Any] = {key: each for key, each in tables.items() if key in ("codec", "collective")}
     if way.codec:
         chosen["codec"] = codec_tables(way.codec)
-    if way.collective == SCATTERED:
+    if way.collective == SCATTERED and not way.streams:
         chosen["sparse_collective"] = {"name": way.collective}
-    elif way.collective:
+    elif way.collective and not way.streams:
         chosen["collective"] = {"name": way.collective}
     program["load_balancing"] = True
     if way.streams:
-        program |= {"name": "streaming_sgd", **way.stream_settings}
+        program |= {"name": "streaming_sgd", **asdict(way.stream)}
     elif way.period > 1:
         program |= {"name": "local_sgd", "overlap": way.overlap}
         chosen["period"] = {"name": "every", "tau": way.period}

@@ -49,6 +49,8 @@ class Muon(torch.optim.Optimizer):
         ValueError: if a setting is out of its range.
     """
 
+    _steps_like_muon = True
+
     def __init__(
         self,
         params: Iterable[Tensor] | Iterable[tuple[str, Tensor]],

@@ -21,7 +21,7 @@ from quorate.core.errors import QuorateError
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto import choice
 from tests.integrations.launch import flatten, run_cases
-from tests.programs.plain_streaming import round_to_4_bits, train_plainly
+from tests.programs.plain_streaming import keep_largest_signs, round_to_4_bits, train_plainly, train_with_owners
 from tests.runs.own_loop.federation import machines, scripts
 from tests.runs.own_loop.guest_program import OUTER, assert_same, average, create, save, train, train_diloco_by_hand
 
@@ -88,6 +88,23 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
         for step in range(7):
             take_step(model, optimizer, rank, step)
     torch.testing.assert_close(nn.utils.parameters_to_vector(model.parameters()), expected, rtol=0, atol=1e-9)
+
+
+def case_owners_and_an_adaptive_rate_equal_plain_pytorch(folder):
+    rank = join()
+    torch.manual_seed(0)
+    models = [copy.deepcopy(each) for each in [nn.Linear(6, 3).double()] * 4]
+    optimizers = [torch.optim.Adam(each.parameters(), 0.05) for each in models]
+    settings = {"fragments": 2, "interval": 2, "overlap": 2, "lookahead": 1, "scatter": True, "adaptive_rate": True}
+    with quorate.distributed(models[3], optimizers[3], "streaming_sgd", codec="sparse_sign", **settings):
+        for step in range(20):
+            take_step(models[3], optimizers[3], rank, step)
+
+    def take(rank, step):
+        take_step(models[rank], optimizers[rank], rank, step)
+
+    expected, _ = train_with_owners(models[:3], optimizers[:3], take, 20, 2, 2, 1, keep_largest_signs, True)
+    torch.testing.assert_close(nn.utils.parameters_to_vector(models[3].parameters()), expected)
 
 
 def case_a_slow_parameter_beside_fast_ones_keeps_its_change(folder):
@@ -440,11 +457,13 @@ def train_by_auto(shift):
 
 def case_auto_streams_from_the_first_step_and_claims_no_gain(folder):
     lines, rates = train_by_auto(shift=0.0)
-    assert lines[0].startswith("step 4: streaming_sgd, 3 fragments, overlap 1, lookahead 1"), lines
-    assert "1.4 times yours" in lines[0]
+    assert lines[0].startswith("step 4: streaming_sgd, "), lines
+    assert "lookahead 1, adaptive rate" in lines[0]
+    assert "times yours" in lines[-1]
     assert lines[-1].startswith("steps 4 to 60: measured"), lines
     assert not any("as fast" in line for line in lines)
-    assert rates == pytest.approx([0.0142] * 3 + [0.0142 * 1.4] * 57)
+    assert rates[:3] == [0.01] * 3
+    assert 0.01 < rates[3] < rates[-1] < 0.01 * 3**0.7 * 5 / 3
 
 
 def case_auto_ends_local_steps_on_skewed_data(folder):

@@ -219,7 +219,9 @@ class FederatedLoop(Loop):
 
     def _describe(self) -> Mapping[str, Any]:
         schedulers = {} if self._schedules is None else self._schedules.pace
-        return {"first_batch": self._first_batch_checksum, "samples": self._samples, "schedulers": schedulers}
+        rate = max(0.0, *(float(group["lr"]) for each in self._optimizers for group in each.param_groups))
+        own = {"first_batch": self._first_batch_checksum, "samples": self._samples, "rate": rate}
+        return {**own, "schedulers": schedulers}
 
     def _follow_worker(self) -> None:
         """Give all processes the step of the first one, the server's state, and the parameters that have changed."""

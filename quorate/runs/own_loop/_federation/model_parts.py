@@ -16,10 +16,9 @@ from quorate.engines.own_loop.program_adapter import _is_adaptive
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
-from quorate.programs._auto.ways import HEAVY_MOMENTUM
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
 from quorate.runs.own_loop._federation.setup import Settings, Setup
-from quorate.training.optimizer import _get_beta1
+from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
 
 class ModelParts:
@@ -39,6 +38,7 @@ class ModelParts:
                 )
         statistics, buffers = self._find_buffers()
         chooses = settings.program == "auto"
+        tolerances = [find_tolerance(each) if chooses else Tolerance() for each in optimizers]
         self.setup = Setup(
             settings=settings,
             dtype="float64" if any(each.dtype == torch.float64 for each in self.trained.values()) else "float32",
@@ -47,7 +47,8 @@ class ModelParts:
             buffer_bytes=sum(each.nbytes for each in buffers),
             frozen=self.compute_frozen_checksum(),
             is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
-            has_heavy_momentum=chooses and all(_get_beta1(each) >= HEAVY_MOMENTUM for each in optimizers),
+            lookahead=min(each.lookahead for each in tolerances),
+            adaptive_rate=all(each.adaptive_rate for each in tolerances),
             rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
         )
         self._templates = self.setup.make_templates()

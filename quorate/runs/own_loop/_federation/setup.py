@@ -52,7 +52,9 @@ class Settings(BaseModel):
     steps: _Positive | None = None
     period: _Positive = 50
     fragments: _Positive = 1
+    interval: _Positive = 1
     lookahead: Annotated[float, Field(ge=0)] = 0.0
+    adaptive_rate: Annotated[bool, Field(strict=True)] = False
     merge: MergeName = "keep_progress"
     keep: Annotated[float, Field(ge=0, le=1)] = 0.5
     weighting: Weighting = "samples"
@@ -64,6 +66,7 @@ class Settings(BaseModel):
     aggregator: _Table = "mean"
     pre_aggregator: _Table | list[_Table] = []
     seed: Count = 0
+    has_default_codec: bool = False
 
     @classmethod
     def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
@@ -85,7 +88,7 @@ class Settings(BaseModel):
         if codec is not None:
             values["codec"] = codec
         for name, value in values.items():
-            if name not in cls.model_fields or name == "program":
+            if name not in cls.model_fields or name in ("program", "has_default_codec"):
                 raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, cls.model_fields))
             if name in _COMPONENTS and value is not None and not _is_table(value):
                 raise RecipeError(f"`{name}` is an object, which the server can't build", "give its name or its table")
@@ -100,7 +103,8 @@ class Settings(BaseModel):
         settings = settings.model_copy(update=own)
         if settings.streams and "codec" not in values:
             settings._require_built_in()
-            settings = settings.model_copy(update={"codec": choose_streamed_codec(settings.build_aggregator(1))})
+            default = choose_streamed_codec(settings.build_aggregator(1))
+            settings = settings.model_copy(update={"codec": default, "has_default_codec": program == "auto"})
         settings.require_valid()
         return settings
 
@@ -112,7 +116,8 @@ class Settings(BaseModel):
     def describe(self) -> str:
         """Return the program and the settings that it uses, in words."""
         own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
-        others = self.model_dump(exclude={"program", "period", "fragments", "codec"}, exclude_defaults=True)
+        named = {"program", "period", "fragments", "codec", "has_default_codec"}
+        others = self.model_dump(exclude=named, exclude_defaults=True)
         own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
         return ", ".join([self.program, *own])
 
@@ -174,7 +179,7 @@ class Setup(BaseModel):
         buffer_bytes: The size of all other buffers of the model's `state_dict`.
         frozen: A checksum of the parameters that are not trained, which are never sent.
         is_adaptive: For "auto", whether the optimizers divide by the size of past gradients, as Adam does.
-        has_heavy_momentum: For "auto", whether they are Adam with a momentum that a lookahead damps.
+        lookahead: For "auto", the setting of `streaming_sgd` that suits the optimizers; likewise `adaptive_rate`.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
     """
 
@@ -187,7 +192,8 @@ class Setup(BaseModel):
     buffer_bytes: Count
     frozen: int
     is_adaptive: bool = False
-    has_heavy_momentum: bool = False
+    lookahead: Annotated[float, Field(ge=0, le=1)] = 0.0
+    adaptive_rate: bool = False
     rate_changes: tuple[Count, ...] = ()
 
     def make_method(self) -> Method:
@@ -207,7 +213,9 @@ class Setup(BaseModel):
             pace=make_pace(settings.program, dict(settings)),
             outer_optimizer=settings.build_outer_optimizer(),
             is_adaptive=self.is_adaptive,
-            lookahead=float(self.has_heavy_momentum),
+            lookahead=self.lookahead or settings.lookahead,
+            adaptive_rate=self.adaptive_rate,
+            may_coarsen=settings.has_default_codec and not is_robust(settings.build_aggregator(1)),
             **settings.model_dump(include={"steps", "workers", "overlap", "merge", "keep", "weighting"}),
         )
 
@@ -246,7 +254,7 @@ class Setup(BaseModel):
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
             if ours != theirs:
                 return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
-        if (other.is_adaptive, other.has_heavy_momentum) != (self.is_adaptive, self.has_heavy_momentum):
+        if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):
             return "it has another kind of optimizer, for which `auto` would choose other local steps"
         if other.rate_changes != self.rate_changes:
             return "the learning rates of its parameter groups have other ratios"

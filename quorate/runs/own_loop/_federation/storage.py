@@ -144,6 +144,8 @@ class RoundLog:
         self._written = time.monotonic()
         line = {"round": record.version, "step": record.step, "clock_seconds": saved.seconds}
         line |= {"worker_steps": dict(self._steps), "period": record.pace.cycle}  # type: ignore[dict-item]
+        if record.pace.adaptive_rate:
+            line["rate_factor"] = round(record.pace.boost, 3)
         append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)
         parts = [f"{count} steps of `{name}`" for name, count in self._steps.items()]
         parts += [f"`{name}` is late" for name in sorted(self._late)]

@@ -27,11 +27,23 @@ def create_plain():
     return model, torch.optim.AdamW(model.parameters(), 0.01, weight_decay=0.3)
 
 
+class Counter(torch.optim.Optimizer):
+    """Plain SGD, as an optimizer that "auto" does not know, and whose rate it therefore keeps."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 1.0})
+
+    def step(self):
+        for group in self.param_groups:
+            for each in group["params"]:
+                each.data.sub_(each.grad, alpha=group["lr"])
+
+
 def count_up(machine, program, count, seconds=0.1, width=8, copies=4, samples=0, **settings):
     """Add 1 in each step to the entries of this worker's column; return the mean of each column, and the steps."""
     model = nn.Linear(width, copies, bias=False, dtype=torch.float64)
     nn.init.zeros_(model.weight)
-    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    optimizer = Counter(model.parameters()) if program == "auto" else torch.optim.SGD(model.parameters(), 1.0)
     gradient = torch.zeros_like(model.weight)
     gradient[:, machine.number] = -1
     made = 0

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with t
 def start(world, number, model_steps, steps=120, **settings):
     """Start a worker whose link carries the model's changes in so many steps."""
     own = {"program": "auto", "count": steps, "steps": steps, "copies": 1024, "rate": BYTES / STEP / model_steps}
-    return world.start(count_up, number, **own, **settings)
+    if "aggregator" not in settings:
+        own["codec"] = "int2"
+    return world.start(count_up, number, **own | settings)
 
 
 @pytest.mark.parametrize(("model_steps", "least", "most"), [(0.01, 2, 2), (0.5, 2, 2), (3, 4, 6), (10, 12, 16)])
@@ -32,6 +34,17 @@ def test_fragments_are_as_frequent_as_the_link_allows_and_nobody_waits(world, mo
     assert least <= middle[0].pace.cycle <= most
     assert middle[-1].time - middle[0].time == pytest.approx(STEP * (middle[-1].step - middle[0].step), rel=0.01)
     assert columns[:2].tolist() == pytest.approx([60, 60], rel=0.02)  # no step is lost in a change of the pace
+
+
+@pytest.mark.parametrize(("model_steps", "is_coarse"), [(0.01, False), (10, True)])
+def test_a_slow_link_gets_the_coarse_codec_unless_the_user_has_named_one(world, model_steps, is_coarse):
+    for number in range(2):
+        start(world, number, model_steps, workers=2, codec=None)
+    (columns, _), (other, _) = world.run()
+    assert world.rounds[-2].pace.is_coarse == is_coarse
+    assert world.rounds[-2].pace.cycle <= 8
+    assert torch.equal(columns, other)
+    assert columns[:2].tolist() == pytest.approx([60, 60], rel=0.02)
 
 
 def test_a_long_round_trip_gets_a_longer_cycle(world):
@@ -49,66 +62,74 @@ def test_the_choice_follows_a_slow_link_that_joins_and_leaves(world):
     cycles = {each.step: each.pace.cycle for each in world.rounds}
     assert (cycles[25], cycles[390]) == (2, 2)
     assert cycles[320] >= 4
-    assert sum("streaming_sgd, 2 fragments, one every step" in line for line in world.machines[0].lines) == 2
+    assert sum("streaming_sgd, 2 fragments" in line for line in world.machines[0].lines) == 2
+
+
+def train_own_entries(machine, kind, steps=60, shared_from=None, **settings):
+    """Give this worker's entries a gradient, and those of worker 0 from a step on; return the optimizer's settings."""
+    model = nn.Linear(8, 8, bias=False, dtype=torch.float64)
+    optimizer = kind([nn.init.zeros_(model.weight)], 0.01, weight_decay=1e-9)
+    group = optimizer.param_groups[0]
+    seen = []
+    with quorate.distributed(model, optimizer, steps=steps, **{"program": "auto", "codec": "identity"} | settings):
+        optimizer.register_step_pre_hook(lambda *_: seen.append((group["lr"] / 0.01, group["weight_decay"] / 1e-9)))
+        for step in range(steps):
+            machine.sleep(STEP)
+            model.weight.grad = torch.zeros_like(model.weight)
+            model.weight.grad[machine.number if shared_from is None or step < shared_from else 0] = 1
+            optimizer.step()
+            assert (group["lr"], group["weight_decay"]) == (0.01, 1e-9)
+    return seen
 
 
 @pytest.mark.parametrize(
     ("kind", "workers", "boost", "stretch"),
     [
-        (torch.optim.AdamW, 1, 1, 1.5),
-        (torch.optim.AdamW, 2, 1.41, 1.5),
-        (torch.optim.AdamW, 6, 2, 1.5),
-        (torch.optim.SGD, 4, 1, 1),
+        (torch.optim.AdamW, 1, 1, 5 / 3),
+        (torch.optim.AdamW, 4, 4**0.7, 5 / 3),
+        (torch.optim.RMSprop, 2, 2**0.7, 1),
+        (torch.optim.SGD, 2, 1, 1),
+        (torch.optim.Adadelta, 4, 1, 1),
     ],
 )
-def test_adam_steps_at_a_raised_rate_that_the_script_does_not_see(world, kind, workers, boost, stretch):
-    def train(machine, **settings):
-        model = nn.Linear(2, 2)
-        optimizer = kind(model.parameters(), 0.01, weight_decay=0.1)
-        group = optimizer.param_groups[0]
-        seen = []
-        with quorate.distributed(model, optimizer, "auto", steps=16, workers=workers, **settings):
-            optimizer.register_step_pre_hook(lambda *_: seen.append((group["lr"], group["weight_decay"])))
-            for _ in range(16):
-                machine.sleep(STEP)
-                model(torch.full((2,), 1.0 + machine.number)).sum().backward()
-                optimizer.step()
-                assert (group["lr"], group["weight_decay"]) == (0.01, 0.1)
-        return seen[-1]
-
+def test_independent_changes_get_a_raised_rate_that_the_script_does_not_see(world, kind, workers, boost, stretch):
     for number in range(workers):
-        world.start(train, number)
-    assert world.run()[0] == pytest.approx((0.01 * boost * stretch, 0.1 / boost))
-    assert (f"{boost:g} times yours" in world.machines[0].lines[-1]) == (boost != 1)
+        world.start(train_own_entries, number, kind=kind, steps=100, workers=workers)
+    factor, decay = world.run()[0][-1]
+    assert factor == pytest.approx(boost * stretch, rel=0.02)
+    assert decay == pytest.approx(1 / boost if kind is torch.optim.AdamW else 1, rel=0.02)
+    assert ("adaptive rate" in world.machines[0].lines[-1]) == (kind in (torch.optim.AdamW, torch.optim.RMSprop))
 
 
-def train_by_adam(machine, seconds=STEP, steps=150, **settings):
-    model = nn.Linear(8, 1024, bias=False, dtype=torch.float64)
-    optimizer = torch.optim.Adam([nn.init.zeros_(model.weight)])
-    with quorate.distributed(model, optimizer, "auto", steps=steps, **settings):
-        for _ in range(steps):
-            machine.sleep(seconds)
-            model.weight.grad = torch.ones_like(model.weight)
-            optimizer.step()
+def test_the_rate_falls_back_within_a_few_steps_when_the_changes_agree(world):
+    for number in range(4):
+        own = {"program": "streaming_sgd", "fragments": 1, "adaptive_rate": True}
+        world.start(train_own_entries, number, kind=torch.optim.SGD, workers=4, shared_from=40, **own)
+    factors = [each for each, _ in world.run()[0]]
+    assert factors[39] > 2.3
+    assert factors[47] < 1.1
 
 
-def test_the_raised_rate_follows_the_workers_and_their_speeds(world):
-    world.start(train_by_adam, 0)
-    world.at(6.0, world.start(train_by_adam, 1, at=2.0).kill)
-    world.start(train_by_adam, 2, at=9.0, seconds=4.1 * STEP)
-    world.run()
-    boosts = {each.step: each.pace.boost for each in world.rounds}
-    # Weights of 4/5 and 1/5 reduce the variance as 1 / (16/25 + 1/25) equal workers do.
-    assert [boosts[each] for each in (15, 55, 85, 145)] == pytest.approx([1, 2**0.5, 1, (25 / 17) ** 0.5], rel=0.09)
-
-
-@pytest.mark.parametrize("link", [{"rate": BYTES / STEP / 10}, {"seconds": 0.002, "latency": 0.02}])
-def test_a_long_cycle_limits_the_raised_rate(world, link):
+def test_a_newcomer_begins_with_the_raised_rate(world):
     for number in range(3):
-        world.start(train_by_adam, number, steps=80, workers=3, **link)
+        world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=3)
+    world.start(train_own_entries, 3, kind=torch.optim.RMSprop, workers=3, at=4.0)
+    assert world.run()[3][0][0] == pytest.approx(3**0.7, rel=0.1)
+
+
+def test_a_long_cycle_raises_the_rate_of_the_common_model_alone(world):
+    settings = {"program": "streaming_sgd", "fragments": 1, "interval": 8, "adaptive_rate": True, "steps": 160}
+    for number in range(4):
+        world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=4, **settings)
+    assert world.run()[0][-1][0] == pytest.approx(1.5)
+    assert (world.rounds[-2].pace.cycle, world.rounds[-2].pace.boost) == pytest.approx((8, 4**0.7), rel=0.02)
+
+
+def test_a_robust_aggregator_limits_the_raised_rate(world):
+    for number in range(5):
+        world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=5, aggregator="multi_krum")
     world.run()
-    assert "rate" in link or world.rounds[-2].pace.fragments <= 8 < world.rounds[-2].pace.cycle
-    assert {each.pace.boost for each in world.rounds if each.pace.cycle > 8} == {1.42}
+    assert max(each.pace.boost for each in world.rounds) == 2
 
 
 def test_the_choice_forgets_a_slow_link_at_once_when_its_worker_leaves(world):

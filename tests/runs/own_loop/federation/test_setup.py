@@ -121,7 +121,8 @@ def test_a_robust_aggregator_withstands_as_many_liars_as_the_round_allows():
         ("auto", torch.optim.AdamW, (True, 1.0)),
         ("auto", torch.optim.RMSprop, (True, 0.0)),
         ("auto", partial(torch.optim.Adam, betas=(0.5, 0.999)), (True, 0.0)),
-        ("auto", partial(torch.optim.SGD, momentum=0.9), (False, 0.0)),
+        ("auto", partial(torch.optim.SGD, momentum=0.9), (False, 0.5)),
+        ("auto", torch.optim.Rprop, (False, 0.0)),
         ("streaming_sgd", torch.optim.AdamW, (False, 0.0)),
     ],
 )
@@ -131,6 +132,7 @@ def test_auto_raises_the_rate_and_looks_ahead_only_if_that_suits_all_optimizers(
     for each in (optimizers, optimizers[::-1]):
         method = ModelParts(model, each, Settings.from_arguments(program, None, {})).setup.make_method()
         assert (method.is_adaptive, method.lookahead) == expected
+        assert method.adaptive_rate == (program == "auto" and second is not torch.optim.Rprop)
 
 
 def test_a_model_of_mixed_dtypes_is_sent_in_the_widest_and_its_counts_are_rounded():

@@ -1,9 +1,9 @@
-"""The averager of `streaming_sgd` between workers: each gathers the messages of all others."""
+"""The averager of `streaming_sgd` between workers."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Collection, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -15,15 +15,32 @@ from quorate.core._precision import widen
 from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
-from quorate.core.trees import Tree, branch, leaf
+from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernels
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
+from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
+from quorate.programs._local_steps.step_lengths import RateControl
 from quorate.training.training import Training
+
+OWN_STATE = ("sent", "residuals", "rate_control")
+"""The keys of a worker's state that are missing before the first step."""
+
+
+@dataclass(frozen=True)
+class Stream:
+    """The settings of `streaming_sgd`."""
+
+    fragments: int = 4
+    interval: int = 1
+    overlap: int = 1
+    lookahead: float = 0.0
+    scatter: bool = False
+    adaptive_rate: bool = False
 
 
 class _InTransit(NamedTuple):
-    """The exchange of a fragment, with this worker's message and the gathered ones for each bucket.
+    """The round of a fragment, with this worker's message for each bucket.
 
     Args:
         step: The number of steps done when it was sent.
@@ -31,110 +48,109 @@ class _InTransit(NamedTuple):
 
     step: int
     shares: Sequence[float]
+    stretch: float
     sent: list[Message]
-    gathered: list[Awaitable[list[Message]]]
+    outcome: Awaitable[Outcome]
 
 
-class AllGatherAverager:
+class StreamAverager:
     """A worker's parameters, the average that is equal on all workers, and the exchanges between them.
 
     Args:
-        local: This worker's parameters (d,).
+        own: This worker's state, with its `parameters` (d,).
         average: The average (d,), on the device that is to keep it.
-        stretch: The factor by which local steps are too long; the average gets the mean change over that.
     """
 
     def __init__(
-        self,
-        node: Node,
-        training: Training,
-        exchange: Exchange,
-        fragments: int,
-        local: Tensor,
-        average: Tensor,
-        stretch: float,
+        self, node: Node, training: Training, exchange: Exchange, stream: Stream, own: Tree, average: Tensor
     ) -> None:
-        require_own_memory(local)
+        self.local = leaf(own, "parameters")
+        require_own_memory(self.local)
         self._node = node
-        self._stretch = stretch
+        self._stream = stream
         self._rand = training.rand
-        self.local = local
         self.average = widen(materialize(average))
-        load_cpu_kernels(exchange.codec, local)
+        load_cpu_kernels(exchange.codec, self.local)
         self._layout = training.layout
         self._exchange = exchange
-        self._fragments = self._make_fragments(fragments, exchange)
+        self._fragments = self._make_fragments(exchange)
         self._in_transit: dict[int, _InTransit] = {}
         self.weights: Weights = None
         """The workers' weights in the rounds that begin next."""
+        self.rate = 1.0
+        """A number that is proportional to the user's present learning rate."""
+        self.control = RateControl()
+        if stream.adaptive_rate and "rate_control" in own:
+            self.control.load_state(leaf(own, "rate_control"))
+        self.control.set_rounds(stream.fragments, stream.interval, stream.overlap, stream.lookahead)
+        self._residuals: dict[str, Tensor] = {}
+        self._route: Route = AllGather(node, stream.adaptive_rate)
+        if stream.scatter:
+            self._route = ReduceScatter(node, self._layout, exchange.on_coding, stream.adaptive_rate)
+            # With other fragments or workers, this worker owns other shards, and the rounding errors are lost.
+            names = self._route.list_residuals([each for buckets in self._fragments for each in buckets])
+            self._residuals = {name: each for name, each in leaves(branch(own, "residuals")) if name in names}
 
-    def _make_fragments(self, count: int, exchange: Exchange) -> list[list[ChangeBucket]]:
+    def _make_fragments(self, exchange: Exchange) -> list[list[ChangeBucket]]:
         """Return the buckets of each fragment."""
         like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
         layout = self._layout
-        fragments = make_fragments(layout, count, exchange, like)
+        fragments = make_fragments(layout, self._stream.fragments, exchange, like)
         if layout.buffers:
             fragments[-1].append(make_bucket(slice(layout.parameters.numel, layout.numel), layout, exchange, like))
         return fragments
 
-    def _make_context(self, step: int, bucket: ChangeBucket) -> StepContext:
-        return StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
-
     def send(self, fragment: int, step: int) -> None:
         """Start the exchange of a fragment that is not in transit."""
-        self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size)
+        self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size, self.control.stretch)
 
-    def _start(self, fragment: int, step: int, shares: Sequence[float], sent: list[Message] | None = None) -> None:
-        """Start an exchange; `sent` has this worker's messages, if they have been encoded before."""
-        exchange = _InTransit(step, shares, [], [])
+    def _start(
+        self, fragment: int, step: int, shares: Sequence[float], stretch: float, messages: list[Message] | None = None
+    ) -> None:
+        """Start an exchange; `messages` has this worker's, if they have been encoded before."""
+        sent = []
         for number, bucket in enumerate(self._fragments[fragment]):
-            if sent:
-                message = sent[number]
-            else:
-                message = bucket.encode(self.local, self.average, self._make_context(step, bucket))
-            exchange.sent.append(message)
-            exchange.gathered.append(self._node.spawn(self._gather(message, bucket.template)))
-        self._in_transit[fragment] = exchange
-
-    async def _gather(self, message: Message, like: Message) -> list[Message]:
-        return await self._node.all_gather(message, like)
+            context = StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
+            message = messages[number] if messages else bucket.encode(self.local, self.average, context)
+            sent.append(Sent(bucket, message, context, 1.0 if bucket.has_statistics else stretch))
+        outcome = self._route.start(fragment, sent, shares, self._residuals)
+        self._in_transit[fragment] = _InTransit(step, shares, stretch, [each.message for each in sent], outcome)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""
-        await self._merge_fragment(fragment)
+        outcome = await self._merge_fragment(fragment)
+        self.control.add(fragment, outcome.agreement, self.rate)
 
-    async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> None:
+    async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> Outcome:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""
-        exchange = self._in_transit.pop(fragment)
-        received = [await each for each in exchange.gathered]
+        outcome = await self._in_transit.pop(fragment).outcome
 
         def apply(local: Tensor, average: Tensor) -> tuple[Tensor, Tensor]:
-            for bucket, messages in zip(self._fragments[fragment], received, strict=True):
-                shares = exchange.shares
-                if bucket.place.start < self._layout.parameters.numel:  # running statistics have no learning rate
-                    shares = [each / self._stretch for each in shares]
-                bucket.merge(local, average, messages, shares, self._make_context(exchange.step, bucket))
-                if resets:
-                    write_slice(local, bucket.place, average[bucket.place])
+            outcome.merge(local, average)
+            for bucket in self._fragments[fragment] if resets else ():
+                write_slice(local, bucket.place, average[bucket.place])
             return local, average
 
         self.local, self.average = await self._node.compute(apply, self.local, self.average, donate=True)
+        self._residuals |= outcome.residuals
+        return outcome
 
     async def finish(self, step: int, in_transit: Collection[int]) -> None:
         """Give all workers the same parameters, by one more exchange of each fragment; two are in transit at a time."""
         for fragment in in_transit:  # a loop has sent this after its last step, and may have changed the model since
-            for each in self._in_transit.pop(fragment).gathered:
-                await each
+            await self._in_transit.pop(fragment).outcome
         usual = self._fragments
         count = len(usual)
-        final = replace(self._exchange, codec=get_final_codec(self._exchange.codec))
-        self._fragments = self._make_fragments(count, final)
+        codec = get_final_codec(self._exchange.codec)
+        if codec is not self._exchange.codec:
+            self._fragments = self._make_fragments(replace(self._exchange, codec=codec))
         self.send(0, step)
         for fragment in range(count):
             if fragment + 1 < count:
                 self.send(fragment + 1, step)
             await self._merge_fragment(fragment, resets=True)
         self._fragments = usual
+        self._residuals = {}  # the script may load other weights now
 
     def shared_state(self) -> Tree:
         """Return the state that is equal on all workers: the average, and which fragments are in transit."""
@@ -146,11 +162,18 @@ class AllGatherAverager:
 
     def own_state(self) -> Tree:
         """Return this worker's parameters and messages in transit, so that a checkpoint need not wait for those."""
-        sent = {}
+        sent: dict[str, Tensor | Tree] = {}
         for fragment, exchange in self._in_transit.items():
             for number, message in enumerate(exchange.sent):
                 sent[f"{fragment}_{number}"] = {str(index): tensor for index, tensor in enumerate(message)}
-        return {"parameters": self.local, "sent": sent}
+            if self._stream.adaptive_rate:
+                sent[f"{fragment}_stretch"] = torch.tensor(exchange.stretch, dtype=torch.float64)
+        state: dict[str, Tensor | Tree] = {"parameters": self.local, "sent": sent}
+        if self._stream.scatter:
+            state["residuals"] = dict(self._residuals)
+        if self._stream.adaptive_rate:
+            state["rate_control"] = self.control.state()
+        return state
 
     def send_again(self, shared: Tree, own: Tree) -> dict[int, int]:
         """Restart the exchanges that were in transit at a checkpoint; return the step of each, by fragment.
@@ -159,14 +182,16 @@ class AllGatherAverager:
         dropped, which loses nothing: the next change of a fragment includes them.
         """
         coming = branch(shared, "coming")
+        sent = branch(own, "sent")
         steps = {name: int(leaf(branch(coming, name), "step")) for name in coming}
         for name in sorted(steps, key=steps.__getitem__):
             shares = leaf(branch(coming, name), "shares").tolist()
             if len(shares) != self._node.size:
                 continue
-            read = partial(self._read_message, branch(own, "sent"), name)
+            read = partial(self._read_message, sent, name)
             messages = [read(number, bucket) for number, bucket in enumerate(self._fragments[int(name)])]
-            self._start(int(name), steps[name], shares, messages if all(messages) else None)
+            stretch = float(leaf(sent, f"{name}_stretch")) if f"{name}_stretch" in sent else self.control.stretch
+            self._start(int(name), steps[name], shares, stretch, messages if all(messages) else None)
         return {fragment: each.step for fragment, each in self._in_transit.items()}
 
     def _read_message(self, sent: Tree, fragment: str, number: int, bucket: ChangeBucket) -> Message:

@@ -1,0 +1,69 @@
+"""A reduce-scatter and an all-gather of encoded messages, which go on while the workers compute.
+
+Each worker sends a part to each other one, combines the parts that it gets, and sends the result to all. So it sends
+and receives less than twice its message, however many workers there are.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from quorate.core.messages import Message
+from quorate.core.node import Node
+
+_FIRST_TAG = (1 << 19) + 16
+_LANES = 1 << 16
+
+Combine = Callable[[list[Message]], Message]
+
+
+class StartHops(Protocol):
+    """Starts both hops, in host memory; all workers call it in the same order."""
+
+    def __call__(
+        self, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int
+    ) -> Awaitable[list[Message]]:
+        """Return the future of all workers' results, by rank.
+
+        Args:
+            parts: This worker's message to each one; all messages to one worker have the same shapes.
+            combine: Returns this worker's result, given the messages to it. It may run on another thread at any time.
+            like: Tensors with the shapes and dtypes of each worker's result.
+            lane: A number that no other unfinished call has.
+        """
+
+
+def open_hops(node: Node) -> StartHops:
+    """Return the function that starts the hops; real workers begin to connect. All workers must call this."""
+    open_own = getattr(node, "_open_hops", None)
+    if open_own is not None:
+        start: StartHops = open_own()
+        return start
+    return partial(_start_in_background, node)
+
+
+def _start_in_background(
+    node: Node, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int
+) -> Awaitable[list[Message]]:
+    tag = _FIRST_TAG + 2 * (lane % _LANES)
+
+    async def run() -> list[Message]:
+        result = combine(await _swap(node, parts, [parts[node.rank]] * node.size, tag))
+        return await _swap(node, [result] * node.size, like, tag + 1)
+
+    return node.background(run())
+
+
+async def _swap(node: Node, messages: Sequence[Message], like: Sequence[Message], tag: int) -> list[Message]:
+    """Send one message to each worker, and return each worker's message to this one."""
+    others = [(node.rank + distance) % node.size for distance in range(1, node.size)]
+    coming = {rank: node.recv(rank, like[rank], tag) for rank in others}
+    sending = [node.send(rank, messages[rank], tag) for rank in others]
+    received = list(messages)
+    for rank, each in coming.items():
+        _, received[rank] = await each
+    for sent in sending:
+        await sent
+    return received

@@ -1,0 +1,44 @@
+"""What streaming may change about an optimizer's steps."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+_HEAVY_MOMENTUM = 0.85  # from which on a lookahead damps the momentum, and does not overshoot
+_ADAM = (torch.optim.Adam, torch.optim.AdamW)
+_OTHERS = (torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop, torch.optim.Adamax)
+
+
+class Tolerance(NamedTuple):
+    """The settings of `streaming_sgd` that suit an optimizer."""
+
+    adaptive_rate: bool = False
+    lookahead: float = 0.0
+
+
+def _is_muon(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether it is PyTorch's Muon, which exists from 2.9 on, or declares that it steps like that."""
+    return isinstance(optimizer, getattr(torch.optim, "Muon", ())) or getattr(optimizer, "_steps_like_muon", False)
+
+
+def find_tolerance(optimizer: torch.optim.Optimizer) -> Tolerance:
+    """Return what suits an optimizer.
+
+    An unknown one keeps its rate, which it may estimate or average by itself. So does SGD with little momentum, whose
+    instability grows too fast for any watch.
+    """
+    groups = optimizer.param_groups
+    if isinstance(optimizer, _ADAM):
+        return Tolerance(True, float(min(each["betas"][0] for each in groups) >= _HEAVY_MOMENTUM))
+    if _is_muon(optimizer):
+        return Tolerance(True, 0.5)
+    if isinstance(optimizer, torch.optim.SGD) and min(each["momentum"] for each in groups) >= _HEAVY_MOMENTUM:
+        return Tolerance(True, 0.5)
+    return Tolerance(isinstance(optimizer, _OTHERS))
+
+
+def has_decoupled_decay(optimizer: torch.optim.Optimizer, group: dict[str, object]) -> bool:
+    """Return whether a parameter group's weight decay is a factor of its learning rate, and no part of the gradient."""
+    return bool(group.get("decoupled_weight_decay")) or _is_muon(optimizer)
