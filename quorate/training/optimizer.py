@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,9 @@ from quorate.core.layout import Layout
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
-from quorate.training._rate_tolerance import Tolerance, find_tolerance
+
+if TYPE_CHECKING:
+    from quorate.training._rate_tolerance import Tolerance
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -184,6 +186,8 @@ class Optimizer:
     @property
     def _tolerance(self) -> Tolerance:
         """What streaming may change about its steps."""
+        from quorate.training._rate_tolerance import find_tolerance  # which only streaming runs need
+
         return find_tolerance(self._build_example())
 
     def has_momentum(self, layout: Layout) -> bool:

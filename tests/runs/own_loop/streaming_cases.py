@@ -135,7 +135,7 @@ def case_lookahead_warns_of_writes_between_steps(folder):
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
             train(model, optimizer, range(2))
             write(next(model.parameters()))
-            with pytest.warns(UserWarning, match="shortens to 71%"):  # noqa: PT031
+            with pytest.warns(UserWarning, match="scales to 71%"):  # noqa: PT031
                 train(model, optimizer, range(steps))
                 loop.synchronize()
 
@@ -149,7 +149,7 @@ def case_lookahead_warns_of_a_write_just_before_the_update(folder):
         weight.sum().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         weight.data.mul_(0.5)
-        with pytest.warns(UserWarning, match="after step 2, which `lookahead`"):
+        with pytest.warns(UserWarning, match="after step 2, which streaming"):
             optimizer.step()
 
 
