@@ -12,7 +12,8 @@ it carries for each trained parameter during a step: 4 bits are 4 Mbit/s here, a
 The gain is the time that one machine needs for the same held-out loss at the same rate, over the time of the many, from
 the last worker's `with` to the end. It is the mean of the seeds, with their range. One machine's time is computed from
 its steps, without validation. These are interpolated between complete schedules of several lengths, for the same seed.
-The ideal computes all workers' batches in one step, at its own best rate.
+The ideal computes all workers' batches in one step, at its own best rate. Each peer has the best of four settings,
+its rate included, and neither validates nor averages at the end.
 """
 
 from __future__ import annotations
@@ -66,6 +67,13 @@ CASES = {
     "twice-rate": Case("eight, 4 bits, twice the best rate", 1.0, rate=2.0),
     "straggler": Case("eight, 4 bits, one at a quarter of the speed", 1.0, slowdown=4.0),
     **{name: Case(f"eight, 4 bits: {TASKS[name].label}", share=0.6, task=name) for name in ("cnn", "lstm", "lora")},
+    "torchft": Case("torchft's streaming DiLoCo, eight, 4 bits", way="torchft"),
+    "hivemind": Case("hivemind's local updates, eight, 4 bits", way="hivemind"),
+}
+# The factor of the rate; then torchft's fragments and settings of `stream_diloco`, or those of `make_optimizer`.
+PEERS = {
+    "torchft": ((1, 3, 7, 6, 0.0, 2.0), (1.5, 3, 7, 6, 0.0, 2.0), (1, 3, 7, 6, 0.5, 1.0), (1, 1, 20, 0, 0.7, 0.7)),
+    "hivemind": ((1, 16, 16), (1.5, 16, 16), (1.5, 8, 8), (1, 32, 16)),
 }
 
 
@@ -79,11 +87,13 @@ def make_link(task: str, bits: float) -> labs.Link:
     return labs.Link(f"{rate}kbit", "10ms", 125.0 * rate, 0.01, f"{rate} kbit/s")
 
 
-def train_in_group(netlab: str, job: Job, case: Case) -> dict[str, Any]:
+def train_in_group(netlab: str, job: Job, case: Case, python: str | None = None) -> dict[str, Any]:
     """Return the loss and the time of machines in a process group."""
     link = make_link(case.task, case.bits)
-    lines = labs.run(one_machine.__file__, [json.dumps(job)], size=job.workers, link=link, netlab=netlab, timeout=1800)
-    (loss,) = {each["loss"] for each in lines if "loss" in each}
+    settings = {"size": job.workers, "link": link, "netlab": netlab, "timeout": 1800, "python": python}
+    lines = labs.run(one_machine.__file__, [json.dumps(job)], **settings)
+    # A peer's machines end with different models, and only the first one's counts.
+    (loss,) = {each["loss"] for each in lines if "loss" in each and not (job.peer and each["rank"])}
     ended, began = (max(each.get(key, 0) for each in lines) for key in ("ended", "began"))
     return {"loss": loss, "seconds": ended - began}
 
@@ -108,6 +118,21 @@ def train_with_server(netlab: str, job: Job, case: Case) -> dict[str, Any]:
     return {"loss": results[0]["loss"], "seconds": seconds, "killed": killed, "periods": periods}
 
 
+def train_peer(netlab: str, jobs: list[Job], case: Case, one: OneMachine, python: str | None) -> list[dict[str, Any]]:
+    """Return a peer's runs with the settings that are best for the first seed."""
+
+    def train(job: Job, settings: tuple[float, ...]) -> dict[str, Any]:
+        tuned = job._replace(rate=settings[0] * job.rate, peer=settings[1:])
+        return train_in_group(netlab, tuned, case, python) | {"settings": settings}
+
+    trials = [train(jobs[0], each) for each in PEERS[case.way]]
+    alone = one.find_seconds([jobs[0]] * len(trials), [each["loss"] for each in trials])
+    gains = [seconds / each["seconds"] for seconds, each in zip(alone, trials, strict=True)]
+    figure(f"{case.label}: tuning", max(gains), gains=gains, runs=trials)
+    best = trials[gains.index(max(gains))]
+    return [best, *(train(each, best["settings"]) for each in jobs[1:])]
+
+
 def measure(netlab: str, case: Case, one: OneMachine, options: argparse.Namespace) -> None:
     """Measure and record a row."""
     rate = case.rate * one.find_rate(case.task)
@@ -115,11 +140,14 @@ def measure(netlab: str, case: Case, one: OneMachine, options: argparse.Namespac
         Job(case.task, options.steps, seed, rate, case.way, case.workers, case.slowdown)
         for seed in range(options.seeds)
     ]
-    train = train_in_group if case.way == "group" else train_with_server
-    runs = [train(netlab, each, case) for each in jobs]
+    if case.way in PEERS:
+        runs = train_peer(netlab, jobs, case, one, options.hivemind if case.way == "hivemind" else None)
+    else:
+        train = train_in_group if case.way == "group" else train_with_server
+        runs = [train(netlab, each, case) for each in jobs]
     alone = one.find_seconds(jobs, [each["loss"] for each in runs])
     gains = [seconds / each["seconds"] for seconds, each in zip(alone, runs, strict=True)]
-    place = {"table": '`"auto"`', "row": case.label}
+    place = {"table": "machines and budget", "row": case.label}
     text = f"{mean(gains):.2f} " + (f"({min(gains):.2f} to {max(gains):.2f})" if len(gains) > 1 else "(one seed)")
     more = {"text": text, "runs": runs, "rate": rate, "workers": case.workers, "bits": case.bits}
     figure(f"{case.label}: gain", mean(gains), case.goal, column="gain", **more, **place)
@@ -143,6 +171,7 @@ def main() -> None:
     parser.add_argument("--steps", type=int, default=500, help="of the many machines")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--simulate", action="store_true", help="simulate the case `federation`, too")
+    parser.add_argument("--hivemind", metavar="PYTHON", help="interpreter that has both hivemind and Quorate")
     parser.add_argument("--store", type=Path, help="file that keeps the losses of one machine")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     options = parser.parse_args()

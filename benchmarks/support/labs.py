@@ -68,6 +68,7 @@ def run(
     lab: str = "qbench",
     rates: Mapping[int, str] | None = None,
     timeout: float = 600.0,
+    python: str | None = None,
 ) -> list[Any]:
     """Run `script --worker WORDS` as every rank, one thread each; return the JSON lines that were printed.
 
@@ -77,12 +78,14 @@ def run(
         lab: the network's name.
         rates: those of single ranks, where they differ from the link's.
         timeout: seconds.
+        python: the ranks' interpreter, if it is not this one.
 
     Raises:
         RuntimeError: if a rank fails, or not all are through in time (seconds); with what was printed last.
     """
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # the ranks end, and the network goes, with this process
     command = [*python_command(script), "--worker", *map(str, words)]
+    command[0] = python or command[0]
     environment = os.environ | {"OMP_NUM_THREADS": "1", "PYTHONWARNINGS": "ignore"}
     with tempfile.TemporaryFile("w+") as printed:
         if link is None:

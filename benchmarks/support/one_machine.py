@@ -34,8 +34,10 @@ class Job(NamedTuple):
     """One training.
 
     Args:
-        way: "group" or "federation"; or "alone", in which one process computes all batches, and does not sleep.
+        way: "group", "federation", "torchft" or "hivemind"; or "alone", in which one process computes all batches,
+            and does not sleep.
         slowdown: The factor by which the steps of the last worker take longer.
+        peer: The settings of torchft or hivemind.
     """
 
     task: str
@@ -45,6 +47,7 @@ class Job(NamedTuple):
     way: str = "alone"
     workers: int = 1
     slowdown: float = 1.0
+    peer: Sequence[float] = ()
 
 
 def work(job: Job) -> None:
@@ -59,12 +62,22 @@ def work(job: Job) -> None:
     rank = int(os.environ.get("WORKER", os.environ.get("RANK", 0)))
     batch, seconds = task.batch, STEP_SECONDS * (job.slowdown if rank == job.workers - 1 else 1)
     context: Any = nullcontext()
+    update = optimizer.step
     if job.way == "alone":
         batch, seconds = task.batch * job.workers, 0.0
     elif job.way == "group":
         dist.init_process_group("gloo")
         dist.barrier()
         context = quorate.distributed(model, optimizer, "auto")
+    elif job.way == "torchft":
+        dist.init_process_group("gloo")
+        context = _stream_by_torchft(model, optimizer, *job.peer)
+    elif job.way == "hivemind":
+        from benchmarks.peers.hivemind_local_steps import make_optimizer
+
+        dist.init_process_group("gloo")
+        update = make_optimizer(optimizer, *job.peer).step
+        dist.barrier()
     else:
         settings = {"federation": os.environ["INVITATION"], "steps": job.steps, "workers": job.workers}
         context = quorate.distributed(model, optimizer, "auto", **settings)
@@ -88,18 +101,36 @@ def work(job: Job) -> None:
             time.sleep(max(0.0, seconds - 3 * (time.thread_time() - mark)))
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
+            update()
             schedule.step()
             if loop is not None and rank == 0 and step % _SAVE_STEPS == 0:
                 with loop.common():
                     state = {"loss": validate(), "model": model.state_dict(), "optimizer": optimizer.state_dict()}
                     torch.save(state, Path(folder, "checkpoint.pt"))
     ended = time.time()
-    _print_line({"loss": validate(), "ended": ended})
+    _print_line({"loss": validate(), "ended": ended, "rank": rank})
+    if job.peer:
+        dist.barrier()
+        os._exit(0)  # the threads of either peer would keep the process alive
+
+
+def _stream_by_torchft(model: nn.Module, optimizer: torch.optim.Optimizer, fragments: int, *settings: Any) -> Any:
+    """Return the context of torchft, with fragments of about equal sizes."""
+    from benchmarks.peers.torchft_peer import stream_diloco
+
+    parts = [nn.ParameterList() for _ in range(fragments)]
+    for parameter in sorted(model.parameters(), key=torch.numel, reverse=True):
+        min(parts, key=lambda part: sum(map(torch.numel, part))).append(parameter)
+    dist.barrier()
+    return stream_diloco(parts, optimizer, *settings)
 
 
 def _print_line(value: dict[str, float]) -> None:
     print(json.dumps(value) + "\n", end="", flush=True)  # in one write, since ranks share the output
+
+
+def _name(job: Job) -> str:
+    return f"{job.task} {job.steps} {job.seed} {job.rate} {job.workers}"
 
 
 class OneMachine:
@@ -117,15 +148,15 @@ class OneMachine:
 
     def _run(self, jobs: Sequence[Job]) -> list[float]:
         def train(job: Job) -> None:
-            if json.dumps(job) not in self._losses:
+            if _name(job) not in self._losses:
                 output = subprocess.check_output([*python_command(__file__), json.dumps(job)])
-                self._losses[json.dumps(job)] = json.loads(output.splitlines()[-1])["loss"]
+                self._losses[_name(job)] = json.loads(output.splitlines()[-1])["loss"]
 
         with ThreadPoolExecutor(2) as pool:
             list(pool.map(train, jobs))
         if self._path is not None:
             self._path.write_text(json.dumps(self._losses))
-        return [self._losses[json.dumps(each)] for each in jobs]
+        return [self._losses[_name(each)] for each in jobs]
 
     def _choose(self, jobs: Sequence[Job]) -> Job:
         losses = self._run(jobs)

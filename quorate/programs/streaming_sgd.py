@@ -20,7 +20,7 @@ Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from torch import Tensor
 
@@ -82,6 +82,13 @@ def _plan(
                 'use the codec "sparse_sign", "int2" or "int4"',
             )
     return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
+
+
+def _read_rate(training: Any, factor: float) -> float | None:
+    """Return a number that is proportional to the user's learning rate; None if not all workers train."""
+    if not training.in_loop:
+        return factor
+    return None if training.is_uneven else float(training.largest_lr)
 
 
 async def _average(
@@ -158,7 +165,7 @@ async def streaming_sgd(
         scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
             sends less than twice its message, where it otherwise sends it to all others.
         adaptive_rate: multiply the learning rate by up to workers^0.7, as measured in each round; an instability
-            lowers that factor, down to a quarter.
+            lowers that factor, down to a quarter. In a recipe, the factor also applies to decoupled weight decay.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -194,12 +201,14 @@ async def streaming_sgd(
             training.stretch = averager.control.stretch  # type: ignore[attr-defined]
             if adaptive_rate:
                 training.boost = averager.control.boost  # type: ignore[attr-defined]
+                training.adapts_rate = True  # type: ignore[attr-defined]
 
         began = node.now()
         factor = averager.control.boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
-        averager.rate = training.lr if training.in_loop else learning_rate(step, node.size)  # type: ignore[attr-defined]
+        if adaptive_rate:
+            averager.rate = _read_rate(training, learning_rate(step, node.size))
         averager.local, optimizer_state = await node.compute(
             update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )

@@ -16,8 +16,8 @@ def round_to_2_bits(change):
     return (blocks.sign() * (blocks.abs() > top / 4) * top / 2).flatten()[: len(change)]
 
 
-def keep_largest_signs(change, group=3):
-    blocks = torch.nn.functional.pad(change, (0, -len(change) % (group * 128))).view(-1, group, 128)
+def keep_largest_signs(change):
+    blocks = torch.nn.functional.pad(change, (0, -len(change) % 384)).view(-1, 3, 128)
     sizes, places = blocks.abs().max(1, keepdim=True)
     is_sent = sizes > sizes.square().sum(2, keepdim=True) / sizes.sum(2, keepdim=True) / 2
     mean = (sizes * is_sent).sum(2, keepdim=True) / is_sent.sum(2, keepdim=True).clamp(min=1)

@@ -101,6 +101,18 @@ def test_as_loop_chooses_like_a_script():
     assert seconds == pytest.approx(8 * 16 * 1e-1, rel=0.01)
 
 
+@pytest.mark.parametrize("bits", [4, 0.4, 0.04])
+def test_a_loop_sends_what_its_links_carry_and_nobody_waits(bits):
+    step_seconds = 0.25
+    machines = cluster(bits * LARGE / 8 / step_seconds, 20e-3, speeds=[step_seconds / 16] * 4)
+    short, long = (run(machines, steps, as_loop=True) for steps in (70, 140))
+    way = long[2][-1]
+    assert (way.streams, way.stream.scatter, way.adaptive_rate) == (True, True, True)
+    # Each worker sends 1.5 times its message, of one or two bits an entry.
+    assert 1.5 / bits <= way.period <= 3.5 / bits + 2
+    assert long[0] - short[0] <= (70 + way.interval) * step_seconds * 1.1
+
+
 def test_on_a_slow_network_less_is_sent():
     seconds, _, ways = run(cluster(4e5, 10e-3), 200)
     assert ways[-1].alone < 0

@@ -93,6 +93,7 @@ class ElasticNode(ProcessNode):
     """
 
     _writes_in_place = False  # a failed exchange must leave no bucket applied
+    _has_own_group = True  # each epoch has a new one
     pads_ragged = True  # there are no connections of two workers
     liveness_delay = 0.0  # `require_running` sends nothing
 
@@ -179,6 +180,8 @@ class ElasticNode(ProcessNode):
         """Make pending calls on subgroups fail, by shutting down their sockets."""
         for sockets in self._group_sockets:
             sockets.shut_down()
+        for hops in self._all_hops:
+            hops.abort()
 
     def check_epoch(self) -> None:
         """Raise EpochEnded if this member has to leave the epoch."""

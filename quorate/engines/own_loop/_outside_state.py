@@ -310,6 +310,10 @@ class BufferSync:
         buffers = {name: slot for name, slot in slots if slot.is_buffer and slot.key != "num_batches_tracked"}
         return {name: slot for name, slot in buffers.items() if _is_whole_buffer(slot)}
 
+    def count_buffers(self) -> None:
+        """Find out whether any worker has buffers, before a comparison must wait behind a fragment; all call this."""
+        self._has_buffers = any(count for (count,) in self._state.everyone.gather_numbers([len(self._find_slots())]))
+
     def after_step(self, loop: OptimizerLoop, has_synchronised: bool) -> None:
         """Broadcast the buffers if the program has synchronised."""
         if not has_synchronised or not self._has_buffers or self.is_paused:

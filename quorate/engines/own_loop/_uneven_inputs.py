@@ -125,7 +125,7 @@ class UnevenInputs:
         for number, loop in enumerate(self._loops):
             after_step = [*loop.after_step, partial(self._after_step, loop)]
             change(replace_attributes(loop, announce=partial(self._announce_step, number), after_step=after_step))
-            change(replace_attributes(loop.training, weights=loop.training.weights))
+            change(replace_attributes(loop.training, weights=loop.training.weights, is_uneven=False))
 
     def close(self) -> None:
         """Give `Join` its own methods again, without communication."""
@@ -202,6 +202,7 @@ class UnevenInputs:
 
     def _set_weights(self, loop: OptimizerLoop) -> None:
         """Leave the workers without steps out of the next average, if the script has asked for that."""
+        loop.training.is_uneven = len(self._active) < self._size
         ranks = self._contributors.setdefault(loop, self._active)
         if len(ranks) < self._size and not self._wrapper._divide_by_initial_world_size:
             loop.training.weights = tuple((rank in ranks) / len(ranks) for rank in range(self._size))

@@ -188,6 +188,10 @@ class LoopTraining:
         """The factor by which the program wants the optimizer's learning rates multiplied."""
         self.stretch = 1.0
         """A further such factor, which lengthens the whole step, including decoupled weight decay."""
+        self.adapts_rate = False
+        """Whether the program measures these factors, which then may differ between workers."""
+        self.is_uneven = False
+        """Whether some workers have run out of inputs within `join()`."""
         self._seconds = 0.0
         self._entered: float | None = None
         self.shares: Sequence[int] | None = None
@@ -201,6 +205,7 @@ class LoopTraining:
         self.average = None
         self.boost = 1.0
         self.stretch = 1.0
+        self.adapts_rate = False
 
     @contextmanager
     def time_program(self) -> Iterator[None]:
@@ -280,6 +285,11 @@ class LoopTraining:
     def lr(self) -> float:
         """The current learning rate, which adaptive synchronisation periods depend on."""
         return float(self._optimizer.param_groups[0]["lr"])
+
+    @property
+    def largest_lr(self) -> float:
+        """The largest learning rate of any parameter group; 0 if the optimizer chooses them itself."""
+        return max(float(group.get("lr") or 0.0) for group in self._optimizer.param_groups)
 
     @property
     def adaptive(self) -> bool:

@@ -15,6 +15,7 @@ from quorate.engines.own_loop._checksums import compute_checksums, hash_sums, su
 from quorate.engines.own_loop._pieces import allocate, cut_into_pieces, describe_type, read_piece, write_piece
 
 _MESSAGE = 1 << 21  # bytes
+_SHORT = 7  # bytes that fit into a positive int64
 _IN_FLIGHT = 2  # all-reduces at a time
 
 
@@ -39,11 +40,14 @@ class Replicas:
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """All-gather a list of integers, and return each worker's list, by rank."""
         own = torch.tensor(numbers, dtype=torch.int64, device="cpu")
-        return [each.tolist() for (each,) in self.node.all_gather((own,)).wait()]
+        gathered: list[list[int]] = self.node._gather_numbers(own).tolist()
+        return gathered
 
     def gather_bytes(self, data: bytes) -> list[bytes]:
         """All-gather byte strings of any length, and return each worker's bytes, by rank."""
-        lengths = [length for (length,) in self.gather_numbers([len(data)])]
+        lengths, starts = zip(*self.gather_numbers([len(data), int.from_bytes(data[:_SHORT], "little")]), strict=True)
+        if max(lengths) <= _SHORT:  # such as an empty list, which thus needs no second call
+            return [start.to_bytes(length, "little") for start, length in zip(starts, lengths, strict=True)]
         own = torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8)
         gathered = self.node.all_gather((own,)).wait()
         return [each[:length].numpy().tobytes() for (each,), length in zip(gathered, lengths, strict=True)]
@@ -76,7 +80,10 @@ class Replicas:
         """Return the tensors that are not equal on all workers."""
         if not tensors:
             return []
-        checksums = zip(*self.gather_numbers(compute_checksums(tensors)), strict=True)
+        own = compute_checksums(tensors)
+        if self.node.size > 2 and len({digest for (digest,) in self.gather_numbers([hash(tuple(own))])}) == 1:
+            return []  # without the long lists of many workers
+        checksums = zip(*self.gather_numbers(own), strict=True)
         return [tensor for tensor, found in zip(tensors, checksums, strict=True) if len(set(found)) > 1]
 
     def broadcast(self, tensors: Sequence[Tensor], source: int = 0) -> None:

@@ -210,7 +210,8 @@ class DistributedLoop(Loop):
 
     def _protect_writes(self, loop: OptimizerLoop) -> None:
         """Count writes before the next step as loads if the program would shorten them; all processes call this."""
-        if loop.training.stretch != 1 and self._loads.find_changed(loop) is None:
+        shortens = loop.training.stretch != 1 or loop.training.adapts_rate  # which is equal on all processes
+        if shortens and self._loads.find_changed(loop) is None:
             self._loads.watch_all(loop)
 
     def average_copy(self, model: nn.Module) -> None:
@@ -385,6 +386,8 @@ class DistributedLoop(Loop):
                 " list of all optimizers, or freeze it by `requires_grad_(False)`",
             )
         self._loads.begin_training()
+        if loop.traits.saves_messages:
+            self._buffers.count_buffers()
         for each in self._loops:
             if each.traits.equal_replicas and each.layout.buffers:  # the workers may have loaded different ones
                 self._model.replicas.broadcast([each.old_statistics])

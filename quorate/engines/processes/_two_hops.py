@@ -1,23 +1,22 @@
 """Scatters messages, combines them and gathers the results, on a thread of its own.
 
 The second hop must begin while the worker computes, so it has no place in the order of the worker's other collectives.
-It therefore has its own gloo group. An all-to-all also needs half the packets of point-to-point messages, which counts
-on slow links.
+It therefore has connections of its own.
 """
 
 from __future__ import annotations
 
+import atexit
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from queue import SimpleQueue
-from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from quorate.core._thread_count import initialize_thread_count
 from quorate.core.messages import Message, size_in_bytes
+from quorate.engines.processes._socket_mesh import SocketMesh
 from quorate.engines.processes.packing import concatenate_bytes, split
 
 _HOST = torch.device("cpu")
@@ -36,62 +35,75 @@ class TwoHops:
     """Runs one worker's calls in order.
 
     Args:
-        get_backend: Returns the gloo group, when it is connected.
-        close_backend: Destroys it.
+        mesh: Its connections, which are yet to be made.
     """
 
-    def __init__(self, rank: int, get_backend: Callable[[], Any], close_backend: Callable[[], None]) -> None:
+    def __init__(self, rank: int, mesh: SocketMesh) -> None:
         self._rank = rank
-        self._get_backend = get_backend
-        self._close_backend = close_backend
-        self._calls: SimpleQueue[tuple[Call, Callable[[], list[Message]]] | None] = SimpleQueue()
+        self._mesh = mesh
+        self._is_used = False
+        self._calls: SimpleQueue[tuple[Call, Callable[[], None]] | None] = SimpleQueue()
         self._thread = threading.Thread(
             target=self._serve, args=(torch.get_num_threads(),), name="quorate-two-hops", daemon=True
         )
         self._thread.start()
+        atexit.register(self.close)  # a thread that is in torch's code when the process ends would abort it
 
     def start(
         self, parts: Sequence[Message], combine: Callable[[list[Message]], Message], like: Sequence[Message]
     ) -> Call:
         """Begin a call; `quorate.exchange.collectives._two_hops` describes the arguments."""
 
-        def run() -> list[Message]:
-            result = combine(self._swap(parts, [parts[self._rank]] * len(parts)))
-            return self._swap([result] * len(parts), like)
-
         call = Call()
+
+        def run() -> None:
+            result = combine(self._swap(parts, [parts[self._rank]] * len(parts)))
+            call.set_result(self._swap([result] * len(parts), like))
+
         self._calls.put((call, run))
+        self._is_used = True
         return call
 
     def _serve(self, threads: int) -> None:
         initialize_thread_count(threads)
-        error: Exception | None = None
+        error = self._attempt(self._mesh.connect)
         while (item := self._calls.get()) is not None:
             call, run = item
-            try:
-                if error is None:  # after one, the workers' messages would no longer match
-                    call.set_result(run())
-            except Exception as raised:
-                error = raised
+            # After an error, the workers' messages would no longer match.
+            error = error or self._attempt(run)
             if error is not None:
                 call.set_exception(error)
             del item, call, run  # and the messages' memory
+        self._mesh.close()
+
+    def _attempt(self, function: Callable[[], None]) -> Exception | None:
+        """Call a function, and return its error, which the other workers then notice at once."""
+        try:
+            function()
+        except Exception as error:
+            self._mesh.abort()
+            return RuntimeError(str(error)) if isinstance(error, OSError) else error  # the type of gloo's errors
+        return None
 
     def _swap(self, messages: Sequence[Message], like: Sequence[Message]) -> list[Message]:
         """Send one message to each worker, and return each worker's message to this one."""
-        own = self._rank
-        leaving = [0 if rank == own else size_in_bytes(each) for rank, each in enumerate(messages)]
-        coming = [0 if rank == own else size_in_bytes(each) for rank, each in enumerate(like)]
-        sent = concatenate_bytes(
-            [each for rank, message in enumerate(messages) if rank != own for each in message], _HOST
-        )
-        received = torch.empty(sum(coming), dtype=torch.uint8, device=_HOST)
-        self._get_backend().alltoall_base(received, sent, coming, leaving, dist.AllToAllOptions()).wait()
-        parts = enumerate(received.split(coming))
-        return [messages[rank] if rank == own else tuple(split(part, like[rank])) for rank, part in parts]
+        unique = {id(each): each for each in messages}  # the second hop has one message for all
+        packed = {key: concatenate_bytes(each, _HOST) for key, each in unique.items()}
+        received = [torch.empty(size_in_bytes(each), dtype=torch.uint8, device=_HOST) for each in like]
+        self._mesh.swap([packed[id(each)].numpy().data for each in messages], [each.numpy().data for each in received])
+        parts = enumerate(received)
+        return [messages[rank] if rank == self._rank else tuple(split(part, like[rank])) for rank, part in parts]
+
+    def abort(self) -> None:
+        """Make all unfinished calls fail; any thread may call this."""
+        self._mesh.abort()
 
     def close(self) -> None:
         """End the thread after its last call, and close the connections."""
+        atexit.unregister(self.close)
         self._calls.put(None)
-        self._thread.join(_CLOSE_TIMEOUT)  # a thread that returns from gloo while Python ends would abort the process
-        self._close_backend()
+        if self._is_used:
+            self._thread.join(_CLOSE_TIMEOUT)
+        if self._thread.is_alive():
+            self._mesh.abort()
+            self._thread.join(_CLOSE_TIMEOUT)

@@ -26,6 +26,7 @@ from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, val
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
+from quorate.engines.processes._small_gather import SmallGather, is_small
 from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
 from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
@@ -129,7 +130,7 @@ class Worker(Node, WaitingWorker, Protocol):
         """Call `connect`, which connects a subgroup's process group on its own thread, and return its result."""
 
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
-        """Begin to connect a further gloo group of some ranks, in which this worker has the number `rank`."""
+        """Begin to connect some ranks for the two hops; this worker has the number `rank` among them."""
 
     def require_alive(self, ranks: Sequence[int]) -> None:
         """Raise an error if any of the ranks has failed, or its program has ended."""
@@ -391,6 +392,20 @@ class Communication:
             self._worker.count_call()
             return self._gather_from_peers(sent_to_peers, None if like is None else Ragged(like))
         return self._gather_over_group(message)
+
+    def _gather_numbers(self, own: Tensor) -> Tensor:
+        """All-gather a tensor (k,) in host memory, and return those of all ranks (n, k)."""
+        if not is_small(own, self.size):
+            return torch.stack([each for (each,) in self.all_gather((own,)).wait()])
+        timeout = timedelta(seconds=self._worker.timeout)
+        call: Work[Tensor] = self._worker.start_call(
+            "all_gather",
+            lambda: SmallGather(own, self._process_group(own.device) or dist.group.WORLD, timeout),
+            SmallGather.result,
+            lambda _: self._trace_collective((self.size - 1) * own.nbytes, (self.size - 1).bit_length()),
+            self._members,
+        )
+        return call.wait()
 
     def _gather_over_group(self, message: Message) -> Work[list[Message]]:
         """Start an all-gather of equally sized messages through the process group, each packed into one tensor."""

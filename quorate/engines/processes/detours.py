@@ -34,6 +34,14 @@ def wrap_store_for_relays(store: Store) -> Store:
     return found
 
 
+def find_route(host: str, port: int) -> tuple[str, int]:
+    """Return the address at which this machine reaches another one's port: that itself, or a local relay port."""
+    facts = json.loads(os.environ.get(VARIABLE, "{}"))
+    if host not in facts.get("unreachable", ()):
+        return host, port
+    return "127.0.0.1", open_tunnel(("127.0.0.1", facts["relay"]), facts["token"], (host, port))
+
+
 class _Detoured(Store):
     """A store that replaces the addresses of unreachable machines with local relay ports."""
 

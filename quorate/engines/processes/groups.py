@@ -21,6 +21,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core.group_node import GroupNode, format_ranks
 from quorate.core.node import Departed
+from quorate.engines.processes._store_polling import pause_after_read
 from quorate.engines.processes.communication import Communication, Worker
 from quorate.engines.processes.detours import wrap_store_for_relays
 
@@ -121,9 +122,11 @@ class GroupBackends:
         if store.add("joined", 1) == len(self._ranks):
             store.compare_set("state", "", "complete")
         until = time.monotonic() + self._timeout.total_seconds()
+        asked = time.monotonic()
         while not store.check(["state"]):
-            if self._closed.wait(_POLL) or time.monotonic() > until:
+            if self._closed.wait(pause_after_read(asked, _POLL)) or time.monotonic() > until:
                 store.compare_set("state", "", "given up")
+            asked = time.monotonic()
         if store.get("state") == b"complete":
             return True
         late = [rank for place, rank in enumerate(self._ranks) if not store.check([str(place)])]

@@ -5,6 +5,7 @@ When a collective fails or times out, the others read them.
 
 On a saturated link, heartbeats queue behind the run's messages, and some are lost and sent again. So each heartbeat
 says how long its rank has lately needed to read the store, and the others wait longer for a rank with a slow link.
+Such a rank also writes less often, since all heartbeats share the link of the store's machine.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 _INTERVAL = 1.0  # seconds between two heartbeats
+_INTERVAL_IN_WRITES, _LONGEST_INTERVAL = 20, 30.0  # on a slow link, in round trips to the store and in seconds
 _TIMEOUT = 3.5  # seconds without a heartbeat after which a rank counts as failed
 _EXTRA_READS, _MAX_EXTRA = 5, 30.0  # the timeout grows by the time of so many reads, but by at most so many seconds
 _RECENT_READS = 16
@@ -41,6 +43,7 @@ class Heartbeat:
         ended: whether its program has returned.
         beat: a counter that grows with every heartbeat.
         read_seconds: the longest time that one of its recent reads of the heartbeats took.
+        delay: the seconds by which the next heartbeat is put off, on a slow link.
     """
 
     host: str
@@ -51,11 +54,13 @@ class Heartbeat:
     ended: bool
     beat: int
     read_seconds: float = 0.0
+    delay: float = 0.0
 
     @property
     def timeout(self) -> float:
         """Seconds without a further heartbeat after which the rank counts as failed."""
-        return _TIMEOUT + min(_MAX_EXTRA, max(0.0, _EXTRA_READS * self.read_seconds))
+        delay = min(_LONGEST_INTERVAL, max(0.0, self.delay))
+        return _TIMEOUT + delay + min(_MAX_EXTRA, max(0.0, _EXTRA_READS * self.read_seconds))
 
 
 class HeartbeatMonitor:
@@ -85,6 +90,9 @@ class HeartbeatMonitor:
         self._beat = 0
         self._have_all_joined = False
         self._read_seconds = deque([0.0], maxlen=_RECENT_READS)
+        self._delay = 0.0
+        self._next_delay = 0.0
+        self._may_delay = on_lost is None  # a run that continues without a lost rank must learn of it soon
         self._writer = store
         with suppress(RuntimeError):  # a custom store may not implement `clone`
             self._writer = store.clone()  # type: ignore[attr-defined]  # a slow read blocks its own connection
@@ -93,7 +101,7 @@ class HeartbeatMonitor:
         self._stop = threading.Event()
         self.post()
         # Reports have a thread of their own, so that a slow read does not hold up the heartbeats.
-        jobs: list[Callable[[], None]] = [self.post, *([partial(self._report_lost, on_lost)] if on_lost else [])]
+        jobs: list[Callable[[], None]] = [self._beat_once, *([partial(self._report_lost, on_lost)] if on_lost else [])]
         self._threads = [
             threading.Thread(target=self._repeat, args=(job,), name="quorate-heartbeats", daemon=True) for job in jobs
         ]
@@ -106,16 +114,37 @@ class HeartbeatMonitor:
             self._failed, self._ended, self._beat = failed or self._failed, ended or self._ended, self._beat + 1
             step, calls, doing = self._state()
             slowest = max(self._read_seconds.copy())
-            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, self._beat, slowest)
-            self._writer.set(f"board/{self._rank}", json.dumps(asdict(heartbeat)))
+            counts = (self._beat, round(slowest, 3), self._delay)
+            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, *counts)
+            self._writer.set(f"board/{self._rank}", json.dumps(asdict(heartbeat), separators=(",", ":")))
+
+    @property
+    def interval(self) -> float:
+        """The present seconds between two heartbeats of this rank."""
+        return _INTERVAL + self._delay
+
+    def _beat_once(self) -> None:
+        """Write a heartbeat that announces the delay of the next one, which follows the time of a round trip."""
+        self._delay = self._next_delay
+        self.post()
+        if self._may_delay:
+            began = time.monotonic()
+            self._writer.check([f"board/{self._rank}"])
+            interval = min(_INTERVAL_IN_WRITES * (time.monotonic() - began), _LONGEST_INTERVAL)
+            # The link may be idle just now, so the delay shrinks slowly.
+            self._next_delay = round(max(interval - _INTERVAL, 0.8 * self._delay - _INTERVAL / 10, 0.0), 1)
 
     def _repeat(self, job: Callable[[], None]) -> None:
         """Call a function at the interval of the heartbeats, until stopped or the store has ended."""
-        while not self._stop.wait(_INTERVAL):
+        began = time.monotonic()
+        while not self._stop.wait(max(0.0, began + self.interval - time.monotonic())):
+            began = time.monotonic()
             try:
                 job()
             except (RuntimeError, dist.DistError):
                 return  # the store has ended, and the run with it
+            if not self._may_delay:  # otherwise a slow round trip would put off a heartbeat beyond its announced delay
+                began = time.monotonic()
 
     def _report_lost(self, report: Callable[[str], None]) -> None:
         """Report each newly failed rank once, if this is the lowest surviving rank on its machine."""
@@ -237,7 +266,7 @@ class HeartbeatMonitor:
 
 def _describe_silence(last: Heartbeat) -> str:
     """Return the error clause for a rank whose heartbeats have stopped, given its last one."""
-    return f"no heartbeat for over {_TIMEOUT} s; the last one was from step {last.step}, {last.doing}"
+    return f"no heartbeat for over {_TIMEOUT + last.delay:g} s; the last one was from step {last.step}, {last.doing}"
 
 
 def _parse_heartbeat(raw: Any) -> Heartbeat:
@@ -253,6 +282,7 @@ def _parse_heartbeat(raw: Any) -> Heartbeat:
             bool(held["ended"]),
             int(held["beat"]),
             float(held.get("read_seconds", 0.0)),
+            float(held.get("delay", 0.0)),
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -1)

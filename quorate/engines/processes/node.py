@@ -13,6 +13,7 @@ from __future__ import annotations
 import itertools
 import socket
 import time
+import zlib
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -30,6 +31,8 @@ from quorate.core.trees import Tree, map_tree
 from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
 from quorate.engines.processes._gloo_interface import choose_interface_beside_nccl
 from quorate.engines.processes._gpu_setup import has_cpu_backend
+from quorate.engines.processes._socket_mesh import SocketMesh
+from quorate.engines.processes._store_polling import StoreGather
 from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.communication import Communication
 from quorate.engines.processes.coroutines import Work, drive
@@ -66,6 +69,7 @@ class ProcessNode(RealRank, Communication):
 
     pads_ragged = False
     _writes_in_place = True  # a donated computation copies nothing, so a program can afford one for each bucket
+    _has_own_group = False  # whether no other node uses the default process group and its store
     message_timeout: timedelta | None = None
     # Reading heartbeats takes round trips over the link that the message fills, and holds up the program meanwhile.
     liveness_delay = _CHECK_INTERVAL
@@ -116,13 +120,12 @@ class ProcessNode(RealRank, Communication):
         return GroupBackends(tuple(range(self.size)), self.rank, store, self.timeout, "cpu", self.connect_group)
 
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
-        """Begin to connect a further gloo group of some ranks, in which this worker has the number `rank`."""
-        prefix = "two-hops"
-        if self._store is None:
-            prefix = f"quorate-two-hops-{next(_NODES)}"
-        backends = GroupBackends(ranks, rank, PrefixStore(prefix, self.store), self.timeout, "cpu", self.connect_group)
-        # A rank that leaves closes its connections, and reading the heartbeats would fill a slow link.
-        hops = TwoHops(rank, lambda: backends.get_backend(torch.device("cpu"), lambda _: None), backends.close)
+        """Begin to connect some ranks for the two hops; this worker has the number `rank` among them."""
+        prefix = f"two-hops-{zlib.crc32(str(ranks).encode()):x}"
+        if self._store is None and not self._has_own_group:
+            prefix = f"quorate-{prefix}-{next(_NODES)}"
+        mesh = SocketMesh(PrefixStore(prefix, self.store), rank, len(ranks), self.timeout)
+        hops = TwoHops(rank, mesh)
         self._all_hops.append(hops)
         return hops
 
@@ -295,18 +298,18 @@ class ProcessNode(RealRank, Communication):
         found: dict[int, int | None] = {self.rank: value}
         if self._store is None or self.heartbeats is None:
             return found
-        self._store.set(f"{what}/{self.rank}", str(value))
+        gather = StoreGather(self._store, what, self.rank, str(value), _POLL)
         began = time.monotonic()
         ahead = dict[int, float]()
-        while len(found) < self.size:
-            missing = [rank for rank in range(self.size) if rank not in found]
+        while True:
             departed = {}
-            if time.monotonic() - began > _AHEAD:
+            # Heartbeats are long, and tell nothing while the others may still be on their way.
+            is_late = time.monotonic() - began > _AHEAD * self.heartbeats.interval
+            if is_late:
                 departed = self.heartbeats.departed_ranks()
-            for rank in missing:
-                if self._store.check([f"{what}/{rank}"]):
-                    found[rank] = int(self._store.get(f"{what}/{rank}"))
-                elif self.heartbeats.is_ahead(rank, self._calls):
+            found |= {rank: int(text) for rank, text in gather.read().items()}
+            for rank in [rank for rank in range(self.size) if rank not in found]:
+                if is_late and self.heartbeats.is_ahead(rank, self._calls):
                     ahead_since = ahead.setdefault(rank, time.monotonic())
                     if time.monotonic() - ahead_since > _AHEAD:
                         found[rank] = None
@@ -314,8 +317,8 @@ class ProcessNode(RealRank, Communication):
                     error = TimeoutError("it never came")
                     waited = time.monotonic() - began
                     raise self.failure(what, self._step, self._calls, self.now() - waited, error)
-            time.sleep(_POLL)
-        return found
+            if len(found) == self.size:
+                return found
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return the checkpoint's step and its shared and own states, as writable tensors on this node's device."""

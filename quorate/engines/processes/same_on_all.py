@@ -10,10 +10,11 @@ from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
-from torch import nn
+from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.engines.processes._gpu_setup import has_cpu_backend
+from quorate.engines.processes._small_gather import SmallGather, is_small
 
 
 def require_same_model(model: nn.Module) -> None:
@@ -43,12 +44,20 @@ def require_same(facts: Mapping[str, str], hint: str, device: torch.device | str
         device = "cpu"
     elif torch.device(device).type == "cpu":
         device = "cuda"
-    mine = torch.tensor(digests, device=device)
-    gathered = [torch.empty_like(mine) for _ in range(dist.get_world_size())]
-    dist.all_gather(gathered, mine)
-    found = torch.stack(gathered).tolist()
+    found = _gather(torch.tensor(digests, device=device)).tolist()
     for place, what in enumerate(facts):
         others = [rank for rank, each in enumerate(found) if each[place] != found[0][place]]
         if others:
             ranks = ", ".join(map(str, others[:8]))
             raise QuorateError(f"{what} of rank{'s' * (len(others) > 1)} {ranks} is not that of rank 0", hint)
+
+
+def _gather(own: Tensor) -> Tensor:
+    """Return the tensors (n, k) of all ranks."""
+    if own.is_cpu and is_small(own, dist.get_world_size()):
+        call = SmallGather(own, dist.group.WORLD)
+        call.wait()
+        return call.result()
+    gathered = [torch.empty_like(own) for _ in range(dist.get_world_size())]
+    dist.all_gather(gathered, own)
+    return torch.stack(gathered)

@@ -1,10 +1,11 @@
-"""Sends the place and the sign of the largest entry in each small group, and one magnitude for 128 groups.
+"""Sends the place and the sign of the largest entry in each group of 3, and one magnitude for 128 groups.
 
-With groups of 3, that is one bit for each entry, and about as exact as `sign`. Unlike `sign`, it keeps zeros, such as
+That is one bit for each entry, and about as exact as `sign`. Unlike `sign`, it keeps zeros, such as
 those of a frozen layer or of an embedding's padding, and it loses little where a few entries are much larger than the
 others. It suits `streaming_sgd`, which sends the rest with the next change.
 
-The entries of a group are 128 apart, since large ones are often neighbours.
+The entries of a group are 128 apart, since large ones are often neighbours. Larger groups would send less, but could
+not carry the mean of many workers' changes, which is dense.
 
 Source: one magnitude for the largest entries is from Sattler, Wiedemann, Müller and Samek, "Robust and
 communication-efficient federated learning from non-i.i.d. data", IEEE TNNLS 31(9), 2020 (sparse ternary compression).
@@ -15,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from math import inf
-from typing import ClassVar, Literal
+from typing import ClassVar
 
 import torch
 from torch import Tensor
@@ -29,32 +30,24 @@ from quorate.exchange.codecs import Plain, Side, State
 from quorate.exchange.codecs._quantizer import anatomy
 from quorate.exchange.encoding import bit_packing
 
+_GROUP, _BITS = 3, 3  # the entries of a group, and the bits of its code
 _GROUPS = 128  # in a block
 _CHUNK = 1 << 18  # entries that are processed at a time on the CPU, so that they stay in its cache
-_PLACE_BITS = 0x7F  # of a magnitude, which are replaced by the entry's place to find the largest one in one pass
+_PLACE_BITS = 0b11  # of a magnitude, which are replaced by the entry's place to find the largest one in one pass
 
 
 @dataclass(frozen=True)
 class SparseSign(Plain):
-    """Send at most one entry of each group, as plus or minus a magnitude that 128 groups share; biased.
+    """Send at most one entry of each group, as plus or minus a magnitude that 128 groups share; biased."""
 
-    Args:
-        group: number of entries of a group. It takes log2(group + 1) + 1 bits.
-    """
-
-    group: Literal[3, 7, 15, 31, 63, 127] = 3
     encoding_time: ClassVar[tuple[float, float]] = (200e-6, 2.0e-9)  # seconds per call and per entry
 
     @property
     def _independent_block(self) -> int:
-        return self.group * _GROUPS
-
-    @property
-    def _bits(self) -> int:
-        return self.group.bit_length() + 1
+        return _GROUP * _GROUPS
 
     def bound(self, d: int) -> float:
-        """Return 1 - 1 / (256 group); the magnitudes that are sent hold at least half of the squares of all 128."""
+        """Return 1 - 1 / 768; the magnitudes that are sent hold at least half of the squares of all 128."""
         return 1 - 0.5 / self._independent_block if d else 0.0
 
     def wire(self, before: MessageProperties) -> MessageProperties:
@@ -65,7 +58,7 @@ class SparseSign(Plain):
     def emits(self, like: Tensor) -> Message:
         """Return template tensors for the packed codes and the blocks' magnitudes."""
         blocks = -(-len(like) // self._independent_block)
-        head = like.new_empty(bit_packing.size(blocks * _GROUPS, self._bits), dtype=bit_packing.DTYPE)
+        head = like.new_empty(bit_packing.size(blocks * _GROUPS, _BITS), dtype=bit_packing.DTYPE)
         return head, like.new_empty(blocks, 1)
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
@@ -73,28 +66,28 @@ class SparseSign(Plain):
         head, magnitudes = self.emits(x)
         for place, blocks, packed in self._iterate_chunks(x):
             values = functional.pad(x[place], (0, -(place.stop - place.start) % self._independent_block))
-            places, largest = self._find_largest(values.view(-1, self.group, _GROUPS))
+            places, largest = self._find_largest(values.view(-1, _GROUP, _GROUPS))
             is_sent, magnitudes[blocks] = _fit_magnitudes(largest.abs())
             codes = places.to(torch.uint8).add_(1).mul_(2).add_(largest < 0).mul_(is_sent)
-            head[packed] = bit_packing.pack(codes.view(-1), self._bits)
+            head[packed] = bit_packing.pack(codes.view(-1), _BITS)
         return head, (magnitudes,), state
 
     def _find_largest(self, groups: Tensor) -> tuple[Tensor, Tensor]:
         """Return the places and values (r, 128) of the largest entries of r blocks (r, group, 128)."""
         kind = anatomy(groups.dtype)
         keys = groups.view(kind.integer) & (torch.iinfo(kind.integer).max - _PLACE_BITS)
-        keys.bitwise_or_(torch.arange(self.group, dtype=kind.integer, device=groups.device)[:, None])
+        keys.bitwise_or_(torch.arange(_GROUP, dtype=kind.integer, device=groups.device)[:, None])
         places = keys.amax(1, keepdim=True).bitwise_and_(_PLACE_BITS)
         return places[:, 0], groups.gather(1, places.long())[:, 0]
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode all blocks."""
         magnitudes = self._read_magnitudes(head, side, like)
-        out = like.new_empty(len(magnitudes), self.group, _GROUPS)
-        places = torch.arange(1, self.group + 1, dtype=like.dtype, device=like.device)[:, None]
+        out = like.new_empty(len(magnitudes), _GROUP, _GROUPS)
+        places = torch.arange(1, _GROUP + 1, dtype=like.dtype, device=like.device)[:, None]
         for _, blocks, packed in self._iterate_chunks(like):
             count = (blocks.stop - blocks.start) * _GROUPS
-            codes = bit_packing.unpack(head[packed], count, self._bits).view(-1, 1, _GROUPS)
+            codes = bit_packing.unpack(head[packed], count, _BITS).view(-1, 1, _GROUPS)
             values = (codes & 1).to(like.dtype).mul_(-2).add_(1).mul_(magnitudes[blocks, None])
             torch.eq((codes >> 1).to(like.dtype), places, out=out[blocks]).mul_(values)
         return out.view(-1)[: len(like)]
@@ -102,7 +95,7 @@ class SparseSign(Plain):
     def _read_magnitudes(self, head: Tensor, side: Side, like: Tensor) -> Tensor:
         """Validate a message, and return its magnitudes (blocks, 1)."""
         blocks = -(-len(like) // self._independent_block)
-        size = bit_packing.size(blocks * _GROUPS, self._bits)
+        size = bit_packing.size(blocks * _GROUPS, _BITS)
         message = (head, *side)
         if [(each.shape, each.dtype) for each in message] != [((size,), bit_packing.DTYPE), ((blocks, 1), like.dtype)]:
             expected = self.emits(like.to("meta"))
@@ -118,7 +111,7 @@ class SparseSign(Plain):
         block = self._independent_block
         blocks = -(-len(like) // block)
         step = (_CHUNK if like.is_cpu else 64 * _CHUNK) // block
-        size = bit_packing.size(_GROUPS, self._bits)
+        size = bit_packing.size(_GROUPS, _BITS)
         for start in range(0, blocks, step):
             stop = min(blocks, start + step)
             yield (
@@ -141,4 +134,4 @@ def _fit_magnitudes(sizes: Tensor) -> tuple[Tensor, Tensor]:
     return is_sent, mean.mul_(top)
 
 
-EXAMPLES = (SparseSign(), SparseSign(15))
+EXAMPLES = (SparseSign(),)

@@ -16,7 +16,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.drift import Drift, Limits, longest_period, needed_boost
+from quorate.programs._auto.drift import SKETCH_BYTES, Drift, Limits, longest_period, needed_boost
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.timings import (
     Forecaster,
@@ -52,6 +52,7 @@ _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
 _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
 _STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
+_COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get only this share of a loop's time
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
 
@@ -170,7 +171,9 @@ class Chooser:
                 0.0 if way.uses_all else (await gather_scalar(node.worker, self.training, node.worker.now() - began))[0]
             )
             seconds = min(max(_SECONDS, spent / _SHARE), _LONGEST)
-            fewest = max(_FEWEST, self._steps_to_stream_check(way, done // 4)) if way.streams else _FEWEST
+            fewest = _FEWEST
+            if way.streams:  # a check forgets the drift, of which it needs several periods
+                fewest = max(fewest, _WATCHED * way.drift_period, self._steps_to_stream_check(way, timings, done // 4))
             speeds_due = done + max(fewest, ceil(seconds / way.seconds)) if way.seconds else self.steps
             node.reset_timer()
         choice = Choice(way, limits, timings, speeds_due)
@@ -198,10 +201,13 @@ class Chooser:
         way = replace(streams[0].way, period=_FIRST_PERIOD, interval=_FIRST_PERIOD, overlap=1, until=_TIMED)
         return replace(choice, way=replace(way, lookahead=0.0), limits=Limits(period=_FIRST_PERIOD, cycle=inf))
 
-    def _steps_to_stream_check(self, way: Way, fewest: int) -> int:
+    def _steps_to_stream_check(self, way: Way, timings: Timings | None, fewest: int) -> int:
         """Return at least `fewest` steps. A loop is checked rarely, since all workers wait for a check."""
-        if not self.training.as_loop or not way.seconds:
+        if not self.training.as_loop or not way.seconds or timings is None:
             return fewest
+        seconds = SKETCH_BYTES / timings.rate
+        if seconds > _COSTLY_CHECK:
+            fewest = max(fewest, ceil(seconds / _CHECK_SHARE / way.seconds))
         return max(fewest, min(2 * self.node.done, ceil(_STREAMED_SECONDS / way.seconds)))
 
     def _steps_to_drift_check(self, choice: Choice, drift: Drift, is_new: bool) -> int:
@@ -213,7 +219,7 @@ class Chooser:
             return self.steps
         fewest = _WATCHED * max(way.period, 2 if is_exact else 4)
         if way.streams:  # whose first verdict can end it
-            fewest = max(_WATCHED * way.drift_period, _FEWEST, self._steps_to_stream_check(way, 0))
+            fewest = max(_WATCHED * way.drift_period, _FEWEST, self._steps_to_stream_check(way, choice.timings, 0))
         if is_new or drift.is_unstable:
             return fewest
         if self.training.any_data and drift.is_calm and not is_low_rank and way.reason != CAUTION:

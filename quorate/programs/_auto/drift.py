@@ -41,6 +41,8 @@ from quorate.programs._auto.ways import (
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _SAMPLED = 1 << 16  # entries of a large gradient that are sketched, at least; reading all would slow the steps
 _KEPT = 8  # periods whose sketches are kept
+SKETCH_BYTES = 4 * _WIDTH * (_KEPT + 1)
+"""The size of the all-reduce of a check."""
 _MAX_SYSTEMATIC = 0.5  # systematic drift over drift by sampling noise, at most
 _MAX_GROWTH, _LOW_GROWTH = 2.5, 1.6  # of gradients: above the first, the period shrinks; below the second, it may grow
 _MAX_LAG = 3.0  # steps; with 5 to 8, MNIST has lost up to 0.8 points of accuracy

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from math import inf
+from statistics import mean
 from typing import Self
 
 import torch
@@ -25,6 +26,7 @@ from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives._halves import _native_all_to_all, all_to_all
+from quorate.exchange.collectives._two_hops import open_hops
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.ways import GIVEN, SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
@@ -46,7 +48,9 @@ _ONE_PASS = 1e-9  # seconds per entry that a codec needs at least
 _WITHOUT_KERNELS = 4  # times the coding time of `int2`, which the other codecs of `streaming_sgd` need
 _STREAM_CALLS = 5e-4  # seconds per round and peer
 _DISTANT = 0.01  # seconds of a small all-to-all from which on a ring takes long to measure
-_FIRST_PROBE = 1 << 10  # bytes for each peer
+_LONG_PROBE = 0.1  # seconds, so that the delays of a busy processor matter little
+_FIRST_PROBE = 1 << 9  # bytes for each peer
+_PROBE_LANE = -1  # which no fragment has
 _STEADY = 4  # latencies that a transfer must take in a loop, so that TCP's slow start does not decide its time
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
@@ -265,6 +269,9 @@ async def gather_scalar(node: Node, training: Training, number: float) -> list[f
 async def _gather_rows(node: Node, training: Training, numbers: Sequence[float]) -> list[list[float]]:
     """All-gather a list of numbers from each worker, and return the lists by rank."""
     mine = torch.tensor(numbers, dtype=torch.float64, device=training.initial().device)
+    if training.in_loop and hasattr(node, "_gather_numbers"):
+        rows: list[list[float]] = node._gather_numbers(mine.cpu()).tolist()
+        return rows
     if training.as_loop and node.size <= MAX_FULL_MESH:  # a ring would take one latency for each worker
         return [each.tolist() for (each,) in await _send_to_all(node, (mine,))]
     return [each.tolist() for (each,) in await node.all_gather((mine,))]
@@ -328,34 +335,36 @@ async def measure_links(node: Node, training: Training, timings: Timings) -> Tim
 
 
 async def _probe_distant_links(node: Node, training: Training) -> list[float]:
-    """Return the result of `_time_all_reduces` from a few direct messages; [] if those all-reduces are quick anyway.
+    """Return the result of `_time_all_reduces` from the messages that streaming would send.
 
-    The worker that starts a probe last waits for nobody, so the shortest time counts.
+    The result is [] if those all-reduces are quick anyway.
     """
     if not training.as_loop or not 2 < node.size <= MAX_FULL_MESH:
         return []
-    device = training.initial().device
-
-    async def probe(size: int, last: float) -> tuple[float, float]:
-        """Send `size` bytes to each worker; return the seconds of this probe, and all workers' of the one before."""
-        message = (torch.tensor([last], dtype=torch.float64, device=device), torch.zeros(size // 4, device=device))
-        began = node.now()
-        received = await _send_to_all(node, message)
-        return node.now() - began, min(float(each[0]) for each in received)
-
-    taken, _ = await probe(0, 0.0)
-    size = _FIRST_PROBE
-    taken, latency = await probe(size, taken)
-    if latency < _DISTANT:
+    began = node.now()
+    await gather_scalar(node, training, 0.0)
+    if min(await gather_scalar(node, training, node.now() - began)) < _DISTANT:  # the last worker waits for nobody
         return []
-    while True:
-        empty, taken = await probe(0, taken)
-        if taken >= max(_STEADY * _DISTANT + 2 * latency, _QUICK) or size >= 4 * _MOST_IN_LOOP // node.size:
-            # A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each.
-            return [latency * (node.size - 1), 2 * max(0.0, taken - latency) / size / node.size]
+    start_hops = open_hops(node)
+    like = [(torch.empty(1, dtype=torch.float64, device="cpu"),)] * node.size
+
+    async def probe(size: int) -> float:
+        """Send `size` bytes to each worker, and return the mean of the seconds until a worker has all of its own."""
+        began = node.now()
+
+        def read_clock(_: list[Message]) -> Message:
+            return (torch.tensor([node.now() - began], dtype=torch.float64, device="cpu"),)
+
+        parts = [(torch.zeros(size, dtype=torch.uint8, device="cpu"),)] * node.size
+        return mean(float(each) for (each,) in await start_hops(parts, read_clock, like, _PROBE_LANE))
+
+    await probe(1)  # which waits for the connections
+    latency = await probe(1)
+    size = _FIRST_PROBE
+    while (taken := await probe(size)) < max(_LONG_PROBE, _STEADY * latency) and size < 4 * _MOST_IN_LOOP // node.size:
         size *= 4
-        taken, empty = await probe(size, empty)
-        latency = min(latency, empty)
+    # A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each.
+    return [latency * (node.size - 1), 2 * max(0.0, taken - latency) / size / node.size]
 
 
 async def _time_all_reduces(node: Node, training: Training) -> list[float]:

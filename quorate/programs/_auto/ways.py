@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from math import ceil, floor, inf
+from math import ceil, inf
 from typing import Final, NamedTuple, Self
 
 import torch
@@ -28,14 +28,14 @@ GIVEN = ""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
-STREAMED = {"int2": 1.0, "sparse_sign": 1.25, "sparse_sign 15": 2.5}
+STREAMED = {"int2": 1.0, "sparse_sign": 1.25}
 """The codecs of `streaming_sgd`, which no other strategy has, each with the factor by which its error ages a change."""
 SCATTERED = "reduce_scatter"
 """The collective that sums quantised gradients or streamed changes of more than two workers."""
 _FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 _FEWEST_UNWATCHED = 3  # with fewer fragments, workers may oscillate at a rate that one machine bears
 _MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", "int2"), 1.0)
-_MORE_STEPS |= {"int4": 1.03, "sparse_sign": 1.04, "sparse_sign 15": 1.04}
+_MORE_STEPS |= {"int4": 1.03, "sparse_sign": 1.04}
 _MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
 _LOCAL = 1.05  # more steps that local steps need with the shortest period
 # The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
@@ -248,9 +248,7 @@ class Way:
                 overlap += f", lookahead {self.lookahead:g}"
             if self.adaptive_rate:
                 overlap += ", adaptive rate"
-        codec = (
-            "" if self.codec == DENSE else self.codec.replace(" ", " in groups of " if self.streams else " of rank ")
-        )
+        codec = "" if self.codec == DENSE else self.codec.replace(" ", " of rank ")
         collective = "" if self.collective == "backend" else self.collective
         if self.seconds and not reason:
             reason = ": the fastest way on these machines, by forecast"
@@ -402,13 +400,13 @@ class Options:
             fewest = 1 if way.adaptive_rate else _FEWEST_UNWATCHED
             for fragments in (each for each in _FRAGMENTS if fewest <= each <= longest):
                 travelling = RESERVE * (latency + transfer / fragments)
-                needed = min(travelling / self.computing, longest // fragments)
-                for interval in {max(1, floor(needed)), max(1, ceil(needed))}:  # one round is in transit at a time
-                    if self.has_momentum and interval > 1 and fragments < 4:  # most of a cycle would be delay
-                        continue
-                    busy = self.computing + (per_round + coding / fragments) / interval
-                    timing = {"interval": interval, "overlap": interval, "seconds": max(busy, travelling / interval)}
-                    ways.append(replace(way, period=fragments * interval, **timing))  # type: ignore[arg-type]
+                # One round is in transit at a time, and nobody waits for it unless the period is limited.
+                interval = max(1, ceil(min(travelling / self.computing, longest // fragments)))
+                if self.has_momentum and interval > 1 and fragments < 4:  # most of a cycle would be delay
+                    continue
+                busy = self.computing + (per_round + coding / fragments) / interval
+                timing = {"interval": interval, "overlap": interval, "seconds": max(busy, travelling / interval)}
+                ways.append(replace(way, period=fragments * interval, **timing))  # type: ignore[arg-type]
         return min(ways, key=self.cost, default=None)
 
     def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:

@@ -77,8 +77,8 @@ class StreamAverager:
         self._in_transit: dict[int, _InTransit] = {}
         self.weights: Weights = None
         """The workers' weights in the rounds that begin next."""
-        self.rate = 1.0
-        """A number that is proportional to the user's present learning rate."""
+        self.rate: float | None = 1.0
+        """A number that is proportional to the user's present learning rate; None while `control` must not learn."""
         self.control = RateControl()
         if stream.adaptive_rate and "rate_control" in own:
             self.control.load_state(leaf(own, "rate_control"))
@@ -119,7 +119,8 @@ class StreamAverager:
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""
         outcome = await self._merge_fragment(fragment)
-        self.control.add(fragment, outcome.agreement, self.rate)
+        if self.rate is not None:
+            self.control.add(fragment, outcome.agreement, self.rate)
 
     async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> Outcome:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""

@@ -110,6 +110,20 @@ def test_each_sample_is_used_once_though_workers_fail_and_join(tmp_path):
     assert (run / "report.html").exists()
 
 
+def test_a_reduce_scatter_connects_again_when_a_worker_joins(tmp_path):
+    recipe, run = recipe_in(tmp_path, 100, "streaming_sgd"), tmp_path / "run"
+    recipe.write_text(
+        recipe.read_text().replace("[program]", "[program]\nscatter = true") + '[[codec]]\nname = "int4"\n'
+    )
+    with started("run", recipe, "--workers", 2, "--elastic", "--out", run, "--json", **SLOW) as process:
+        until(lambda: step_of(run) >= 5)
+        with started("join", run_folder.read(run)["address"], **SLOW):
+            out, err = process.communicate(timeout=200)
+    assert process.returncode == 0, err
+    assert result(out)["steps"] == 100
+    assert "joined; 3 workers continue" in err
+
+
 def test_a_run_stops_without_a_quorum_or_coordinator_and_resumes_with_fewer_workers(tmp_path):
     recipe, run = recipe_in(tmp_path, 60, "synchronous_sgd", patience=2.5), tmp_path / "run"
     with started("run", recipe, "--workers", 2, "--elastic", "--out", run, **SLOW) as process:

@@ -3,6 +3,7 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import asdict
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -271,3 +272,20 @@ def test_a_lost_rank_is_reported_once_by_one_rank_of_each_machine(store, monkeyp
         each.close()
     assert reports == ["rank 1 (host1) is lost, the run continues without it: it failed in step 5: a bad sample"]
     assert second == []
+
+
+def test_a_rank_on_a_slow_link_announces_rarer_heartbeats(store, monkeypatch):
+    clock = [0.0]
+    mine = HeartbeatMonitor(store, 0, 1, "host0", lambda: (5, 9, "computing"))
+    mine.close()
+    monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+    store.check = lambda keys: clock.insert(0, clock[0] + 0.5)
+    mine._beat_once()
+    assert mine.interval == 1  # as it has announced
+    mine._beat_once()
+    assert mine.interval == 10
+    assert _parse_heartbeat(store.get("board/0")).timeout == 12.5
+    store.check = lambda keys: True
+    for _ in range(20):
+        mine._beat_once()
+    assert mine.interval == 1

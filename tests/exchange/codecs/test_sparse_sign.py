@@ -17,11 +17,10 @@ def transmit(codec, x):
     return codec.decode(head, side, x, AT)
 
 
-@pytest.mark.parametrize("group", [3, 15, 127])
 @pytest.mark.parametrize("length", [1, 130, 384, 5000, 300_000])
-def test_equals_a_plain_implementation(group, length):
+def test_equals_a_plain_implementation(length):
     x = torch.randn(length, dtype=torch.float64, generator=torch.Generator().manual_seed(length)) ** 3
-    torch.testing.assert_close(transmit(SparseSign(group), x), keep_largest_signs(x, group), rtol=1e-12, atol=0)
+    torch.testing.assert_close(transmit(SparseSign(), x), keep_largest_signs(x), rtol=1e-12, atol=0)
 
 
 def test_zeros_stay_zeros():
@@ -37,9 +36,8 @@ def test_an_outlier_is_sent_whole():
     assert transmit(SparseSign(), x)[200] == -5
 
 
-@pytest.mark.parametrize(("group", "bits"), [(3, 3), (15, 5)])
-def test_a_block_takes_its_codes_and_one_number(group, bits):
-    assert Exchange(SparseSign(group)).message_bytes(torch.zeros(group * 128 * 10)) == 10 * (128 * bits // 8 + 4)
+def test_a_block_takes_its_codes_and_one_number():
+    assert Exchange(SparseSign()).message_bytes(torch.zeros(384 * 10)) == 10 * (384 // 8 + 4)
 
 
 def test_a_damaged_message_is_refused():

@@ -91,10 +91,17 @@ def case_lookahead_equals_longer_steps_and_a_shorter_average(folder):
 
 
 def case_owners_and_an_adaptive_rate_equal_plain_pytorch(folder):
+    compare_owners_with_plain_pytorch(partial(torch.optim.Adam, lr=0.05))
+    compare_owners_with_plain_pytorch(partial(torch.optim.SGD, lr=0.01, momentum=0.9))
+    if hasattr(torch.optim, "Muon"):
+        compare_owners_with_plain_pytorch(partial(torch.optim.Muon, lr=0.05, weight_decay=0.0), bias=False)
+
+
+def compare_owners_with_plain_pytorch(make_optimizer, bias=True):
     rank = join()
     torch.manual_seed(0)
-    models = [copy.deepcopy(each) for each in [nn.Linear(6, 3).double()] * 4]
-    optimizers = [torch.optim.Adam(each.parameters(), 0.05) for each in models]
+    models = [copy.deepcopy(each) for each in [nn.Linear(6, 3, bias).double()] * 4]
+    optimizers = [make_optimizer(each.parameters()) for each in models]
     settings = {"fragments": 2, "interval": 2, "overlap": 2, "lookahead": 1, "scatter": True, "adaptive_rate": True}
     with quorate.distributed(models[3], optimizers[3], "streaming_sgd", codec="sparse_sign", **settings):
         for step in range(20):
@@ -434,6 +441,7 @@ def on_slow_link():
 
     with pytest.MonkeyPatch.context() as patch, redirect_stderr(io.StringIO()) as output:
         patch.setattr(choice, "measure_links", measure_links)
+        patch.setattr(choice, "_COSTLY_CHECK", float("inf"))  # the link is scaled to a tiny model, but a check is not
         patch.setattr(choice.Chooser, "_measure_loop_speeds", measure_speeds)
         patch.setattr(choice.Forecaster, "time_exchanges", skip_trials)
         yield output
@@ -464,6 +472,46 @@ def case_auto_streams_from_the_first_step_and_claims_no_gain(folder):
     assert not any("as fast" in line for line in lines)
     assert rates[:3] == [0.01] * 3
     assert 0.01 < rates[3] < rates[-1] < 0.01 * 3**0.7 * 5 / 3
+
+
+def case_auto_raises_the_rate_of_muon_but_not_its_decay(folder):
+    if not hasattr(torch.optim, "Muon"):
+        return
+    rank = join()
+    model = nn.Sequential(nn.Linear(6, 64, bias=False), nn.Linear(64, 3, bias=False))
+    optimizer = torch.optim.Muon(model.parameters(), 0.01, weight_decay=0.1)
+    seen = []
+    with on_slow_link() as output, quorate.distributed(model, optimizer, "auto"):
+        optimizer.register_step_pre_hook(lambda *_: seen.append(dict(optimizer.param_groups[0])))
+        for step in range(30):
+            take_step(model, optimizer, rank, step)
+    assert rank or "lookahead 0.5, adaptive rate" in output.getvalue()
+    assert seen[-1]["lr"] > 0.015
+    assert seen[-1]["lr"] * seen[-1]["weight_decay"] <= 0.01 * 0.1 * (1 + 0.5 / 1.5) + 1e-12
+
+
+class OwnRate(torch.optim.Optimizer):
+    """Has no learning rate, like the default Adafactor of transformers."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": None})
+
+    @torch.no_grad()
+    def step(self):
+        for each in self.param_groups[0]["params"]:
+            each.sub_(each.grad, alpha=0.01)
+
+
+def case_an_optimizer_without_a_rate_streams(folder):
+    rank = join()
+    torch.manual_seed(0)
+    models = [copy.deepcopy(each) for each in [nn.Linear(6, 3)] * 2]
+    optimizers = [OwnRate(models[0].parameters()), torch.optim.SGD(models[1].parameters(), 0.01)]
+    for model, optimizer in zip(models, optimizers, strict=True):
+        with quorate.distributed(model, optimizer, STREAMING):
+            for step in range(7):
+                take_step(model, optimizer, rank, step)
+    torch.testing.assert_close(models[0].state_dict(), models[1].state_dict())
 
 
 def case_auto_ends_local_steps_on_skewed_data(folder):

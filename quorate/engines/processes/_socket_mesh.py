@@ -1,0 +1,174 @@
+"""A TCP connection between every two ranks, for rounds in which each knows what it will receive.
+
+gloo announces each message in both directions before it sends it. That costs a round trip and about 500 bytes, and the
+announcements wait behind other messages, so eight ranks leave a third of a slow link unused. Here a message is only its
+bytes. The ranks listen where gloo does, and have no encryption either.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import selectors
+import socket
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from ipaddress import ip_address
+from secrets import token_hex
+from typing import NamedTuple
+
+from torch.distributed.distributed_c10d import Store
+
+from quorate.engines.processes._store_polling import StoreGather
+from quorate.engines.processes.detours import find_route
+from quorate.engines.processes.interfaces import interface_address
+
+_POLL = 0.02  # seconds between two reads of the store
+_CONNECT_TIMEOUT = 60.0  # seconds, once all ranks listen
+_TOKEN, _RANK = 8, 4  # bytes of a connection's first message
+
+
+class _Address(NamedTuple):
+    """Where a rank listens, and the secret by which it tells the other ranks from stray connections."""
+
+    host: str
+    port: int
+    token: str
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """Of two ranks, the greater one connects, as in gloo; relays depend on that."""
+        return int(ip_address(self.host)), self.port
+
+
+def _listen() -> socket.socket:
+    """Listen where gloo would: on its interface, else at the address of this machine's name, else on loopback."""
+    name = socket.gethostname()
+    if "GLOO_SOCKET_IFNAME" in os.environ:
+        name = interface_address(os.environ["GLOO_SOCKET_IFNAME"].split(",")[0]) or name
+    with suppress(OSError):
+        for family, _, _, _, address in socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM):
+            with suppress(OSError):
+                return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
+    return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+
+
+class SocketMesh:
+    """One rank's connections. One thread uses them, and any may call `abort`.
+
+    Args:
+        store: A part of the store that only these ranks use, and only once.
+        timeout: The seconds without any progress after which a call raises `OSError`.
+    """
+
+    def __init__(self, store: Store, rank: int, size: int, timeout: float) -> None:
+        self._store = store
+        self._rank = rank
+        self._size = size
+        self._timeout = timeout
+        self._peers: dict[int, socket.socket] = {}
+        self._aborted = threading.Event()
+
+    def connect(self) -> None:
+        """Connect to all other ranks, which must call this, too."""
+        with _listen() as listener:
+            own = _Address(*listener.getsockname()[:2], token_hex(_TOKEN))  # type: ignore[call-arg]
+            addresses = self._gather_addresses(own)
+            for rank, address in enumerate(addresses):
+                if (address.order, rank) < (own.order, self._rank):
+                    peer = socket.create_connection(find_route(address.host, address.port), _CONNECT_TIMEOUT)
+                    self._peers[rank] = peer
+                    peer.sendall(bytes.fromhex(address.token) + self._rank.to_bytes(_RANK))
+            self._accept_others(listener, bytes.fromhex(own.token))
+        for peer in self._peers.values():
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            peer.setblocking(False)
+
+    def _gather_addresses(self, own: _Address) -> list[_Address]:
+        gather = StoreGather(self._store, "addresses", self._rank, json.dumps(own), _POLL)
+        until = time.monotonic() + self._timeout
+        while len(found := gather.read()) < self._size:
+            if self._aborted.is_set() or time.monotonic() > until:
+                raise TimeoutError(f"only {len(found)} of {self._size} ranks have begun to connect")
+        return [_Address(*json.loads(found[rank])) for rank in range(self._size)]
+
+    def _accept_others(self, listener: socket.socket, token: bytes) -> None:
+        """Accept the ranks that connect to this one; a stray connection holds up none of them."""
+        until = time.monotonic() + min(self._timeout, _CONNECT_TIMEOUT)
+        with selectors.DefaultSelector() as selector:
+            selector.register(listener, selectors.EVENT_READ)
+            while len(self._peers) < self._size - 1 and not self._aborted.is_set() and time.monotonic() < until:
+                for key, _ in selector.select(_POLL):
+                    if key.data is None:
+                        peer, _ = listener.accept()
+                        selector.register(peer, selectors.EVENT_READ, peer)
+                    else:
+                        selector.unregister(key.data)
+                        self._admit(key.data, token)
+            for key in selector.get_map().values():
+                if key.data is not None:
+                    key.data.close()
+        if len(self._peers) < self._size - 1:
+            raise TimeoutError(f"not all ranks have connected to {listener.getsockname()[0]}")
+
+    def _admit(self, peer: socket.socket, token: bytes) -> None:
+        """Keep a connection whose first message is that of a rank, and close any other."""
+        with suppress(OSError):
+            first = peer.recv(_TOKEN + _RANK)
+            if first[:_TOKEN] == token:
+                self._peers[int.from_bytes(first[_TOKEN:])] = peer
+                return
+        peer.close()
+
+    def swap(self, leaving: Sequence[memoryview], coming: Sequence[memoryview]) -> None:
+        """Send the bytes for each other rank, and fill the buffer for each; this rank's own are ignored."""
+        # In this order, the ranks don't all send to the same one at first.
+        others = [(self._rank + distance) % self._size for distance in range(1, self._size)]
+        left = {
+            selectors.EVENT_WRITE: {rank: leaving[rank] for rank in others},
+            selectors.EVENT_READ: {rank: coming[rank] for rank in others},
+        }
+        with selectors.PollSelector() as selector:
+            for rank in others:
+                if events := _find_events(left, rank):
+                    selector.register(self._peers[rank], events, rank)
+            while selector.get_map():
+                ready = selector.select(self._timeout)
+                if not ready:
+                    raise TimeoutError(f"no bytes were sent or received for {self._timeout:g} s")
+                for key, events in ready:
+                    self._transfer(left, key.data, events)
+                    if remaining := _find_events(left, key.data):
+                        selector.modify(key.fileobj, remaining, key.data)
+                    else:
+                        selector.unregister(key.fileobj)
+
+    def _transfer(self, left: Mapping[int, dict[int, memoryview]], rank: int, events: int) -> None:
+        """Send and receive what a connection takes and has now, and shorten the buffers that are left."""
+        peer = self._peers[rank]
+        for event, move in ((selectors.EVENT_WRITE, peer.send), (selectors.EVENT_READ, peer.recv_into)):
+            if events & event:
+                with suppress(BlockingIOError):
+                    count = move(left[event][rank])
+                    if not count:
+                        raise ConnectionError("a peer has closed its connection")
+                    left[event][rank] = left[event][rank][count:]
+
+    def abort(self) -> None:
+        """Make the present call fail, here and on the ranks that wait for this one."""
+        self._aborted.set()
+        for peer in list(self._peers.values()):
+            with suppress(OSError):
+                peer.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close the connections; what has been sent still arrives."""
+        for peer in self._peers.values():
+            peer.close()
+
+
+def _find_events(left: Mapping[int, dict[int, memoryview]], rank: int) -> int:
+    """Return the mask of the directions in which bytes are left."""
+    return sum(event for event, buffers in left.items() if len(buffers[rank]))

@@ -1,0 +1,30 @@
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import pytest
+import torch
+import torch.distributed as dist
+
+from quorate.engines.processes._small_gather import SmallGather
+
+
+@pytest.mark.parametrize("size", [3, 4, 7])
+def test_each_rank_gets_all_rows_in_the_order_of_the_ranks(size, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    store = dist.HashStore()
+    tables = [torch.arange(size * width).view(size, width) for width in (2, 1, 5)]
+
+    def connect(rank):
+        return dist.ProcessGroupGloo(store, rank, size, timedelta(seconds=20))
+
+    def gather(group):
+        for table in tables:
+            call = SmallGather(table[group.rank()], group)
+            call.wait()
+            assert torch.equal(call.result(), table)
+
+    with ThreadPoolExecutor(size) as pool:
+        groups = list(pool.map(connect, range(size)))
+        list(pool.map(gather, groups))
