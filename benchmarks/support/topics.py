@@ -27,7 +27,7 @@ TOPICS = (
         "Compression and local steps are many times as fast as DDP on slow links, but gain far less over one"
         " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
-            *("second_machine", "eight_machines", "rented_machines", "many_workers"),
+            *("eight_machines", "gain_chart", "second_machine", "saving_cost", "rented_machines", "many_workers"),
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks"),
             *("hot_path", "selection", "collectives", "unequal_links", "diloco_table"),
         ),
@@ -122,7 +122,7 @@ _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
     *("slow_links.frameworks", "slow_links.hot_path", "slow_links.selection"),
     *("slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
-    "slow_links.eight_machines",
+    *("slow_links.eight_machines", "slow_links.saving_cost"),
     *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
     "processes.loop_cost",

@@ -45,7 +45,7 @@ FORMULAS = {
     "(1/17)^2 for values with four significant bits": 1 / 17**2,
     "min(b / (4 s^2), sqrt(b) / s) for buckets of b entries": min(512 / (4 * 7**2), 512**0.5 / 7),
     "(sqrt(b) - 1) / 2 for blocks of b entries": (512**0.5 - 1) / 2,
-    "1 - 1 / (256 group)": 1 - 1 / 768,
+    "1 - 1 / 768": 1 - 1 / 768,
     "infinity": float("inf"),
 }
 """Bounds as the reference states them, for the default settings and D entries."""

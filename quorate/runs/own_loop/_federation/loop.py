@@ -219,7 +219,7 @@ class FederatedLoop(Loop):
 
     def _describe(self) -> Mapping[str, Any]:
         schedulers = {} if self._schedules is None else self._schedules.pace
-        rate = max(0.0, *(float(group["lr"]) for each in self._optimizers for group in each.param_groups))
+        rate = max(0.0, *(float(group.get("lr") or 0) for each in self._optimizers for group in each.param_groups))
         own = {"first_batch": self._first_batch_checksum, "samples": self._samples, "rate": rate}
         return {**own, "schedulers": schedulers}
 
