@@ -25,6 +25,7 @@ from benchmarks.support.small_tasks import TASKS, compute_loss
 
 STEP_SECONDS = 0.25
 _SAVE_STEPS = 100
+_VALIDATED = 500  # samples at most, during the training
 _LENGTHS = (1, 2, 3, 4, 6, 8, 12, 16)  # of one machine's runs, relative to those of many
 _TUNED = 3  # the length on which its rate is tuned
 _IDEAL_RATES = (1, 2, 4)  # times that rate
@@ -83,9 +84,9 @@ def work(job: Job) -> None:
         context = quorate.distributed(model, optimizer, "auto", **settings)
 
     @torch.no_grad()
-    def validate() -> float:
+    def validate(count: int | None = None) -> float:
         model.eval()
-        loss = float(compute_loss(model(held_out[0]), held_out[1]))
+        loss = float(compute_loss(model(held_out[0][:count]), held_out[1][:count]))
         model.train()
         return loss
 
@@ -105,8 +106,8 @@ def work(job: Job) -> None:
             schedule.step()
             if loop is not None and rank == 0 and step % _SAVE_STEPS == 0:
                 with loop.common():
-                    state = {"loss": validate(), "model": model.state_dict(), "optimizer": optimizer.state_dict()}
-                    torch.save(state, Path(folder, "checkpoint.pt"))
+                    state = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+                    torch.save(state | {"loss": validate(_VALIDATED)}, Path(folder, "checkpoint.pt"))
     ended = time.time()
     _print_line({"loss": validate(), "ended": ended, "rank": rank})
     if job.peer:

@@ -84,8 +84,7 @@ def _load_images() -> tuple[Samples, Samples]:
         images = torch.from_numpy(arrays[f"x_{part}"]).permute(0, 3, 1, 2)
         return images.contiguous() / 64 - 2, torch.from_numpy(arrays[f"y_{part}"]).long()
 
-    train, (images, labels) = read("train"), read("test")
-    return train, (images[:500], labels[:500])
+    return read("train"), read("test")
 
 
 def _build_cnn() -> nn.Module:
