@@ -183,11 +183,13 @@ def _run_with_early_stopping(
         for each in nodes():  # the others wait for this rank on one of them, and see that it has left
             if each.heartbeats is not None:
                 each.heartbeats.post(failed=_ENDED, ended=True)
+            each._abort_hops()
         destroy_process_group(failed=True)  # on the CPU, their collective fails then
         raise
     except QuorateError as error:  # a peer is gone
         if not stopping or node.rank == 0 or not store.check([_ENDED]):
             raise
+        node._abort_hops()
         destroy_process_group(failed=True)
         raise TrainingEnded from error
 

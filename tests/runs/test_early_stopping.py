@@ -75,6 +75,20 @@ def test_simulated_and_real_runs_end_alike(tmp_path):
     assert load_file(tmp_path / "real" / "parameters.safetensors").keys()
 
 
+@pytest.mark.processes
+def test_ranks_that_wait_for_a_reduce_scatter_notice_the_end(tmp_path):
+    changes = {
+        "workers": 2,
+        "program": {"name": "streaming_sgd", "steps": 4000, "scatter": True},
+        "codec": [{"name": "int4"}],
+        "optimizer": {"name": "adam", "lr": 0.5},
+        "processes": {"timeout": 3000},
+        "record": {"evaluate": 10, "metrics": 10, "checkpoint": 0},
+        "early_stopping": {"metric": "accuracy", "patience": 3, "validation": 0.1},
+    }
+    assert runs.processes(load(write_recipe(tmp_path, changes)), 2, tmp_path / "real")["steps"] < 4000
+
+
 def linear():
     model = nn.Linear(20, 2)
     nn.init.zeros_(model.weight), nn.init.zeros_(model.bias)

@@ -180,8 +180,7 @@ class ElasticNode(ProcessNode):
         """Make pending calls on subgroups fail, by shutting down their sockets."""
         for sockets in self._group_sockets:
             sockets.shut_down()
-        for hops in self._all_hops:
-            hops.abort()
+        self._abort_hops()
 
     def check_epoch(self) -> None:
         """Raise EpochEnded if this member has to leave the epoch."""

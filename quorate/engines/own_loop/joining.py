@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 import torch
 import torch.distributed as dist
-from torch.distributed.distributed_c10d import PrefixStore
+from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.errors import QuorateError
@@ -18,7 +19,7 @@ from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.processes import one_machine
 from quorate.engines.processes._gpu_setup import require_separate_gpus
 from quorate.engines.processes.node import ProcessNode
-from quorate.engines.processes.process_group import group
+from quorate.engines.processes.process_group import _open_attempt, group
 
 _TIMEOUT = 300.0  # seconds, of a new process group
 _VISITS = itertools.count()  # each context has its own part of the store
@@ -80,7 +81,9 @@ def _report_errors(node: ProcessNode) -> Iterator[None]:
 @contextmanager
 def _use_existing_group(device: torch.device, timeout: float) -> Iterator[ProcessNode]:
     """Yield a node over the script's default process group, and close only the node afterwards."""
-    store = PrefixStore(f"quorate-loop-{next(_VISITS)}", get_default_store())
+    store: Store = PrefixStore(f"quorate-loop-{next(_VISITS)}", get_default_store())
+    if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":  # that store outlives a restart of the workers
+        store = _open_attempt(store, dist.get_rank(), dist.get_world_size(), timeout)
     if device.type == "cuda" and "nccl" in dist.get_backend_config():
         require_separate_gpus(device, dist.get_rank(), dist.get_world_size(), store)
     needs_memory = one_machine.in_use() is None

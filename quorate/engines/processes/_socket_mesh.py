@@ -7,6 +7,7 @@ bytes. The ranks listen where gloo does, and have no encryption either.
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import selectors
@@ -15,18 +16,21 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address
 from secrets import token_hex
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from torch.distributed.distributed_c10d import Store
 
+from quorate.core.group_node import format_ranks
 from quorate.engines.processes._store_polling import StoreGather
 from quorate.engines.processes.detours import find_route
-from quorate.engines.processes.interfaces import interface_address
+from quorate.engines.processes.interfaces import _find_ipv6_address, interface_address
 
 _POLL = 0.02  # seconds between two reads of the store
 _CONNECT_TIMEOUT = 60.0  # seconds, once all ranks listen
+_LONGEST_WAIT = 2e6  # seconds; `poll` takes milliseconds in 32 bits
 _TOKEN, _RANK = 8, 4  # bytes of a connection's first message
 
 
@@ -47,12 +51,28 @@ def _listen() -> socket.socket:
     """Listen where gloo would: on its interface, else at the address of this machine's name, else on loopback."""
     name = socket.gethostname()
     if "GLOO_SOCKET_IFNAME" in os.environ:
-        name = interface_address(os.environ["GLOO_SOCKET_IFNAME"].split(",")[0]) or name
+        interface = os.environ["GLOO_SOCKET_IFNAME"].split(",")[0]
+        name = interface_address(interface) or _find_ipv6_address(interface) or name
     with suppress(OSError):
         for family, _, _, _, address in socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM):
             with suppress(OSError):
                 return socket.create_server(address, family=family, backlog=socket.SOMAXCONN)
     return socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
+
+
+def _begin_connection(address: _Address) -> socket.socket:
+    """Return a socket that becomes writable when it has connected, or has failed to."""
+    family, kind, _, _, target = socket.getaddrinfo(*find_route(address.host, address.port), type=socket.SOCK_STREAM)[0]
+    peer = socket.socket(family, kind)
+    peer.setblocking(False)
+    if (code := peer.connect_ex(target)) not in (0, errno.EINPROGRESS):
+        peer.close()
+        raise _describe_failure(address, code)
+    return peer
+
+
+def _describe_failure(address: _Address, code: int) -> ConnectionError:
+    return ConnectionError(f"can't connect to {address.host}, port {address.port}: {os.strerror(code)}")
 
 
 class SocketMesh:
@@ -73,15 +93,20 @@ class SocketMesh:
 
     def connect(self) -> None:
         """Connect to all other ranks, which must call this, too."""
-        with _listen() as listener:
+        with _listen() as listener, selectors.DefaultSelector() as selector:
             own = _Address(*listener.getsockname()[:2], token_hex(_TOKEN))  # type: ignore[call-arg]
-            addresses = self._gather_addresses(own)
-            for rank, address in enumerate(addresses):
-                if (address.order, rank) < (own.order, self._rank):
-                    peer = socket.create_connection(find_route(address.host, address.port), _CONNECT_TIMEOUT)
-                    self._peers[rank] = peer
-                    peer.sendall(bytes.fromhex(address.token) + self._rank.to_bytes(_RANK))
-            self._accept_others(listener, bytes.fromhex(own.token))
+            selector.register(listener, selectors.EVENT_READ, partial(self._accept, selector, own))
+            try:
+                # All connections begin at once, and `abort` need not wait for any of them.
+                for rank, address in enumerate(self._gather_addresses(own)):
+                    if (address.order, rank) < (own.order, self._rank):
+                        selector.register(
+                            _begin_connection(address), selectors.EVENT_WRITE, partial(self._introduce, rank, address)
+                        )
+                self._complete_connections(selector, listener)
+            finally:
+                for key in selector.get_map().values():
+                    cast(socket.socket, key.fileobj).close()
         for peer in self._peers.values():
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             peer.setblocking(False)
@@ -94,26 +119,30 @@ class SocketMesh:
                 raise TimeoutError(f"only {len(found)} of {self._size} ranks have begun to connect")
         return [_Address(*json.loads(found[rank])) for rank in range(self._size)]
 
-    def _accept_others(self, listener: socket.socket, token: bytes) -> None:
-        """Accept the ranks that connect to this one; a stray connection holds up none of them."""
+    def _complete_connections(self, selector: selectors.BaseSelector, listener: socket.socket) -> None:
+        """Call the handler of each socket that is ready; a stray connection holds up no rank."""
         until = time.monotonic() + min(self._timeout, _CONNECT_TIMEOUT)
-        with selectors.DefaultSelector() as selector:
-            selector.register(listener, selectors.EVENT_READ)
-            while len(self._peers) < self._size - 1 and not self._aborted.is_set() and time.monotonic() < until:
-                for key, _ in selector.select(_POLL):
-                    if key.data is None:
-                        peer, _ = listener.accept()
-                        selector.register(peer, selectors.EVENT_READ, peer)
-                    else:
-                        selector.unregister(key.data)
-                        self._admit(key.data, token)
-            for key in selector.get_map().values():
-                if key.data is not None:
-                    key.data.close()
-        if len(self._peers) < self._size - 1:
-            raise TimeoutError(f"not all ranks have connected to {listener.getsockname()[0]}")
+        while len(self._peers) < self._size - 1:
+            if self._aborted.is_set() or time.monotonic() > until:
+                missing = format_ranks(sorted(set(range(self._size)) - {self._rank, *self._peers}))
+                raise TimeoutError(f"{listener.getsockname()[0]} has no connection with the ranks {missing}")
+            for key, _ in selector.select(_POLL):
+                if key.fileobj is not listener:
+                    selector.unregister(key.fileobj)
+                key.data(key.fileobj)
 
-    def _admit(self, peer: socket.socket, token: bytes) -> None:
+    def _introduce(self, rank: int, address: _Address, peer: socket.socket) -> None:
+        """Send the first message of a connection that this rank has begun."""
+        self._peers[rank] = peer
+        if code := peer.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise _describe_failure(address, code)
+        peer.sendall(bytes.fromhex(address.token) + self._rank.to_bytes(_RANK))
+
+    def _accept(self, selector: selectors.BaseSelector, own: _Address, listener: socket.socket) -> None:
+        peer, _ = listener.accept()
+        selector.register(peer, selectors.EVENT_READ, partial(self._admit, bytes.fromhex(own.token)))
+
+    def _admit(self, token: bytes, peer: socket.socket) -> None:
         """Keep a connection whose first message is that of a rank, and close any other."""
         with suppress(OSError):
             first = peer.recv(_TOKEN + _RANK)
@@ -135,7 +164,7 @@ class SocketMesh:
                 if events := _find_events(left, rank):
                     selector.register(self._peers[rank], events, rank)
             while selector.get_map():
-                ready = selector.select(self._timeout)
+                ready = selector.select(min(self._timeout, _LONGEST_WAIT))
                 if not ready:
                     raise TimeoutError(f"no bytes were sent or received for {self._timeout:g} s")
                 for key, events in ready:

@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch.distributed as dist
@@ -92,7 +92,6 @@ class HeartbeatMonitor:
         self._read_seconds = deque([0.0], maxlen=_RECENT_READS)
         self._delay = 0.0
         self._next_delay = 0.0
-        self._may_delay = on_lost is None  # a run that continues without a lost rank must learn of it soon
         self._writer = store
         with suppress(RuntimeError):  # a custom store may not implement `clone`
             self._writer = store.clone()  # type: ignore[attr-defined]  # a slow read blocks its own connection
@@ -100,8 +99,9 @@ class HeartbeatMonitor:
         self._lock = threading.Lock()
         self._stop = threading.Event()
         self.post()
-        # Reports have a thread of their own, so that a slow read does not hold up the heartbeats.
-        jobs: list[Callable[[], None]] = [self._beat_once, *([partial(self._report_lost, on_lost)] if on_lost else [])]
+        # Reads have a thread of their own, so that they don't hold up the heartbeats. A run that continues without a
+        # lost rank must learn of it soon, so its heartbeats are never delayed.
+        jobs = (self._beat_once, partial(self._report_lost, on_lost) if on_lost else self._time_round_trip)
         self._threads = [
             threading.Thread(target=self._repeat, args=(job,), name="quorate-heartbeats", daemon=True) for job in jobs
         ]
@@ -124,27 +124,32 @@ class HeartbeatMonitor:
         return _INTERVAL + self._delay
 
     def _beat_once(self) -> None:
-        """Write a heartbeat that announces the delay of the next one, which follows the time of a round trip."""
+        """Write a heartbeat that announces the delay of the next one."""
         self._delay = self._next_delay
         self.post()
-        if self._may_delay:
-            began = time.monotonic()
-            self._writer.check([f"board/{self._rank}"])
-            interval = min(_INTERVAL_IN_WRITES * (time.monotonic() - began), _LONGEST_INTERVAL)
-            # The link may be idle just now, so the delay shrinks slowly.
-            self._next_delay = round(max(interval - _INTERVAL, 0.8 * self._delay - _INTERVAL / 10, 0.0), 1)
+
+    @cached_property
+    def _timed_store(self) -> Store:
+        """A connection on which no other call is waiting."""
+        store: Store = self._store.clone()  # type: ignore[attr-defined]
+        return store
+
+    def _time_round_trip(self) -> None:
+        """Choose the delay of later heartbeats by the time of a round trip to the store."""
+        store = self._timed_store
+        began = time.monotonic()
+        store.check([f"board/{self._rank}"])
+        interval = min(_INTERVAL_IN_WRITES * (time.monotonic() - began), _LONGEST_INTERVAL)
+        # The link may be idle just now, so the delay shrinks slowly.
+        self._next_delay = round(max(interval - _INTERVAL, 0.8 * self._delay - _INTERVAL / 10, 0.0), 1)
 
     def _repeat(self, job: Callable[[], None]) -> None:
         """Call a function at the interval of the heartbeats, until stopped or the store has ended."""
-        began = time.monotonic()
-        while not self._stop.wait(max(0.0, began + self.interval - time.monotonic())):
-            began = time.monotonic()
+        while not self._stop.wait(self.interval):
             try:
                 job()
             except (RuntimeError, dist.DistError):
                 return  # the store has ended, and the run with it
-            if not self._may_delay:  # otherwise a slow round trip would put off a heartbeat beyond its announced delay
-                began = time.monotonic()
 
     def _report_lost(self, report: Callable[[str], None]) -> None:
         """Report each newly failed rank once, if this is the lowest surviving rank on its machine."""

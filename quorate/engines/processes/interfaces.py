@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import socket
+from contextlib import suppress
+from ipaddress import IPv6Address
+from pathlib import Path
 
 
 def interface_towards(address: str) -> str | None:
@@ -31,3 +34,13 @@ def interface_address(interface: str) -> str | None:
     except OSError:
         return None
     return socket.inet_ntoa(reply[20:24])
+
+
+def _find_ipv6_address(interface: str) -> str | None:
+    """Return an IPv6 address of a network interface that is not link-local; None if it has none."""
+    with suppress(OSError):
+        for digits, *_, name in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
+            address = IPv6Address(int(digits, 16))
+            if name == interface and not address.is_link_local:
+                return str(address)
+    return None

@@ -129,6 +129,11 @@ class ProcessNode(RealRank, Communication):
         self._all_hops.append(hops)
         return hops
 
+    def _abort_hops(self) -> None:
+        """Make the two hops fail, also on the other ranks; they don't notice the end of the process group."""
+        for hops in self._all_hops:
+            hops.abort()
+
     def _process_group(self, device: torch.device) -> Any:
         """Return None for the default process group, or a gloo group for CPU tensors that the default one refuses."""
         if self._cpu_backends is None or device.type != "cpu":

@@ -60,8 +60,12 @@ def torchrun_store(timeout: float) -> tuple[Store, Store]:
     if hosts:
         _hosted.setdefault(store.port, store)
     lasting = PrefixStore(f"quorate/{os.environ.get('TORCHELASTIC_RUN_ID', '')}", store)
-    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    return lasting, PrefixStore(f"attempt-{_agree_on_attempt(lasting, rank, size, timeout)}", lasting)
+    return lasting, _open_attempt(lasting, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), timeout)
+
+
+def _open_attempt(lasting: Store, rank: int, size: int, timeout: float) -> Store:
+    """Return a part of the store that no processes have used before a restart."""
+    return PrefixStore(f"attempt-{_agree_on_attempt(lasting, rank, size, timeout)}", lasting)
 
 
 def _agree_on_attempt(store: Store, rank: int, size: int, timeout: float) -> str:
@@ -184,11 +188,14 @@ def group(device: str = "cpu", timeout: float = 300.0, *, gpu: torch.device | No
         rank = int(os.environ["RANK"])
         size = int(os.environ["WORLD_SIZE"])
         node_store = join(rank, size, store, os.environ["MASTER_ADDR"], device, timeout, gpu)
+        node = None
         try:
             node = ProcessNode(store=node_store, device=gpu or own_device(device, rank), timeout=timeout)
             yield node
             node.close()
         except BaseException:
+            if node is not None:
+                node._abort_hops()
             destroy_process_group(failed=True)
             raise
         destroy_process_group()

@@ -280,12 +280,13 @@ def test_a_rank_on_a_slow_link_announces_rarer_heartbeats(store, monkeypatch):
     mine.close()
     monkeypatch.setattr(heartbeats, "time", SimpleNamespace(monotonic=lambda: clock[0]))
     store.check = lambda keys: clock.insert(0, clock[0] + 0.5)
-    mine._beat_once()
+    mine._time_round_trip()
     assert mine.interval == 1  # as it has announced
     mine._beat_once()
     assert mine.interval == 10
     assert _parse_heartbeat(store.get("board/0")).timeout == 12.5
     store.check = lambda keys: True
     for _ in range(20):
+        mine._time_round_trip()
         mine._beat_once()
     assert mine.interval == 1

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from torch.distributed import HashStore
 
-from quorate.engines.processes import detours
+from quorate.engines.processes import _socket_mesh, detours, interfaces
 from quorate.engines.processes._socket_mesh import SocketMesh
 
 
@@ -86,6 +86,37 @@ def test_a_rank_that_never_connects_is_counted(pool, create):
     _, meshes = create(3, timeout=0.05)
     with pytest.raises(TimeoutError, match="only 1 of 3 ranks"):
         meshes[0].connect()
+
+
+def test_a_timeout_of_a_year_works(pool, create):
+    _, meshes = create(2, timeout=3e7)
+    list(pool.map(SocketMesh.connect, meshes))
+    assert list(pool.map(swap, meshes, [[b"", b"a"], [b"b", b""]], [[0, 1], [1, 0]])) == [[b"", b"b"], [b"a", b""]]
+
+
+def test_a_refused_connection_names_the_address(pool, create, monkeypatch):
+    store, meshes = create(2)
+    store.append("addresses", '0 ["127.0.0.1", 0, "00"]\n')
+    with socket.socket() as deaf:
+        deaf.bind(("127.0.0.1", 0))
+        monkeypatch.setattr(_socket_mesh, "find_route", lambda *_: deaf.getsockname())
+        with pytest.raises(ConnectionError, match=r"can't connect to 127\.0\.0\.1, port 0: Connection refused"):
+            meshes[1].connect()
+
+
+def test_abort_ends_the_wait_for_a_connection(pool, create):
+    store, meshes = create(2)
+    store.append("addresses", '1 ["127.0.0.1", 65536, "00"]\n')  # the greater rank, which never connects
+    meshes[0].abort()
+    with pytest.raises(TimeoutError, match="has no connection with the ranks 1"):
+        meshes[0].connect()
+
+
+def test_an_interface_with_only_ipv6_gives_its_global_address(monkeypatch):
+    lines = f"fe80{1:028x} 02 40 20 80 eth0\n20010db8{7:024x} 03 40 00 80 eth1\n20010db8{5:024x} 02 40 00 80 eth0\n"
+    monkeypatch.setattr(interfaces.Path, "read_text", lambda _: lines)
+    assert interfaces._find_ipv6_address("eth0") == "2001:db8::5"
+    assert interfaces._find_ipv6_address("eth2") is None
 
 
 def test_an_unreachable_machine_is_reached_through_the_relay(monkeypatch):
