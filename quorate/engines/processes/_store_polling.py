@@ -32,7 +32,7 @@ class StoreGather:
         self._key = key
         self._poll = poll
         self._pause = 0.0
-        store.append(key, f"{rank} {text}\n")
+        store.append(key, f"{rank} {text}\n")  # type: ignore[attr-defined]
 
     def read(self) -> dict[int, str]:
         """Return the texts that have been published, by rank; a further call pauses first."""
