@@ -6,6 +6,7 @@ Local steps have a period of 8. In the plain loop, DDP has `gradient_as_bucket_v
 
 Reading: medians of five runs on CPUs. Above 1, Quorate is faster. Memory is the peak resident size above that of a
 process that trains alone, as a multiple of the parameters' size. It includes Quorate's code, and entering and leaving.
+At 100 Mbit/s, three workers run once, and `auto` streams.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ def train_by_trainer(way: str, steps: int) -> tuple[nn.Module, list[float]]:
 
 
 def work(script: str, way: str, steps: int) -> None:
-    """Train as one of two ranks; rank 0 prints a JSON line."""
+    """Train as one rank; rank 0 prints a JSON line."""
     is_first = os.environ["RANK"] == "0"
     train = {"loop": train_in_loop, "trainer": train_by_trainer}[script]
     model, ends = train(way, WARM_UP + steps)
@@ -134,12 +135,14 @@ def work(script: str, way: str, steps: int) -> None:
     os._exit(0)  # gloo may abort if DDP's objects outlive their group
 
 
-def measure(script: str, ways: tuple[str, ...], steps: int, runs: int, **lab: Any) -> dict[str, list[Any]]:
+def measure(
+    script: str, ways: tuple[str, ...], steps: int, runs: int, size: int = 2, **lab: Any
+) -> dict[str, list[Any]]:
     """Return the results of each way's runs."""
     results: dict[str, list[Any]] = {way: [] for way in ways}
     for _ in range(runs):
         for way in ways:
-            results[way] += labs.run(__file__, [script, WAYS.index(way), steps], size=2, **lab)
+            results[way] += labs.run(__file__, [script, WAYS.index(way), steps], size=size, **lab)
         ways = ways[::-1]
     return results
 
@@ -162,10 +165,21 @@ def report_memory(script: str, results: dict[str, list[Any]], alone: float, wher
         figure(f"{script}: memory of {row}", extra, MEMORY_GOALS.get(way), at_least=False, **place)
 
 
+def report_auto(script: str, runs: int, netlab: str | None) -> None:
+    """Record the speed of `auto` on a fast link, and its memory on a slow one, where three workers scatter."""
+    results = measure(script, (ALONE, DDP, AUTO), 3 * PERIOD, runs)
+    alone = median(each["memory"] for each in results[ALONE])
+    report_speed(script, results, AUTO, DDP, "loopback", 1.0)
+    for name in labs.available(["100mbit/1ms"], netlab):
+        lab = {"link": labs.NETWORKS[name], "netlab": netlab}
+        report_memory(script, measure(script, (AUTO,), 5 * PERIOD, 1, size=3, **lab), alone, name)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="one run of each way")
     parser.add_argument("--script", choices=SCRIPTS, default="loop", help="what trains the model")
+    parser.add_argument("--auto", action="store_true", help="`auto` alone, for more steps, and on a slow link, too")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     parser.add_argument("--worker", nargs=3, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -174,12 +188,15 @@ def main() -> None:
         work(script, WAYS[int(way)], int(steps))
     script = options.script
     runs = 1 if options.quick else 5
+    netlab = options.netlab or network.command()
+    if options.auto:
+        report_auto(script, runs, netlab)
+        return
     results = measure(script, WAYS, PERIOD, runs)
     alone = median(each["memory"] for each in results.pop(ALONE))
     report_speed(script, results, SYNCHRONOUS, DDP, "loopback", 1.05)
     report_speed(script, results, LOCAL, AVERAGER, "loopback", 1.0)
     report_memory(script, results, alone, "loopback")
-    netlab = options.netlab or network.command()
     for name in labs.available(["1gbit/0.1ms"], netlab):
         results = measure(script, (DDP, SYNCHRONOUS), 3, runs, link=labs.NETWORKS[name], netlab=netlab)
         report_speed(script, results, SYNCHRONOUS, DDP, name, 1.0)

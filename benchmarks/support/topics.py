@@ -27,7 +27,7 @@ TOPICS = (
         "Compression and local steps are many times as fast as DDP on slow links, but gain far less over one"
         " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
-            *("eight_machines", "gain_chart", "second_machine", "saving_cost", "rented_machines", "many_workers"),
+            *("eight_machines", "gain_chart", "second_machine", "saving_cost", "rented_machines"),
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks"),
             *("hot_path", "selection", "collectives", "unequal_links", "diloco_table"),
         ),
