@@ -12,8 +12,9 @@ it carries for each trained parameter during a step: 4 bits are 4 Mbit/s here, a
 The gain is the time that one machine needs for the same held-out loss at the same rate, over the time of the many, from
 the last worker's `with` to the end. It is the mean of the seeds, with their range. One machine's time is computed from
 its steps, without validation. These are interpolated between complete schedules of several lengths, for the same seed.
-The ideal computes all workers' batches in one step, at its own best rate. Each peer has the best of four settings,
-its rate included, and neither validates nor averages at the end.
+The ideal computes all workers' batches in one step, at the best of 1, 2 and 4 times that rate. It is no bound, since
+`auto` adapts the rate finely, and looks ahead. The CNN's ideal also normalises over all these batches, which DDP would
+not. Each peer has the best of four settings, its rate included, and neither validates nor averages at the end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The headline figures of the README stand literally on the benchmark pages."""
+"""The headline figures of the README stand on the benchmark pages, perhaps with more digits."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ ROOT = Path(__file__).parents[2]
 SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partition("\n## ")[0]
 HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
-    "GPT of 7 million parameters, plain loop; 100 Mbit/s, 20 ms round trip",
-    "GPT of 7 million parameters, plain loop; 10 Mbit/s, 100 ms round trip",
+    "eight machines, 4 bits",
+    "eight, 0.4 bits|eight, 0.04 bits",
     "median|largest",
     "all 13 speed-ups, geometric mean",
 )
@@ -29,4 +29,7 @@ def test_headline_figures_match_the_linked_benchmark_rows(headline, rows):
     cells = " ".join(re.findall(rf"^\| (?:{rows}) (\|.*)", (ROOT / page).read_text(), re.MULTILINE))
     figures = re.findall(r"\*\*(.+?)\*\*", headline)
     assert figures
-    assert [each for each in figures if not re.search(rf"\| {re.escape(each)}[ ,]", cells)] == []
+    for each in figures:
+        number, decimals, unit = re.fullmatch(r"(\d+\.?(\d*))(.*)", each).groups()
+        measured = re.findall(rf"\| (\d+\.?\d*){re.escape(unit)}[ ,]", cells)
+        assert number in [f"{float(value):.{len(decimals)}f}" for value in measured]
