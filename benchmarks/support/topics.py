@@ -25,7 +25,8 @@ TOPICS = (
         "Slow links",
         "slow-links.md",
         "With `auto`, eight machines on slow links gain over half of what a perfect network would give. On the slowest"
-        " links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
+        " links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as DDP,"
+        " and fixed codecs are slower.",
         (
             *("eight_machines", "gain_chart", "second_machine", "saving_cost", "rented_machines"),
             *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks"),
