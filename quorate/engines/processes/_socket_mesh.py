@@ -25,7 +25,7 @@ from torch.distributed.distributed_c10d import Store
 
 from quorate.core.group_node import format_ranks
 from quorate.engines.processes._store_polling import StoreGather
-from quorate.engines.processes.detours import find_route
+from quorate.engines.processes.detours import _find_route
 from quorate.engines.processes.interfaces import _find_ipv6_address, interface_address
 
 _POLL = 0.02  # seconds between two reads of the store
@@ -62,7 +62,9 @@ def _listen() -> socket.socket:
 
 def _begin_connection(address: _Address) -> socket.socket:
     """Return a socket that becomes writable when it has connected, or has failed to."""
-    family, kind, _, _, target = socket.getaddrinfo(*find_route(address.host, address.port), type=socket.SOCK_STREAM)[0]
+    family, kind, _, _, target = socket.getaddrinfo(*_find_route(address.host, address.port), type=socket.SOCK_STREAM)[
+        0
+    ]
     peer = socket.socket(family, kind)
     peer.setblocking(False)
     if (code := peer.connect_ex(target)) not in (0, errno.EINPROGRESS):

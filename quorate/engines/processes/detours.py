@@ -34,7 +34,7 @@ def wrap_store_for_relays(store: Store) -> Store:
     return found
 
 
-def find_route(host: str, port: int) -> tuple[str, int]:
+def _find_route(host: str, port: int) -> tuple[str, int]:
     """Return the address at which this machine reaches another one's port: that itself, or a local relay port."""
     facts = json.loads(os.environ.get(VARIABLE, "{}"))
     if host not in facts.get("unreachable", ()):

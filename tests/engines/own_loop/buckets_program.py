@@ -19,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 import quorate
 from quorate.core.errors import QuorateWarning, RunError
 from quorate.engines.own_loop import _gradient_exchange
+from quorate.engines.own_loop.replicas import Replicas
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange import _buckets
@@ -261,7 +262,7 @@ def check_streaming_does_not_wait_for_constant_buffers():
     model = Net()
     model.register_buffer("mask", torch.ones(3))
     counts = []
-    with mock.patch.object(dist, "all_gather", wraps=dist.all_gather) as gather:
+    with mock.patch.object(Replicas, "gather_numbers", autospec=True, side_effect=Replicas.gather_numbers) as gather:
         settings = {"period": 1, "fragments": 2, "overlap": 1}
         train(run_once, "diloco", model=model, after_step=lambda *_: counts.append(gather.call_count), **settings)
     assert counts[2] == counts[-1] > 0, counts

@@ -99,7 +99,7 @@ def test_a_refused_connection_names_the_address(pool, create, monkeypatch):
     store.append("addresses", '0 ["127.0.0.1", 0, "00"]\n')
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(_socket_mesh, "find_route", lambda *_: deaf.getsockname())
+        monkeypatch.setattr(_socket_mesh, "_find_route", lambda *_: deaf.getsockname())
         with pytest.raises(ConnectionError, match=r"can't connect to 127\.0\.0\.1, port 0: Connection refused"):
             meshes[1].connect()
 
@@ -123,5 +123,5 @@ def test_an_unreachable_machine_is_reached_through_the_relay(monkeypatch):
     monkeypatch.setenv(detours.VARIABLE, json.dumps({"unreachable": ["10.0.0.2"], "relay": 7, "token": "secret"}))
     tunnels = {(("127.0.0.1", 7), "secret", ("10.0.0.2", 80)): 4000}
     monkeypatch.setattr(detours, "open_tunnel", lambda *arguments: tunnels[arguments])
-    assert detours.find_route("10.0.0.2", 80) == ("127.0.0.1", 4000)
-    assert detours.find_route("10.0.0.3", 80) == ("10.0.0.3", 80)
+    assert detours._find_route("10.0.0.2", 80) == ("127.0.0.1", 4000)
+    assert detours._find_route("10.0.0.3", 80) == ("10.0.0.3", 80)
