@@ -289,6 +289,7 @@ def write_reading_project(reader, at_import):
 def test_inputs_that_are_read_only_in_training_or_only_on_import_count(reader, at_import, monkeypatch):
     write_factor(1, monkeypatch)
     load = write_reading_project(reader, at_import)
+    sweep(load())  # a process's first run imports libraries that set environment variables
     _, before = sweep(load())
     assert sweep(load()) == (True, before)
     write_factor(2, monkeypatch)
