@@ -10,6 +10,7 @@ import os
 import hivemind
 import torch
 import torch.distributed as dist
+from hivemind.compression import Float16Compression, Uniform8BitQuantization
 
 
 def make_optimizer(optimizer: torch.optim.Optimizer, period: int, bits: int) -> hivemind.Optimizer:
@@ -25,8 +26,10 @@ def make_optimizer(optimizer: torch.optim.Optimizer, period: int, bits: int) -> 
         dht = hivemind.DHT(**settings)
         address = [str(dht.get_visible_maddrs()[0])]
     dist.broadcast_object_list(address)
-    if dist.get_rank() > 0:
-        dht = hivemind.DHT(initial_peers=address, **settings)
+    for rank in range(1, dist.get_world_size()):  # some fail to connect if all join at once
+        if dist.get_rank() == rank:
+            dht = hivemind.DHT(initial_peers=address, **settings)
+        dist.barrier()
     return hivemind.Optimizer(
         dht=dht,
         run_id="eight_machines",
@@ -35,7 +38,7 @@ def make_optimizer(optimizer: torch.optim.Optimizer, period: int, bits: int) -> 
         target_batch_size=period * dist.get_world_size(),
         use_local_updates=True,
         delay_state_averaging=True,
-        state_averaging_compression=hivemind.Uniform8BitQuantization() if bits == 8 else hivemind.Float16Compression(),
+        state_averaging_compression=Uniform8BitQuantization() if bits == 8 else Float16Compression(),
         matchmaking_time=1.5,
         averaging_timeout=20.0,
         averager_opts={"request_timeout": 1.0},
