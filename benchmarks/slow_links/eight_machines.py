@@ -60,7 +60,7 @@ CASES = {
     "four": Case("four machines, 4 bits", 1.9, 0.7, workers=4),
     "two": Case("two machines, 4 bits", 1.6, 0.7, workers=2),
     "federation": Case("eight with `federation=`, 4 bits", 3.2, way="federation"),
-    "kills": Case("the same, and one is killed every minute", 1.0, way="federation", kills=True),
+    "kills": Case("`federation=`, one of eight killed every minute", 1.0, way="federation", kills=True),
     "slower": Case("eight, 0.4 bits", 1.8, bits=0.4),
     "slowest": Case("eight, 0.04 bits", 0.95, bits=0.04),
     "faster": Case("eight, 40 bits", 3.6, bits=40),
