@@ -62,9 +62,8 @@ def _listen() -> socket.socket:
 
 def _begin_connection(address: _Address) -> socket.socket:
     """Return a socket that becomes writable when it has connected, or has failed to."""
-    family, kind, _, _, target = socket.getaddrinfo(*_find_route(address.host, address.port), type=socket.SOCK_STREAM)[
-        0
-    ]
+    host, port = _find_route(address.host, address.port)
+    family, kind, _, _, target = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     peer = socket.socket(family, kind)
     peer.setblocking(False)
     if (code := peer.connect_ex(target)) not in (0, errno.EINPROGRESS):

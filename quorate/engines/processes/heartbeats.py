@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import Store
 
 _INTERVAL = 1.0  # seconds between two heartbeats
-_INTERVAL_IN_WRITES, _LONGEST_INTERVAL = 20, 30.0  # on a slow link, in round trips to the store and in seconds
+_INTERVAL_IN_TRIPS, _LONGEST_INTERVAL = 20, 30.0  # on a slow link, in round trips to the store and in seconds
 _TIMEOUT = 3.5  # seconds without a heartbeat after which a rank counts as failed
 _EXTRA_READS, _MAX_EXTRA = 5, 30.0  # the timeout grows by the time of so many reads, but by at most so many seconds
 _RECENT_READS = 16
@@ -139,7 +139,7 @@ class HeartbeatMonitor:
         store = self._timed_store
         began = time.monotonic()
         store.check([f"board/{self._rank}"])
-        interval = min(_INTERVAL_IN_WRITES * (time.monotonic() - began), _LONGEST_INTERVAL)
+        interval = min(_INTERVAL_IN_TRIPS * (time.monotonic() - began), _LONGEST_INTERVAL)
         # The link may be idle just now, so the delay shrinks slowly.
         self._next_delay = round(max(interval - _INTERVAL, 0.8 * self._delay - _INTERVAL / 10, 0.0), 1)
 
