@@ -210,7 +210,7 @@ async def _train(
         described["samples"] = samples.size
         loss, gradient = await node.compute(training.gradient, model.flat.clone(), samples, samples=samples.size)
         stepped, optimizer_state = await node.compute(
-            update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, donate=True
+            update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, pace.boost, donate=True
         )
         model.flat.copy_(stepped)
         drawn += 1

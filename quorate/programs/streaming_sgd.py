@@ -165,7 +165,7 @@ async def streaming_sgd(
         scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
             sends less than twice its message, where it otherwise sends it to all others.
         adaptive_rate: multiply the learning rate by up to workers^0.7, as measured in each round; an instability
-            lowers that factor, down to a quarter. In a recipe, the factor also applies to decoupled weight decay.
+            lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -204,13 +204,14 @@ async def streaming_sgd(
                 training.adapts_rate = True  # type: ignore[attr-defined]
 
         began = node.now()
-        factor = averager.control.boost * averager.control.stretch * learning_rate(step, node.size)
+        boost = averager.control.boost
+        factor = boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         if adaptive_rate:
             averager.rate = _read_rate(training, learning_rate(step, node.size))
         averager.local, optimizer_state = await node.compute(
-            update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
+            update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True
         )
         del gradient  # it is as large as the model
         balancer.add_step(node.now() - began)

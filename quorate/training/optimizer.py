@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -20,9 +20,7 @@ from quorate.core.layout import Layout
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
-
-if TYPE_CHECKING:
-    from quorate.training._rate_tolerance import Tolerance
+from quorate.training._rate_tolerance import Factors, Tolerance, find_tolerance
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -186,8 +184,6 @@ class Optimizer:
     @property
     def _tolerance(self) -> Tolerance:
         """What streaming may change about its steps."""
-        from quorate.training._rate_tolerance import find_tolerance  # which only streaming runs need
-
         return find_tolerance(self._build_example())
 
     def has_momentum(self, layout: Layout) -> bool:
@@ -234,13 +230,16 @@ class Update:
         """A cache of variants of this update, by the set of frozen parameter names in their layout."""
         return {}
 
-    def __call__(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float = 1.0) -> tuple[Tensor, Tree]:
+    def __call__(
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float = 1.0, boost: float = 1.0
+    ) -> tuple[Tensor, Tree]:
         """Step once; parameters and state are updated in place, the gradient is not written to.
 
         A parameter without a gradient keeps its value and its state; see `quorate.core.missing_gradients`.
 
         Args:
             factor: the factor by which the learning rate is multiplied.
+            boost: the part of `factor` that does not apply to decoupled weight decay.
 
         Raises:
             RecipeError: if layers are unfrozen at some step, but the program does not state its step.
@@ -251,9 +250,9 @@ class Update:
             )
         buffers = self.layout.buffers
         if not buffers:
-            return self._step_all(parameters, gradient, state, factor)
+            return self._step_all(parameters, gradient, state, Factors(factor, boost))
         parameters[..., -buffers:] -= gradient[..., -buffers:]
-        _, state = self._of_parameters(parameters[..., :-buffers], gradient[..., :-buffers], state, factor)
+        _, state = self._of_parameters(parameters[..., :-buffers], gradient[..., :-buffers], state, factor, boost)
         return parameters, state
 
     @cached_property
@@ -274,19 +273,19 @@ class Update:
                 return frozenset()
         return find_missing(self.layout, gradient)
 
-    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> tuple[Tensor, Tree]:
+    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors) -> tuple[Tensor, Tree]:
         """Step all parameters (without buffers) by the cheapest exact method: plain SGD, flat, or tensor by tensor."""
         plain = self.optimizer.plain
         missing = self._missing(gradient)
         if plain is not None and not state and not self.layout.first_steps:
             lr, decay = plain
-            return self._step_plain(parameters, gradient, lr * factor, decay, missing), {}
+            return self._step_plain(parameters, gradient, lr * factors.rate, decay, missing), {}
         if not self.elementwise:
-            return parameters, self._step_by_tensor(parameters, gradient, state, factor, missing)
+            return parameters, self._step_by_tensor(parameters, gradient, state, factors, missing)
         is_long = parameters.dim() == 1 and len(parameters) > _piece_size(parameters)
         if missing or not is_flat(state) or is_long:
-            return parameters, self._step_in_pieces(parameters, gradient, state, factor, missing)
-        return parameters, self._step_flat(parameters, gradient, state, factor)
+            return parameters, self._step_in_pieces(parameters, gradient, state, factors, missing)
+        return parameters, self._step_flat(parameters, gradient, state, factors)
 
     def _step_plain(
         self, parameters: Tensor, gradient: Tensor, lr: float, decay: float, missing: Collection[str]
@@ -304,12 +303,12 @@ class Update:
             decayed[..., self.layout.entries[name]] = 0
         return parameters.add_(decayed, alpha=-lr)
 
-    def _step_flat(self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float) -> Tree:
+    def _step_flat(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors) -> Tree:
         """Step flat parameters as a single tensor, and return the new state."""
-        return self._step({"": parameters}, {"": gradient}, {"": state}, factor)[""]
+        return self._step({"": parameters}, {"": gradient}, {"": state}, factors)[""]
 
     def _step_by_tensor(
-        self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: frozenset[str]
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors, missing: frozenset[str]
     ) -> Tree:
         """Step the model's parameters in their own shapes, and return the new state, with a branch for each."""
         clips = self.optimizer.clip_norm is not None
@@ -325,15 +324,15 @@ class Update:
             return state
         before = {name: branch(state, keys[name]) for name in views}
         if in_groups:
-            after = self._clip_and_step_groups(views, gradients, before, factor)
+            after = self._clip_and_step_groups(views, gradients, before, factors)
         else:
-            after = self._step(views, gradients, before, factor)
+            after = self._step(views, gradients, before, factors)
         stepped = {keys[name]: tree for name, tree in after.items()}
         kept = {key: branch(state, key) for name, key in keys.items() if name not in views and key in state}
         return stepped | kept
 
     def _clip_and_step_groups(
-        self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factor: float
+        self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factors: Factors
     ) -> dict[str, Tree]:
         """Clip by the global norm and step group by group, so that only one group's gradients are copied at once."""
         assert self.optimizer.clip_norm is not None
@@ -347,12 +346,12 @@ class Update:
             nn.utils.clip_grads_with_norm_(holder, self.optimizer.clip_norm, norm)
             pieces = joined.split([view.numel() for view in group.values()])
             clipped = {name: piece.view_as(group[name]) for name, piece in zip(group, pieces, strict=True)}
-            after |= unclipped._step(group, clipped, state, factor)
+            after |= unclipped._step(group, clipped, state, factors)
             del joined, holder, pieces, clipped  # before the next group is copied
         return after
 
     def _step_in_pieces(
-        self, parameters: Tensor, gradient: Tensor, state: Tree, factor: float, missing: Collection[str]
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors, missing: Collection[str]
     ) -> Tree:
         """Step chunk by chunk, so that temporary tensors stay small and parameters without a gradient can be skipped.
 
@@ -373,7 +372,7 @@ class Update:
                 if _NEW not in scalars:
                     before = {key: value[place] for key, value in vectors.items()}
                     before |= {key: value.clone() for key, value in leaves(scalars)}
-                piece = self._step_flat(parameters[place], gradient[place], before, factor)
+                piece = self._step_flat(parameters[place], gradient[place], before, factors)
                 for key, value in leaves(piece):
                     if value.shape != parameters[place].shape:
                         after[key] = value
@@ -407,14 +406,13 @@ class Update:
         views: Mapping[str, Tensor],
         gradients: Mapping[str, Tensor],
         state: Mapping[str, Tree],
-        factor: float,
+        factors: Factors,
     ) -> dict[str, Tree]:
         """Run one step of a temporary torch optimizer on named parameter views, and return each one's new state."""
         named = {name: nn.Parameter(view) for name, view in views.items()}
         optimizer = self.optimizer.build(list(named.items()))
-        if factor != 1:
-            for group in optimizer.param_groups:
-                group["lr"] *= factor
+        for group in optimizer.param_groups:
+            group.update(factors.find_settings(optimizer, group))
         for name, parameter in named.items():
             parameter.grad = gradients[name]
             if state[name]:

@@ -34,6 +34,7 @@ def train_with_owners(models, optimizers, take_step, steps, fragments, interval,
     for model, flat in zip(models, flats, strict=True):
         vector_to_parameters(flat, model.parameters())
     rate = optimizers[0].param_groups[0]["lr"]
+    decay = optimizers[0].param_groups[0]["weight_decay"]  # which must be AdamW's
     average = flats[0].clone()
     residual = torch.zeros_like(average)
     places = [slice(len(average) * k // fragments, len(average) * (k + 1) // fragments) for k in range(fragments)]
@@ -64,6 +65,7 @@ def train_with_owners(models, optimizers, take_step, steps, fragments, interval,
             in_transit = send(places[step // interval % fragments])
         for rank, optimizer in enumerate(optimizers):
             optimizer.param_groups[0]["lr"] = rate * find_factors()[1]
+            optimizer.param_groups[0]["weight_decay"] = decay / find_factors()[0]
             take_step(rank, step)
         if in_transit and ((step + 1) % interval == 0 or step + 1 == steps):
             merge(*in_transit)

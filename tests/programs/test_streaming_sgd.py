@@ -89,7 +89,7 @@ def test_adaptive_rate_equals_a_plain_loop(fragments, interval, scatter, codec, 
     models = [mlp(torch.float64) for _ in range(4)]
     for model in models:
         vector_to_parameters(made.initial().clone(), model.parameters())
-    optimizers = [torch.optim.Adam(model.parameters(), 0.05) for model in models]
+    optimizers = [torch.optim.AdamW(model.parameters(), 0.05, weight_decay=0.3) for model in models]
 
     def take_step(rank, step):
         x, y = made.train.take(made.batch(rank, step, 5).indices, made.rand)
@@ -100,6 +100,7 @@ def test_adaptive_rate_equals_a_plain_loop(fragments, interval, scatter, codec, 
     expected, factor = train_with_owners(models, optimizers, take_step, 20, fragments, interval, 1, compress, scatter)
     assert factor > 1.2
     settings = {"fragments": fragments, "interval": interval, "overlap": interval, "scatter": scatter}
+    settings["optimizer"] = Optimizer("adamw", {"lr": 0.05, "weight_decay": 0.3})
     program = bound("streaming_sgd", made, Exchange(codec), steps=20, lookahead=1, adaptive_rate=True, **settings)
     torch.testing.assert_close(simulate(program, 4)[0], expected, rtol=1e-8, atol=1e-10)
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from quorate.training._rate_tolerance import has_decoupled_decay
+from quorate.training._rate_tolerance import Factors
 
 
 class Boost:
@@ -19,16 +19,11 @@ class Boost:
     def apply(self, factor: float, stretch: float) -> None:
         """Multiply the learning rates by two factors. Only `stretch` changes the strength of decoupled weight decay."""
         self.undo()
-        if factor == stretch == 1:
-            return
+        factors = Factors(factor * stretch, factor)
         for group in self._optimizer.param_groups:
-            self._replace(group, "lr", group["lr"] * factor * stretch)
-            if has_decoupled_decay(self._optimizer, group):
-                self._replace(group, "weight_decay", group["weight_decay"] / factor)
-
-    def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
-        self._before.append((group, key, group[key]))
-        group[key] = value
+            for key, value in factors.find_settings(self._optimizer, group).items():
+                self._before.append((group, key, group[key]))
+                group[key] = value
 
     def undo(self) -> None:
         """Restore the settings."""

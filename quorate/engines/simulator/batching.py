@@ -164,7 +164,7 @@ def _tensor_ids(args: tuple[Any, ...]) -> tuple[int, ...] | None:
     return tuple(id(tensor) for arg in args for _, tensor in leaves({"": arg}))
 
 
-def _run_updates(update: Update, requests: list[Any], factor: float = 1.0) -> list[Any]:
+def _run_updates(update: Update, requests: list[Any], *factors: float) -> list[Any]:
     """Step each distinct (parameters, gradient, state) once; elementwise optimizers step them all as one tensor."""
     distinct: dict[tuple[int, ...], list[int]] = {}
     last: tuple[Tensor, Tensor, Tree] | None = None
@@ -188,7 +188,7 @@ def _run_updates(update: Update, requests: list[Any], factor: float = 1.0) -> li
         at_once = max(1, int(_CACHED // max(1, scale_size(requests[0][0].numel()))))
         for first in range(0, len(groups), at_once):
             chunk = groups[first : first + at_once]
-            stepped = _step_stacked(update, [requests[positions[0]] for positions in chunk], factor)
+            stepped = _step_stacked(update, [requests[positions[0]] for positions in chunk], factors)
             for positions, result in zip(chunk, stepped, strict=True):
                 for position in positions:
                     results[position] = result
@@ -196,23 +196,23 @@ def _run_updates(update: Update, requests: list[Any], factor: float = 1.0) -> li
 
 
 def _step_stacked(
-    update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factor: float
+    update: Update, requests: list[tuple[Tensor, Tensor, Tree]], factors: tuple[float, ...]
 ) -> list[tuple[Tensor, Tree]]:
     """Apply the optimizer to copies of several (parameters, gradient, state) triples, stacked into one call."""
     if len(requests) == 1:
         parameters, gradient, state = requests[0]
-        return [update(parameters.clone(), gradient, map_tree(Tensor.clone, state), factor)]
+        return [update(parameters.clone(), gradient, map_tree(Tensor.clone, state), *factors)]
     stacked = torch.stack([parameters for parameters, _, _ in requests])
     gradients = torch.stack([gradient for _, gradient, _ in requests])
     if update.skips_some(gradients):
-        return [result for request in requests for result in _step_stacked(update, [request], factor)]
+        return [result for request in requests for result in _step_stacked(update, [request], factors)]
     states = {
         name: tensor.clone()
         if tensor.dim() == 0
         else torch.stack([dict(leaves(state))[name] for _, _, state in requests])
         for name, tensor in leaves(requests[0][2])
     }
-    stacked, after = update(stacked, gradients, states, factor)
+    stacked, after = update(stacked, gradients, states, *factors)
     rows = {name: tensor if tensor.dim() == 0 else tensor.unbind() for name, tensor in leaves(after)}
     return [
         (row, {name: each if isinstance(each, Tensor) else each[position] for name, each in rows.items()})
