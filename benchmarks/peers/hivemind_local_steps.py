@@ -1,6 +1,7 @@
 """hivemind's local updates around an optimizer, on ranks of a process group, which only passes on an address.
 
 Its averaged gradients would make a step only every few seconds, since each begins with a search for partners.
+In version 1.1.12, the step after an average waits for it, in spite of `delay_state_averaging`. Long periods suit it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from hivemind.compression import Float16Compression, Uniform8BitQuantization
 
 
 def make_optimizer(optimizer: torch.optim.Optimizer, period: int, bits: int) -> hivemind.Optimizer:
-    """Return an optimizer that steps the given one, and averages the parameters in the background.
+    """Return an optimizer that steps the given one, and averages the parameters.
 
     Args:
         period: The steps of each peer between two averages.
@@ -41,5 +42,6 @@ def make_optimizer(optimizer: torch.optim.Optimizer, period: int, bits: int) -> 
         state_averaging_compression=Uniform8BitQuantization() if bits == 8 else Float16Compression(),
         matchmaking_time=1.5,
         averaging_timeout=20.0,
+        next_chunk_timeout=10.0,
         averager_opts={"request_timeout": 1.0},
     )

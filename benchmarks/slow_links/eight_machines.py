@@ -74,7 +74,7 @@ CASES = {
 # The factor of the rate; then torchft's fragments and settings of `stream_diloco`, or those of `make_optimizer`.
 PEERS = {
     "torchft": ((1, 3, 7, 6, 0.0, 2.0), (1.5, 3, 7, 6, 0.0, 2.0), (1, 3, 7, 6, 0.5, 1.0), (1, 1, 20, 0, 0.7, 0.7)),
-    "hivemind": ((1, 16, 16), (1.5, 16, 16), (1.5, 8, 8), (1, 32, 16)),
+    "hivemind": ((1, 32, 8), (2, 32, 8), (1.5, 60, 16), (1.5, 120, 16)),
 }
 
 
