@@ -15,6 +15,7 @@ its steps, without validation. These are interpolated between complete schedules
 The ideal computes all workers' batches in one step, at the best of 1, 2 and 4 times that rate. It is no bound, since
 `auto` adapts the rate finely, and looks ahead. The CNN's ideal also normalises over all these batches, which DDP would
 not. Each peer has the best of four settings, its rate included, and neither validates nor averages at the end.
+hivemind's steps wait for each average, which takes longer here than on real machines, as it fills both cores.
 """
 
 from __future__ import annotations
@@ -72,9 +73,10 @@ CASES = {
     "hivemind": Case("hivemind's local updates, eight, 4 bits", way="hivemind"),
 }
 # The factor of the rate; then torchft's fragments and settings of `stream_diloco`, or those of `make_optimizer`.
+# The first ones were the best.
 PEERS = {
-    "torchft": ((1, 3, 7, 6, 0.0, 2.0), (1.5, 3, 7, 6, 0.0, 2.0), (1, 3, 7, 6, 0.5, 1.0), (1, 1, 20, 0, 0.7, 0.7)),
-    "hivemind": ((1, 32, 8), (2, 32, 8), (1.5, 60, 16), (1.5, 120, 16)),
+    "torchft": ((1, 3, 7, 6, 0.5, 1.0), (1, 3, 7, 6, 0.0, 2.0), (1.5, 3, 7, 6, 0.0, 2.0), (1, 1, 20, 0, 0.7, 0.7)),
+    "hivemind": ((1.5, 60, 16), (1, 32, 8), (2, 32, 8), (1.5, 120, 16)),
 }
 
 
@@ -119,13 +121,19 @@ def train_with_server(netlab: str, job: Job, case: Case) -> dict[str, Any]:
     return {"loss": results[0]["loss"], "seconds": seconds, "killed": killed, "periods": periods}
 
 
-def train_peer(netlab: str, jobs: list[Job], case: Case, one: OneMachine, python: str | None) -> list[dict[str, Any]]:
+def train_peer(
+    netlab: str, jobs: list[Job], case: Case, one: OneMachine, options: argparse.Namespace
+) -> list[dict[str, Any]]:
     """Return a peer's runs with the settings that are best for the first seed."""
 
     def train(job: Job, settings: tuple[float, ...]) -> dict[str, Any]:
         tuned = job._replace(rate=settings[0] * job.rate, peer=settings[1:])
-        return train_in_group(netlab, tuned, case, python) | {"settings": settings}
+        result = train_in_group(netlab, tuned, case, options.hivemind if case.way == "hivemind" else None)
+        time.sleep(5)  # until the peer's many processes are gone
+        return result | {"settings": settings}
 
+    if options.tuned:
+        return [train(each, PEERS[case.way][0]) for each in jobs]
     trials = [train(jobs[0], each) for each in PEERS[case.way]]
     alone = one.find_seconds([jobs[0]] * len(trials), [each["loss"] for each in trials])
     gains = [seconds / each["seconds"] for seconds, each in zip(alone, trials, strict=True)]
@@ -142,7 +150,7 @@ def measure(netlab: str, case: Case, one: OneMachine, options: argparse.Namespac
         for seed in range(options.seeds)
     ]
     if case.way in PEERS:
-        runs = train_peer(netlab, jobs, case, one, options.hivemind if case.way == "hivemind" else None)
+        runs = train_peer(netlab, jobs, case, one, options)
     else:
         train = train_in_group if case.way == "group" else train_with_server
         runs = [train(netlab, each, case) for each in jobs]
@@ -173,6 +181,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--simulate", action="store_true", help="simulate the case `federation`, too")
     parser.add_argument("--hivemind", metavar="PYTHON", help="interpreter that has both hivemind and Quorate")
+    parser.add_argument("--tuned", action="store_true", help="give the peers the settings that were the best")
     parser.add_argument("--store", type=Path, help="file that keeps the losses of one machine")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     options = parser.parse_args()

@@ -24,7 +24,7 @@ from benchmarks.support.paths import RESULTS, ROOT
 from benchmarks.support.second_machine_jobs import TEXT
 
 BUDGETS = (4.0, 0.4, 0.04)
-WORKERS = (2, 4, 8, 16, 32, 64)
+WORKERS = (2, 4, 8, 16, 64)
 REAL = ("two", "four", "eight", "slower", "slowest")
 
 
