@@ -184,6 +184,7 @@ async def _train(
         training.boost = boost
         training.stretch = 1.0
         training.adapts_rate = False
+        training.streams = way.streams
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)

@@ -172,6 +172,7 @@ async def server_rounds(
         is_adaptive=optimizer.adaptive,
         lookahead=settings.get("lookahead", optimizer._tolerance.lookahead),
         adaptive_rate=optimizer._tolerance.adaptive_rate,
+        has_fixed_length=optimizer._tolerance.has_fixed_length,
         may_coarsen=chooses_codec and not is_robust(exchange.aggregator),
         server=node.size - 1,
         size=node.size,

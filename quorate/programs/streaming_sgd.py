@@ -70,7 +70,9 @@ def _plan(
         )
     if not 0 <= lookahead <= cycle + overlap:
         raise RecipeError(
-            f"`lookahead` is a number of steps from 0 to {limit} + `overlap`; got {lookahead}", "lookahead = 1"
+            f"`lookahead` is a number of steps from 0 to {limit} + `overlap`, which is {cycle + overlap};"
+            f" got {lookahead}",
+            "lookahead = 1",
         )
     if exchange is not None:
         if not is_mean(exchange.aggregator):
@@ -164,8 +166,8 @@ async def streaming_sgd(
         interval: steps between two rounds.
         scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
             sends less than twice its message, where it otherwise sends it to all others.
-        adaptive_rate: multiply the learning rate by up to workers^0.7, as measured in each round; an instability
-            lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
+        adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
+            round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -176,6 +178,7 @@ async def streaming_sgd(
     average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
     stream = Stream(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
     averager = StreamAverager(node, training, exchange, stream, own, average)
+    averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)

@@ -12,10 +12,15 @@ _OTHERS = (torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop, torch.opti
 
 
 class Tolerance(NamedTuple):
-    """The settings of `streaming_sgd` that suit an optimizer."""
+    """The settings of `streaming_sgd` that suit an optimizer.
+
+    Args:
+        has_fixed_length: Whether its steps are equally long for all gradients, so that they show no instability.
+    """
 
     adaptive_rate: bool = False
     lookahead: float = 0.0
+    has_fixed_length: bool = False
 
 
 def _is_muon(optimizer: torch.optim.Optimizer) -> bool:
@@ -33,7 +38,7 @@ def find_tolerance(optimizer: torch.optim.Optimizer) -> Tolerance:
     if isinstance(optimizer, _ADAM):
         return Tolerance(True, float(min(each["betas"][0] for each in groups) >= _HEAVY_MOMENTUM))
     if _is_muon(optimizer):
-        return Tolerance(True, 0.5)
+        return Tolerance(True, 0.5, has_fixed_length=True)
     if isinstance(optimizer, torch.optim.SGD) and min(each["momentum"] for each in groups) >= _HEAVY_MOMENTUM:
         return Tolerance(True, 0.5)
     return Tolerance(isinstance(optimizer, _OTHERS))

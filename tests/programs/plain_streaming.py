@@ -25,7 +25,9 @@ def keep_largest_signs(change):
     return torch.zeros_like(blocks).scatter(1, places, sent).flatten()[: len(change)]
 
 
-def train_with_owners(models, optimizers, take_step, steps, fragments, interval, lookahead, compress, scatter):
+def train_with_owners(
+    models, optimizers, take_step, steps, fragments, interval, lookahead, compress, scatter, power=0.7
+):
     """Like `train_plainly`, with `adaptive_rate` and the merge `interval` steps later; also return the last factor.
 
     A fragment must be no more than one block, so that it has one owner.
@@ -42,7 +44,7 @@ def train_with_owners(models, optimizers, take_step, steps, fragments, interval,
     agreement, rounds = 1.0, 0
 
     def find_factors():
-        common = agreement**-0.7
+        common = agreement**-power
         return common, (1 + lookahead / age) * min(common, max(1.5, 10 / age**2))
 
     def send(place):

@@ -190,6 +190,10 @@ class LoopTraining:
         """A further such factor, which lengthens the whole step, including decoupled weight decay."""
         self.adapts_rate = False
         """Whether the program measures these factors, which then may differ between workers."""
+        self.streams = False
+        """Whether a program that chooses its strategy keeps the link busy."""
+        self.all_of_loop: Sequence[LoopTraining] = [self]
+        """The objects of all optimizers of the loop, which share the link."""
         self.is_uneven = False
         """Whether some workers have run out of inputs within `join()`."""
         self._seconds = 0.0
@@ -266,7 +270,14 @@ class LoopTraining:
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""
+        if len(self.all_of_loop) > 1:
+            text = f"optimizer {self.all_of_loop.index(self) + 1}, {text}"
         print(text, file=sys.stderr, flush=True)
+
+    @property
+    def follows_stream(self) -> bool:
+        """Whether an optimizer with more parameters streams."""
+        return any(each.streams and each.layout.numel > self.layout.numel for each in self.all_of_loop)
 
     @property
     def replica_weights(self) -> Sequence[float] | None:

@@ -113,6 +113,8 @@ class DistributedLoop(Loop):
                 zip(optimizers, assign_statistics(model, optimizers), strict=True)
             )
         ]
+        for loop in self._loops:
+            loop.training.all_of_loop = [each.training for each in self._loops]
         if self._model.is_sharded and not self._loops[0].traits.accepts_sharded_model:
             raise QuorateError(
                 f"`{self._loops[0].name or 'this program'}` can't train a sharded model",

@@ -312,6 +312,9 @@ class Chooser:
         forecaster, longest, done = self._forecaster(timings), self._longest_period(timings), self.node.done
         if self.training.as_loop:  # which leaves no worker out, so its period must be as long as the link needs
             forecaster.options = replace(forecaster.options, longest_cycle=limits.cycle)
+        if self.training.in_loop:
+            must_stream = self.training.follows_stream  # type: ignore[attr-defined]
+            forecaster.options = replace(forecaster.options, must_stream=must_stream)
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
         left = LOOP_STEPS if self.training.as_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)

@@ -322,6 +322,7 @@ class Options:
         workers: the number of workers that train.
         longest_cycle: the longest period of `streaming_sgd`, if it may exceed that of other local steps.
         keeps_loss: whether a strategy that needs clearly more steps must be far faster, as the steps are fixed.
+        must_stream: whether the link is busy with another stream, behind which any other exchange would wait.
     """
 
     ways: Sequence[Way]
@@ -335,6 +336,7 @@ class Options:
     workers: int = 2
     longest_cycle: float = 0.0
     keeps_loss: bool = True
+    must_stream: bool = False
 
     def count_steps(self, way: Way) -> float:
         """Return the forecast steps that a strategy needs to make the progress of one synchronous step."""
@@ -368,6 +370,8 @@ class Options:
         allowed = list(self._allowed_strategies(exchanging, longest, compression))
         chosen = self._find_cheapest(allowed)
         streamed = self._best_stream(max(longest, self.longest_cycle))
+        if streamed is not None and self.must_stream:
+            return streamed
         margin = _CLEARLY_STREAMED if chosen.is_exact else 1.0
         if streamed is not None and self.cost(streamed) < margin * self.cost(chosen):
             chosen = streamed

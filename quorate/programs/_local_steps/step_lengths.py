@@ -6,7 +6,8 @@ they are parallel to 1 / n if they are independent.
 
 A rate that is too high shows in two ways. If the common model oscillates, all workers see that alike. So their
 agreement rises, and the rate falls back to the user's. If their own models oscillate around it, their changes grow
-longer and longer. The rate is then halved until that ends, and recovers slowly.
+longer and longer. The rate is then halved until that ends, and recovers slowly. Muon's steps have a fixed length,
+and show neither. So their mean is only made as long as one worker's change, which is never more than one machine risks.
 
 Sources: a gain from the variance between workers is from Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020;
 a server's step size from their changes, from Jhunjhunwala, Wang and Joshi, "FedExP", ICLR 2023.
@@ -28,7 +29,7 @@ from quorate.programs._local_steps.change_buckets import ChangeBucket
 LARGEST_BOOST = 32.0
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
-_POWER = 0.7
+_POWER, _UNWATCHED_POWER = 0.7, 0.5
 _MEMORY = 0.95  # of the agreement, in each step
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
 _LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE = 1.5, 10.0
@@ -86,6 +87,8 @@ class RateControl:
 
     def __init__(self, largest: float = LARGEST_BOOST) -> None:
         self._largest = largest
+        self.has_fixed_length = False
+        """Whether the optimizer's steps are equally long for all gradients."""
         self._agreement = 1.0
         self._rounds = 0.0
         self._ceiling = _NO_CEILING  # of both factors, after an instability
@@ -105,14 +108,18 @@ class RateControl:
 
     def assume_boost(self, boost: float) -> None:
         """Continue from the result of rounds that are no longer known."""
-        self._agreement = min(1.0, boost ** (-1 / _POWER))
+        self._agreement = min(1.0, boost ** (-1 / self._power))
         if boost < 1:
             self._ceiling = boost
 
     @property
+    def _power(self) -> float:
+        return _UNWATCHED_POWER if self.has_fixed_length else _POWER
+
+    @property
     def boost(self) -> float:
         """The factor of the learning rate with which the common model moves."""
-        return float(min(max(1.0, self._agreement**-_POWER), self._largest, self._ceiling))
+        return float(min(max(1.0, self._agreement**-self._power), self._largest, self._ceiling))
 
     @property
     def stretch(self) -> float:
@@ -157,14 +164,15 @@ class RateControl:
     def state(self) -> Tensor:
         """Return all that it has learned."""
         lengths = [number for each in self._lengths for number in each]
-        numbers = [self._agreement, self._rounds, self._ceiling, self._held_until, *self._rhythm, *lengths]
-        return torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        numbers = [self._agreement, self._rounds, self._ceiling, self._held_until, *self._rhythm]
+        return torch.tensor([*numbers, self.has_fixed_length, *lengths], dtype=torch.float64, device="cpu")
 
     def load_state(self, state: Tensor) -> None:
         """Continue from the result of `state`."""
         self._agreement, self._rounds, self._ceiling, self._held_until, fragments, interval = state[:6].tolist()
         self._rhythm = (int(fragments), int(interval))
-        self._lengths = [_Length(*each) for each in state[6:].view(int(fragments), -1).tolist()]
+        self.has_fixed_length = bool(state[6])
+        self._lengths = [_Length(*each) for each in state[7:].view(int(fragments), -1).tolist()]
 
 
 def find_stretch(cycle: int, overlap: int, lookahead: float) -> float:

@@ -51,6 +51,7 @@ class Method:
         is_adaptive: Whether the workers' optimizers divide by the size of past gradients, as Adam does.
         lookahead: That of `streaming_sgd`.
         adaptive_rate: That of `streaming_sgd`, if the server chooses the pace.
+        has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         may_coarsen: Whether the server may choose the codec `COARSE`.
         server: The number that stands for the server in a codec's context; the workers have the others.
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
@@ -73,6 +74,7 @@ class Method:
     is_adaptive: bool = False
     lookahead: float = 0.0
     adaptive_rate: bool = False
+    has_fixed_length: bool = False
     may_coarsen: bool = False
     server: int = 0
     size: int = 0

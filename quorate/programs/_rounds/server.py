@@ -163,6 +163,7 @@ class Server:
         self._rule = RoundRule(self._method, record.pace, record.step)
         self._coding = Coding(self._method, record.pace)
         self._control = RateControl(_LARGEST_ROBUST_BOOST if self._method.is_robust else LARGEST_BOOST)
+        self._control.has_fixed_length = self._method.has_fixed_length
         self._control.assume_boost(record.pace.boost)
         if record.pace.adaptive_rate:
             self._adapt_rate()

@@ -94,10 +94,10 @@ def case_owners_and_an_adaptive_rate_equal_plain_pytorch(folder):
     compare_owners_with_plain_pytorch(partial(torch.optim.Adam, lr=0.05))
     compare_owners_with_plain_pytorch(partial(torch.optim.SGD, lr=0.01, momentum=0.9))
     if hasattr(torch.optim, "Muon"):
-        compare_owners_with_plain_pytorch(partial(torch.optim.Muon, lr=0.05, weight_decay=0.0), bias=False)
+        compare_owners_with_plain_pytorch(partial(torch.optim.Muon, lr=0.05, weight_decay=0.0), bias=False, power=0.5)
 
 
-def compare_owners_with_plain_pytorch(make_optimizer, bias=True):
+def compare_owners_with_plain_pytorch(make_optimizer, bias=True, power=0.7):
     rank = join()
     torch.manual_seed(0)
     models = [copy.deepcopy(each) for each in [nn.Linear(6, 3, bias).double()] * 4]
@@ -110,7 +110,7 @@ def compare_owners_with_plain_pytorch(make_optimizer, bias=True):
     def take(rank, step):
         take_step(models[rank], optimizers[rank], rank, step)
 
-    expected, _ = train_with_owners(models[:3], optimizers[:3], take, 20, 2, 2, 1, keep_largest_signs, True)
+    expected, _ = train_with_owners(models[:3], optimizers[:3], take, 20, 2, 2, 1, keep_largest_signs, True, power)
     torch.testing.assert_close(nn.utils.parameters_to_vector(models[3].parameters()), expected)
 
 
@@ -486,8 +486,35 @@ def case_auto_raises_the_rate_of_muon_but_not_its_decay(folder):
         for step in range(30):
             take_step(model, optimizer, rank, step)
     assert rank or "lookahead 0.5, adaptive rate" in output.getvalue()
-    assert seen[-1]["lr"] > 0.015
+    assert 0.013 < seen[-1]["lr"] <= 0.01 * 3**0.5 * (1 + 0.5 / 1.5)
     assert seen[-1]["lr"] * seen[-1]["weight_decay"] <= 0.01 * 0.1 * (1 + 0.5 / 1.5) + 1e-12
+
+
+def case_a_small_optimizer_streams_beside_a_large_one(folder):
+    rank = join()
+    model = nn.Sequential(nn.Linear(6, 300), nn.Linear(300, 3))
+    *large, small = model.parameters()
+    optimizers = [torch.optim.AdamW([small], 0.01), torch.optim.AdamW(large, 0.01)]
+    with on_slow_link() as output, quorate.distributed(model, optimizers, "auto"):
+        for step in range(6):
+            take_step(model, optimizers[0], rank, step)
+            optimizers[1].step()
+    for number in (1, 2):
+        assert rank or f"optimizer {number}, step 4: streaming_sgd" in output.getvalue(), output.getvalue()
+
+
+def case_no_rounding_error_moves_the_model_after_a_synchronisation(folder):
+    rank = join()
+    model = nn.Linear(6, 3)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with quorate.distributed(model, optimizer, "streaming_sgd", fragments=2, scatter=True, codec="int2") as loop:
+        for step in range(12):
+            take_step(model, optimizer, rank, step)
+            if step == 5:
+                loop.synchronize()
+                expected = flatten(model)
+                optimizer.param_groups[0]["lr"] = 0.0
+    assert torch.equal(flatten(model), expected)
 
 
 class OwnRate(torch.optim.Optimizer):

@@ -49,6 +49,7 @@ class ModelParts:
             is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
             lookahead=min(each.lookahead for each in tolerances),
             adaptive_rate=all(each.adaptive_rate for each in tolerances),
+            has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),
             rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
         )
         self._templates = self.setup.make_templates()

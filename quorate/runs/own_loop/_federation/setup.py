@@ -88,8 +88,9 @@ class Settings(BaseModel):
         if codec is not None:
             values["codec"] = codec
         for name, value in values.items():
-            if name not in cls.model_fields or name in ("program", "has_default_codec"):
-                raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, cls.model_fields))
+            known = [each for each in cls.model_fields if each not in ("program", "has_default_codec")]
+            if name not in known:
+                raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, known))
             if name in _COMPONENTS and value is not None and not _is_table(value):
                 raise RecipeError(f"`{name}` is an object, which the server can't build", "give its name or its table")
         if "outer_optimizer" in values and program != "diloco":
@@ -180,6 +181,7 @@ class Setup(BaseModel):
         frozen: A checksum of the parameters that are not trained, which are never sent.
         is_adaptive: For "auto", whether the optimizers divide by the size of past gradients, as Adam does.
         lookahead: For "auto", the setting of `streaming_sgd` that suits the optimizers; likewise `adaptive_rate`.
+        has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
     """
 
@@ -194,6 +196,7 @@ class Setup(BaseModel):
     is_adaptive: bool = False
     lookahead: Annotated[float, Field(ge=0, le=1)] = 0.0
     adaptive_rate: bool = False
+    has_fixed_length: bool = False
     rate_changes: tuple[Count, ...] = ()
 
     def make_method(self) -> Method:
@@ -215,6 +218,7 @@ class Setup(BaseModel):
             is_adaptive=self.is_adaptive,
             lookahead=self.lookahead or settings.lookahead,
             adaptive_rate=self.adaptive_rate,
+            has_fixed_length=self.has_fixed_length,
             may_coarsen=settings.has_default_codec and not is_robust(settings.build_aggregator(1)),
             **settings.model_dump(include={"steps", "workers", "overlap", "merge", "keep", "weighting"}),
         )

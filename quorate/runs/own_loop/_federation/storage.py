@@ -147,7 +147,7 @@ class RoundLog:
         if record.pace.adaptive_rate:
             line["rate_factor"] = round(record.pace.boost, 3)
         append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)
-        parts = [f"{count} steps of `{name}`" for name, count in self._steps.items()]
+        parts = [f"{count} step{'s' * (count != 1)} of `{name}`" for name, count in self._steps.items()]
         parts += [f"`{name}` is late" for name in sorted(self._late)]
         self._log(f"round {record.version}, step {record.step}: {', '.join(parts)}")
         self._steps.clear()

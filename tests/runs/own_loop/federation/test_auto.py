@@ -117,6 +117,14 @@ def test_a_newcomer_begins_with_the_raised_rate(world):
     assert world.run()[3][0][0] == pytest.approx(3**0.7, rel=0.1)
 
 
+def test_a_restarted_server_keeps_the_raised_rate(world):
+    for number in range(3):
+        world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=3)
+    world.at(4.0, lambda: world.crash(1.0))
+    world.run()
+    assert next(each for each in world.rounds if each.time > 5).pace.boost == pytest.approx(3**0.7, rel=0.1)
+
+
 def test_a_long_cycle_raises_the_rate_of_the_common_model_alone(world):
     settings = {"program": "streaming_sgd", "fragments": 1, "interval": 8, "adaptive_rate": True, "steps": 160}
     for number in range(4):
