@@ -51,6 +51,7 @@ _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than loa
 _WATCHED = 4  # periods between two checks of the drift, at least
 _LAST_SHARE = 0.15  # of the steps, at the end, in which limits are not relaxed: no time would be left to recover
 _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
+_FIRST_LIMITS = Limits(period=_FIRST_PERIOD, cycle=inf)  # of a loop that begins to stream
 _STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
 _COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get only this share of a loop's time
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
@@ -135,6 +136,10 @@ class Chooser:
             return choice.boost()
         return 1.0
 
+    @property
+    def _follows_stream(self) -> bool:
+        return self.training.in_loop and self.training.follows_stream  # type: ignore[attr-defined]
+
     async def check(self, before: Choice) -> Choice:
         """Take the drift and speed measurements that are due after a synchronisation, and choose the next strategy."""
         node, done, timings, way = self.node, self.node.done, before.timings, before.way
@@ -142,6 +147,8 @@ class Chooser:
             return await self._begin_loop(before)
         drift, taken, limits = Drift(), way.seconds, before.limits
         is_first_of_loop = self.training.as_loop and timings is not None and not timings.alone
+        if is_first_of_loop and self._follows_stream:
+            limits = _FIRST_LIMITS
         if timings is not None and not is_first_of_loop:
             if way.alone < 0:
                 drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
@@ -199,7 +206,7 @@ class Chooser:
         if exchanging <= computing / 2:
             return choice
         way = replace(streams[0].way, period=_FIRST_PERIOD, interval=_FIRST_PERIOD, overlap=1, until=_TIMED)
-        return replace(choice, way=replace(way, lookahead=0.0), limits=Limits(period=_FIRST_PERIOD, cycle=inf))
+        return replace(choice, way=replace(way, lookahead=0.0), limits=_FIRST_LIMITS)
 
     def _steps_to_stream_check(self, way: Way, timings: Timings | None, fewest: int) -> int:
         """Return at least `fewest` steps. A loop is checked rarely, since all workers wait for a check."""
@@ -311,10 +318,9 @@ class Chooser:
         """Return the best strategy within the limits, noting why no faster one is allowed, and the updated timings."""
         forecaster, longest, done = self._forecaster(timings), self._longest_period(timings), self.node.done
         if self.training.as_loop:  # which leaves no worker out, so its period must be as long as the link needs
-            forecaster.options = replace(forecaster.options, longest_cycle=limits.cycle)
-        if self.training.in_loop:
-            must_stream = self.training.follows_stream  # type: ignore[attr-defined]
-            forecaster.options = replace(forecaster.options, must_stream=must_stream)
+            forecaster.options = replace(
+                forecaster.options, longest_cycle=limits.cycle, must_stream=self._follows_stream
+            )
         allowed, options = (min(longest, limits.period), limits.compression), forecaster.options
         left = LOOP_STEPS if self.training.as_loop else self.steps - done
         await forecaster.time_exchanges(self.node.worker, *allowed, done, left)

@@ -427,11 +427,11 @@ def case_workers_with_unequal_inputs_end_with_one_model(folder):
 
 
 @contextmanager
-def on_slow_link():
+def on_slow_link(size=None):
     """Make `auto` measure a link that carries a small model in two seconds, and steps of 0.1 s; yield its output."""
 
     async def measure_links(node, training, timings):
-        return replace(timings, latency=0.01, rate=2 * training.layout.numel)
+        return replace(timings, latency=0.01, rate=2 * (size or training.layout.numel))
 
     async def measure_speeds(chooser):
         return choice.Timings((chooser.total / 0.3,) * 3, 0.3)
@@ -495,7 +495,7 @@ def case_a_small_optimizer_streams_beside_a_large_one(folder):
     model = nn.Sequential(nn.Linear(6, 300), nn.Linear(300, 3))
     *large, small = model.parameters()
     optimizers = [torch.optim.AdamW([small], 0.01), torch.optim.AdamW(large, 0.01)]
-    with on_slow_link() as output, quorate.distributed(model, optimizers, "auto"):
+    with on_slow_link(3000) as output, quorate.distributed(model, optimizers, "auto"):
         for step in range(6):
             take_step(model, optimizers[0], rank, step)
             optimizers[1].step()
