@@ -44,27 +44,6 @@ def find_tolerance(optimizer: torch.optim.Optimizer) -> Tolerance:
     return Tolerance(isinstance(optimizer, _OTHERS))
 
 
-def _has_decoupled_decay(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> bool:
+def has_decoupled_decay(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> bool:
     """Return whether a parameter group's weight decay is a factor of its learning rate, and no part of the gradient."""
     return bool(group.get("decoupled_weight_decay")) or _is_muon(optimizer)
-
-
-class Factors(NamedTuple):
-    """What the learning rates of one step are multiplied by.
-
-    Args:
-        rate: The whole factor.
-        boost: The part of it that leaves the strength of decoupled weight decay as it is.
-    """
-
-    rate: float = 1.0
-    boost: float = 1.0
-
-    def find_settings(self, optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> dict[str, Any]:
-        """Return the settings of a parameter group that change, with their new values."""
-        settings = {}
-        if self.rate != 1:
-            settings["lr"] = group["lr"] * self.rate
-        if self.boost != 1 and _has_decoupled_decay(optimizer, group):
-            settings["weight_decay"] = group["weight_decay"] / self.boost
-        return settings

@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
@@ -20,7 +20,9 @@ from quorate.core.layout import Layout
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
-from quorate.training._rate_tolerance import Factors, Tolerance, find_tolerance
+
+if TYPE_CHECKING:
+    from quorate.training._rate_tolerance import Tolerance
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -184,6 +186,8 @@ class Optimizer:
     @property
     def _tolerance(self) -> Tolerance:
         """What streaming may change about its steps."""
+        from quorate.training._rate_tolerance import find_tolerance  # which only streaming runs need
+
         return find_tolerance(self._build_example())
 
     def has_momentum(self, layout: Layout) -> bool:
@@ -198,6 +202,31 @@ class Optimizer:
     def update(self, layout: Layout) -> Update:
         """Return the `Update` that applies this optimizer to flat parameters with the given layout."""
         return Update(self, layout)
+
+
+class _Factors(NamedTuple):
+    """What the learning rates of one step are multiplied by.
+
+    Args:
+        rate: The whole factor.
+        boost: The part of it that leaves the strength of decoupled weight decay as it is.
+    """
+
+    rate: float = 1.0
+    boost: float = 1.0
+
+    def find_settings(self, optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> dict[str, Any]:
+        """Return the settings of a parameter group that change, with their new values."""
+        settings = {}
+        if self.rate != 1:
+            settings["lr"] = group["lr"] * self.rate
+        if self.boost == 1:
+            return settings
+        from quorate.training._rate_tolerance import has_decoupled_decay  # which only streaming runs need
+
+        if has_decoupled_decay(optimizer, group):
+            settings["weight_decay"] = group["weight_decay"] / self.boost
+        return settings
 
 
 @dataclass(frozen=True)
@@ -250,7 +279,7 @@ class Update:
             )
         buffers = self.layout.buffers
         if not buffers:
-            return self._step_all(parameters, gradient, state, Factors(factor, boost))
+            return self._step_all(parameters, gradient, state, _Factors(factor, boost))
         parameters[..., -buffers:] -= gradient[..., -buffers:]
         _, state = self._of_parameters(parameters[..., :-buffers], gradient[..., :-buffers], state, factor, boost)
         return parameters, state
@@ -273,7 +302,7 @@ class Update:
                 return frozenset()
         return find_missing(self.layout, gradient)
 
-    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors) -> tuple[Tensor, Tree]:
+    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors) -> tuple[Tensor, Tree]:
         """Step all parameters (without buffers) by the cheapest exact method: plain SGD, flat, or tensor by tensor."""
         plain = self.optimizer.plain
         missing = self._missing(gradient)
@@ -303,12 +332,12 @@ class Update:
             decayed[..., self.layout.entries[name]] = 0
         return parameters.add_(decayed, alpha=-lr)
 
-    def _step_flat(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors) -> Tree:
+    def _step_flat(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors) -> Tree:
         """Step flat parameters as a single tensor, and return the new state."""
         return self._step({"": parameters}, {"": gradient}, {"": state}, factors)[""]
 
     def _step_by_tensor(
-        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors, missing: frozenset[str]
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors, missing: frozenset[str]
     ) -> Tree:
         """Step the model's parameters in their own shapes, and return the new state, with a branch for each."""
         clips = self.optimizer.clip_norm is not None
@@ -332,7 +361,7 @@ class Update:
         return stepped | kept
 
     def _clip_and_step_groups(
-        self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factors: Factors
+        self, views: Mapping[str, Tensor], gradients: Mapping[str, Tensor], state: Mapping[str, Tree], factors: _Factors
     ) -> dict[str, Tree]:
         """Clip by the global norm and step group by group, so that only one group's gradients are copied at once."""
         assert self.optimizer.clip_norm is not None
@@ -351,7 +380,7 @@ class Update:
         return after
 
     def _step_in_pieces(
-        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors, missing: Collection[str]
+        self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors, missing: Collection[str]
     ) -> Tree:
         """Step chunk by chunk, so that temporary tensors stay small and parameters without a gradient can be skipped.
 
@@ -406,7 +435,7 @@ class Update:
         views: Mapping[str, Tensor],
         gradients: Mapping[str, Tensor],
         state: Mapping[str, Tree],
-        factors: Factors,
+        factors: _Factors,
     ) -> dict[str, Tree]:
         """Run one step of a temporary torch optimizer on named parameter views, and return each one's new state."""
         named = {name: nn.Parameter(view) for name, view in views.items()}

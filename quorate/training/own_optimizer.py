@@ -26,8 +26,7 @@ from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
-from quorate.training._rate_tolerance import Factors, Tolerance
-from quorate.training.optimizer import Optimizer, Update, state_key
+from quorate.training.optimizer import Optimizer, Tolerance, Update, _Factors, state_key
 
 _STEPS = "steps"
 """The state key of the step count, which the schedule depends on."""
@@ -256,7 +255,7 @@ class OwnUpdate(Update):
         """Return the state with the scheduler set to a step, counted from 0."""
         return state if _step_count(state) == step else {**state, _STEPS: torch.tensor(step)}
 
-    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: Factors) -> tuple[Tensor, Tree]:
+    def _step_all(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors) -> tuple[Tensor, Tree]:
         """Step the user's optimizer on the flat parameters in place, with its learning rates scaled."""
         named, optimizer, _ = self._made
         steps, learnt = _step_count(state), branch(state, _GROUPS)

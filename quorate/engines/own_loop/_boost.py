@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from quorate.training._rate_tolerance import Factors
+from quorate.training.optimizer import _Factors
 
 
 class Boost:
@@ -19,7 +19,7 @@ class Boost:
     def apply(self, factor: float, stretch: float) -> None:
         """Multiply the learning rates by two factors. Only `stretch` changes the strength of decoupled weight decay."""
         self.undo()
-        factors = Factors(factor * stretch, factor)
+        factors = _Factors(factor * stretch, factor)
         for group in self._optimizer.param_groups:
             for key, value in factors.find_settings(self._optimizer, group).items():
                 self._before.append((group, key, group[key]))
