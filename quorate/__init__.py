@@ -24,12 +24,14 @@ if TYPE_CHECKING:
     from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
+    from quorate.runs.own_loop._start import finish as finish
+    from quorate.runs.own_loop._start import start as start
     from quorate.runs.own_loop.distributed import distributed as distributed
     from quorate.runs.result import Run as Run
-    from quorate.runs.run import start
+    from quorate.runs.run import start as _start_run
     from quorate.runs.trackers import Tracker as Tracker
 
-    run = start
+    run = _start_run
     from quorate.tasks import Data as Data
     from quorate.tasks import Task as Task
     from quorate.tasks.own_training import own_training as own_training
@@ -55,6 +57,7 @@ _PUBLIC = {
     "compare": "api",
     "ddp_hook": "engines.own_loop.ddp_hook",
     "distributed": "runs.own_loop.distributed",
+    "finish": "runs.own_loop._start",
     "group": "engines.processes.process_group",
     "load": "api",
     "own_training": "tasks.own_training",
@@ -62,6 +65,7 @@ _PUBLIC = {
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",
     "split_batches": "engines.own_loop.split_batches",
+    "start": "runs.own_loop._start",
     "sweep": "api",
 }
 """The module that defines each public name. Names are imported on first use, because importing torch takes seconds."""

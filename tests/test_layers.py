@@ -65,8 +65,7 @@ MAY_SEED = (
     "core/global_generators.py",
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
-    "engines/own_loop/random_streams.py",
-    "runs/own_loop/_federation/draws.py",
+    "engines/own_loop/_generators.py",
 )
 
 

@@ -30,6 +30,7 @@ require_attributes(
     "nn.modules.batchnorm._NormBase",
     "nn.modules.conv._ConvNd",
     "nn.modules.dropout._DropoutNd",
+    "utils.data.dataloader._BaseDataLoaderIter",
     "utils._python_dispatch.TorchDispatchMode",
     "utils._pytree.tree_leaves",
     "utils._pytree.tree_map_only",
@@ -102,6 +103,15 @@ def get_backward_pass_id() -> int:
 def call_after_backward(function: Callable[[], None]) -> None:
     """Call a function when the running backward pass has computed all gradients."""
     torch.autograd.Variable._execution_engine.queue_callback(function)
+
+
+LoaderIterator: Any = torch.utils.data.dataloader._BaseDataLoaderIter
+"""The class whose `__next__` loads each batch of any `DataLoader`."""
+
+
+def count_loaded_batches(iterator: Any) -> int:
+    """Return the batches that a `DataLoader` has yielded in its present pass."""
+    return int(iterator._num_yielded)
 
 
 def get_default_store() -> Store:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ import torch.distributed as dist
 from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
+from quorate.engines.own_loop._hooks import replace_attributes
 from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.own_loop.loop_checkpoints import KEY
@@ -92,6 +93,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         self._training = ExitStack()
         self._validation: ExitStack | None = None
         self._has_trained = False
+        self._is_requeued = False
 
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
@@ -105,7 +107,13 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def setup(self, trainer: Trainer) -> None:
         """Set up as DDP does, and attach to the trainer's callbacks and checkpoints."""
-        require_attributes("lightning", trainer, "fit_loop._skip_backward", "strategy._timeout")
+        require_attributes(
+            "lightning",
+            trainer,
+            "fit_loop._skip_backward",
+            "strategy._timeout",
+            "_signal_connector._slurm_sigusr_handler_fn",
+        )
         for each in trainer.callbacks:
             if isinstance(each, _AVERAGING_CALLBACKS):
                 require_attributes("lightning", each, "_average_model")
@@ -119,6 +127,15 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         # No hook of a strategy encloses both the collection of a checkpoint and the user's `on_save_checkpoint`.
         if getattr(trainer.save_checkpoint, "func", None) != self._save_complete_checkpoint:
             trainer.save_checkpoint = partial(self._save_complete_checkpoint, trainer, trainer.save_checkpoint)
+        trainer._signal_connector._slurm_sigusr_handler_fn = partial(self._requeue, trainer._signal_connector)
+
+    def _requeue(self, connector: Any, *args: Any) -> None:
+        """Handle Slurm's signal without any collective, since it finds the workers at different steps."""
+        changes: dict[str, Any] = {}
+        if self.loop is not None:
+            changes = {"_is_requeued": True, "barrier": lambda *_, **__: None}
+        with replace_attributes(self, **changes):
+            type(connector)._slurm_sigusr_handler_fn(connector, *args)
 
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
@@ -137,7 +154,8 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                 "the length of the run is unknown, since this trainer has no end, or its module optimizes manually",
                 "give `QuorateStrategy` the number of the first optimizer's steps, as in `steps=1000`",
             )
-        context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps))
+        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs] or None
+        context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps), scheduler=schedulers)
         loop: Any = self._training.enter_context(context)
         self.loop = loop
         if loop.adapt_to_framework():  # the first epoch's order may have been drawn already
@@ -211,6 +229,8 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                     QuorateWarning,
                     stacklevel=2,
                 )
+            elif self.loop is not None and self._is_requeued:
+                stack.enter_context(self.loop.common() if trainer.is_global_zero else nullcontext())
             elif self.loop is not None:
                 _average_copies(self.loop, trainer)
                 stack.enter_context(self.loop.averaged() if weights_only else self.loop.checkpoint())
@@ -243,6 +263,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         """Stop with a federation's run, which may end before the trainer has made all its steps."""
         if trainer.strategy.loop is not None and trainer.strategy.loop.is_over:
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
+            trainer.should_stop = True  # which makes it validate, and so save, once more
 
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""

@@ -133,7 +133,7 @@ def _attach(trainer: Trainer) -> QuorateCallback:
         "train": callback.training,
         "evaluate": callback.averaged,
         "predict": callback.averaged,
-        "save_model": callback.averaged,
+        "save_model": callback._save_on_any,
         "_maybe_log_save_evaluate": callback.averaged_if_due,
         "_save_checkpoint": callback.checkpoint,
         "_load_best_model": callback.finish_before_loading,
@@ -219,16 +219,18 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
         trainer = self._trainer
         length = {"steps": self._steps or trainer.state.max_steps} if self._is_federated else {}
-        loop: Any = self._stack.enter_context(self.start(trainer.model_wrapped, trainer.optimizer, **length))
+        context = self.start(trainer.model_wrapped, trainer.optimizer, scheduler=trainer.lr_scheduler, **length)
+        loop: Any = self._stack.enter_context(context)
         self.loop = loop
         if self._is_federated:
-            loop.adapt_to_framework(schedules_each_step=True)
+            loop.adapt_to_framework()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""
         if self.loop is not None and self.loop.is_over:
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
+            control.should_evaluate |= args.eval_strategy == "steps"
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         """End the program, which leaves the same model on all workers."""
@@ -258,6 +260,10 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
     def averaged(self) -> AbstractContextManager[Any]:
         """Return a context in which the model is the workers' average."""
         return nullcontext() if self.loop is None else self.loop.averaged()
+
+    def _save_on_any(self) -> AbstractContextManager[Any]:
+        """Return a context for `save_model`, which a callback may call on rank 0 alone."""
+        return nullcontext() if self.loop is None else self.loop._save_on_any(with_state=False)
 
     def averaged_if_due(self) -> AbstractContextManager[Any]:
         """Return a context that averages once for an evaluation, a checkpoint and their callbacks, if any is due."""

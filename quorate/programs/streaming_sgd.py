@@ -211,7 +211,7 @@ async def streaming_sgd(
         factor = boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
-        if adaptive_rate:
+        if adaptive_rate or training.in_loop:
             averager.rate = _read_rate(training, learning_rate(step, node.size))
         averager.local, optimizer_state = await node.compute(
             update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True

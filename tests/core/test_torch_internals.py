@@ -132,3 +132,9 @@ def test_a_generator_with_given_words_draws_like_pythons_mersenne_twister():
     internals.set_twister_words(generator, torch.tensor(reference.getstate()[1][:-1]))
     expected = [reference.getrandbits(32) % 2**16 for _ in range(700)]
     assert torch.randint(2**16, (700,), generator=generator).tolist() == expected
+
+
+def test_a_loaders_iterator_counts_its_batches():
+    iterator = iter(torch.utils.data.DataLoader(range(6), 2))
+    assert type(iterator).__next__ is internals.LoaderIterator.__next__
+    assert [internals.count_loaded_batches(iterator) for _ in iterator] == [1, 2, 3]

@@ -30,6 +30,8 @@ from quorate.core.errors import QuorateWarning
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
+OWN_MODEL = "the script(?:'s last| saves| validates)"
+"""The warnings about uses of a worker's own model, which many cases inspect on purpose."""
 _DILOCO = '"diloco", period=8'
 _SHORTER = {
     "EPOCHS = 6": "EPOCHS = 2",
@@ -76,7 +78,7 @@ def require_cases_pass(
         pytest.fail("\n".join(failures), pytrace=False)
 
 
-def run_cases(namespace: dict[str, Any]) -> None:
+def run_cases(namespace: dict[str, Any], ignored: str | None = None) -> None:
     """Run the cases in `CASE_RANKS` copies of this process. After a failure, new copies go on with the next case."""
     size = int(os.environ.get("CASE_RANKS", 2))
     folder = Path(sys.argv[1])
@@ -87,7 +89,9 @@ def run_cases(namespace: dict[str, Any]) -> None:
     while left := {name: namespace[f"case_{name}"] for name in names if not any(folder.glob(f"{name}.rank-*"))}:
         with socket.create_server(("127.0.0.1", 0)) as probe:
             port = probe.getsockname()[1]
-        ranks = [context.Process(target=_run_rank, args=(left, folder, rank, size, port)) for rank in range(size)]
+        ranks = [
+            context.Process(target=_run_rank, args=(left, folder, rank, size, port, ignored)) for rank in range(size)
+        ]
         for each in ranks:
             each.start()
         ended = wait([each.sentinel for each in ranks])
@@ -98,11 +102,15 @@ def run_cases(namespace: dict[str, Any]) -> None:
             other.kill()
 
 
-def _run_rank(cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, size: int, port: int) -> None:
+def _run_rank(
+    cases: dict[str, Callable[[Path], None]], folder: Path, rank: int, size: int, port: int, ignored: str | None
+) -> None:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(size), LOCAL_WORLD_SIZE=str(size))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), TORCHELASTIC_RUN_ID="cases")
     warnings.simplefilter("ignore")
     warnings.simplefilter("error", QuorateWarning)
+    if ignored is not None:
+        warnings.filterwarnings("ignore", ignored)
     for name, case in cases.items():
         outcome = folder / f"{name}.rank-{rank}"
         outcome.write_text("did not end")

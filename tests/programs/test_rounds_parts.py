@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.programs._rounds.messages import Hello, Update, Upload
+from quorate.programs._rounds.messages import Hello, Schedule, Upload
 from quorate.programs._rounds.recovery import Recovery
 from quorate.programs._rounds.scripts import Scripts
 from quorate.programs._rounds.weights import Effort, compute_weights
@@ -87,11 +87,15 @@ def test_weights_are_those_of_fednova_within_limits(efforts, weighting, expected
     assert list(weights.values()) == pytest.approx(expected)
 
 
-@pytest.mark.parametrize(("rates", "expected"), [([1e9, 0.5, 0.5], {"rate 0": 0.5}), ([1e9, 0.5], {})])
-def test_no_liar_sets_the_pace_of_a_scheduler(rates, expected):
+@pytest.mark.parametrize("lie", [{"rates": (1e9, 1e9), "numbers": {"a": 1e9, "b": 1}}, {}, {"is_by_hand": True}])
+def test_no_liar_sets_the_schedule(lie):
+    honest = Schedule(step=9, made=9, rates=(0.5,), numbers={"a": 3}, calls=(1,))
+    schedules = {1: Schedule(step=99, made=99, **lie), 2: honest}
     scripts = Scripts()
-    scripts.add_schedulers([Update(sequence=1, version=0, step=1, schedulers={"rate 0": each}) for each in rates], 1)
-    assert scripts.schedulers == expected
+    scripts.add_schedules(schedules, schedules, 10, liars=1)
+    assert scripts.schedule is None
+    scripts.add_schedules(schedules | {3: honest, 4: honest}, range(5), 10, liars=1)
+    assert scripts.schedule == honest.model_copy(update={"sources": (1, 2, 3)})
 
 
 def test_a_process_that_connects_again_does_not_repeat_itself():

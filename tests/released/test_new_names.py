@@ -15,6 +15,8 @@ ADDED = {
     "quorate.exchange.codecs.sparse_sign.SparseSign",
     "quorate.exchange.codecs.sparse_sign.EXAMPLES",
     "quorate.Loop",
+    "quorate.finish",
+    "quorate.start",
     "quorate.programs.server_rounds",
     "quorate.programs.server_rounds.server_rounds",
 }

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
 import torch
+from torch import nn
 
 
 class Hook:
@@ -69,3 +71,55 @@ def replace_methods(owner: Any, **functions: Callable[..., Any]) -> Iterator[Non
     """Replace methods of one object within this context; `torch.compile` does not trace the functions."""
     with replace_attributes(owner, **{name: _Method(owner, name, each) for name, each in functions.items()}):
         yield
+
+
+def _is_ours(value: Any) -> bool:
+    """Return whether a module's attribute or hook is one of this module's; torch wraps some hooks."""
+    if isinstance(value, Hook | _Method):
+        return True
+    return type(value).__name__ == "_WrappedHook" and isinstance(value.hook, Hook)
+
+
+def _remove_ours(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a module's attributes without our hooks and methods."""
+    tables = {name: each for name, each in state.items() if "_hooks" in name and isinstance(each, OrderedDict)}
+    ours = {key for each in tables.values() for key, hook in each.items() if _is_ours(hook)}
+    cleaned = {name: each for name, each in state.items() if not _is_ours(each)}
+    for name, table in tables.items():  # a hook's options have its key in further tables
+        if not ours.isdisjoint(table):
+            cleaned[name] = OrderedDict((key, each) for key, each in table.items() if key not in ours)
+    return cleaned
+
+
+@contextmanager
+def hide_from_copies(
+    modules: Iterable[nn.Module], on_copy: Callable[[nn.Module], None] = lambda _: None
+) -> Iterator[None]:
+    """Leave our hooks and methods out of pickled and copied modules within this context."""
+
+    def get_state(module: nn.Module) -> Any:
+        on_copy(module)
+        state = type(module).__getstate__(module)
+        return _remove_ours(state) if isinstance(state, dict) else state
+
+    with ExitStack() as stack:
+        for module in modules:  # both pickle and `copy` look this method up on the object
+            stack.enter_context(replace_module_method(module, "__getstate__", partial(get_state, module)))
+        yield
+
+
+@contextmanager
+def replace_module_method(module: nn.Module, name: str, function: Callable[..., Any]) -> Iterator[None]:
+    """Replace a module's method within this context, unless it is TorchScript or pickles itself in its own way."""
+    if isinstance(module, torch.jit.ScriptModule) or type(module).__reduce__ is not object.__reduce__:
+        yield
+        return
+    attributes = vars(module)  # wrappers pass `setattr` on to their module
+    before = attributes.get(name)
+    attributes[name] = _Method(module, name, function)
+    try:
+        yield
+    finally:
+        attributes.pop(name, None)
+        if before is not None:
+            attributes[name] = before

@@ -7,8 +7,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from torch import nn
-
 
 class Loop(ABC):
     """A training loop that runs together with those of other workers.
@@ -29,6 +27,9 @@ class Loop(ABC):
         >>> isinstance(loop, quorate.Loop)
         True
     """
+
+    _is_enclosed = True  # by a `with`, after which an interrupted script goes on
+    _was_interrupted = False
 
     @property
     @abstractmethod
@@ -75,11 +76,15 @@ class Loop(ABC):
         """Return a context like `averaged`, in which to save all that is needed to resume the run."""
 
     @abstractmethod
+    def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
+        """Return the best context in which to save, for a framework's method that rank 0 may also call alone."""
+
+    @abstractmethod
     def synchronize(self) -> None:
         """Give all workers the same model now."""
 
     @abstractmethod
-    def average_copy(self, model: nn.Module) -> None:
+    def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place."""
 
     @abstractmethod

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import os
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
@@ -41,6 +42,7 @@ def ddp_hook(
     *,
     weights: Sequence[float] | None = None,
     rand: Rand | None = None,
+    scaler: torch.amp.GradScaler | None = None,
 ) -> "DdpHook":
     """Return a codec as a hook: `ddp_model.register_comm_hook(ddp_model, ddp_hook("gaussian_k"))`.
 
@@ -52,6 +54,7 @@ def ddp_hook(
         node: this process's node; None creates one over the default process group, closed when the process exits.
         weights: each worker's weight in the average, identical on all workers and summing to 1; None for equal weights.
         rand: the random stream of stochastic codecs.
+        scaler: the script's `GradScaler`, which gets to see infinite gradients; None searches for one.
 
     Raises:
         QuorateError: if there is no such codec, or the collective can't overlap with itself; from the backward pass, a
@@ -77,7 +80,10 @@ def ddp_hook(
         peers = node is None or node.supports_point_to_point
         by_direct = isinstance(exchange, CollectiveCodec) and size <= _FEW and peers
         exchange = Exchange(exchange, collective=direct) if by_direct else Exchange(exchange)
-    return DdpHook(overlapping_exchange(exchange), node, weights, rand or Rand(0))
+    exchange = overlapping_exchange(exchange)
+    if scaler is not None:
+        exchange = replace(exchange, is_scaled=scaler.is_enabled)
+    return DdpHook(exchange, node, weights, rand or Rand(0))
 
 
 def build_named_codec(name: str) -> Codec:

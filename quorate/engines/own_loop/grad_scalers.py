@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import gc
-
-from torch.amp.grad_scaler import GradScaler
+from quorate.engines.own_loop import _search
 
 
 def has_grad_scaler() -> bool:
-    """Return whether this process has a `GradScaler` that is enabled; torch keeps no list of them."""
-    return any(issubclass(type(each), GradScaler) and each.is_enabled() for each in gc.get_objects())
+    """Return whether this process has a `GradScaler` that is enabled."""
+    return bool(_search.find_scalers())

@@ -11,7 +11,7 @@ The gradients are exchanged when they are first read after `backward()`: by clip
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from functools import partial, reduce
 from operator import attrgetter
@@ -103,6 +103,10 @@ class OptimizerLoop:
         self._before_exchange = before_exchange
         self.after_step: list[Callable[[bool], None]] = []
         """Called at the end of each step, with whether the workers have synchronised in it."""
+        self.on_step_end: Callable[[], None] = lambda: None
+        """Called after these, also if the program has had no update in the step."""
+        self.is_averaged = True
+        """Whether no step has been made since all workers were given the same model."""
         self.announce: Callable[[bool, bool], None] = lambda is_update, is_scaled: None
         """Called before the program gets gradients or an update, after which it may communicate."""
         self._before_update: Callable[[], None] = lambda: None
@@ -143,13 +147,11 @@ class OptimizerLoop:
         Args:
             loaded: The names of the parameters that the script has loaded, which are the next common values.
         """
-        common = self.node.state.shared.get(self.traits.common_model)
-        if isinstance(common, Tensor) and not isinstance(common, FlatView):
-            values = self.layout.views(common)
+        values = self._find_common_model()
+        if values is not None:
             tensors = self.trained | self.find_statistics()
             return [(get_local(each), values[name]) for name, each in tensors.items() if name not in loaded]
-        has_averaged = self.traits.resumable_in_loop and self._has_synchronised
-        if self.steps and not (self.traits.equal_replicas or has_averaged or self._has_warned_of_own_model):
+        if self.has_own_model() and not self._has_warned_of_own_model:
             self._has_warned_of_own_model = True
             warnings.warn(
                 f"after step {self.steps}, `{self.name or 'this program'}` has no common model, so `loop.common()`"
@@ -158,6 +160,23 @@ class OptimizerLoop:
                 stacklevel=2,
             )
         return []
+
+    def _find_common_model(self) -> Mapping[str, Tensor] | None:
+        """Return the tensors from which all workers' local steps began, by name, if the program keeps them."""
+        common = self.node.state.shared.get(self.traits.common_model)
+        if isinstance(common, Tensor) and not isinstance(common, FlatView):
+            return self.layout.views(common)
+        return None
+
+    def has_own_model(self) -> bool:
+        """Return whether this worker's parameters may differ from the others', without communication."""
+        if self.is_averaged or self.traits.equal_replicas:
+            return False
+        values = self._find_common_model()
+        if values is None:
+            return not (self.traits.resumable_in_loop and self._has_synchronised)
+        parts = {name: get_local(each) for name, each in self.trained.items()}
+        return any(not torch.equal(each, values[name].to(each)) for name, each in parts.items())
 
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that the program does not know."""
@@ -323,8 +342,12 @@ class OptimizerLoop:
         self._unmark()
         self.announce(False, is_scaled)
         self._before_exchange(self)
+        if not self.training.rates.were_compared:  # later, a worker may wait for the update of another
+            self.compare_rates()
         self._exchanged = True
         self.steps += 1
+        self.is_averaged = False
+        follows_average = self._has_synchronised
         self._has_synchronised = False
         self._view.begin_step()
         self._is_scaled = is_scaled
@@ -333,11 +356,31 @@ class OptimizerLoop:
         finally:
             self._is_scaled = False
             self._gradients.drop_dense_copies()
+        self._compare_rates_if_due(follows_average)
         may_skip = is_scaled and not getattr(self.optimizer, "_step_supports_amp_scaling", False)
         if may_skip and self._request.is_update and self._gradients.has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()
             self._exchanged = True
+
+    def _compare_rates_if_due(self, follows_average: bool) -> None:
+        """Compare the learning rates just after the workers have waited for each other anyway."""
+        rates = self.training.rates
+        # In the other programs, some workers may synchronise without the rest.
+        have_all_met = self.traits.resumable_in_loop and (follows_average or self._has_synchronised)
+        if rates.is_due(have_all_met, self.node.is_exchanging) and not self.training.is_uneven:
+            had_differed = rates.have_differed
+            self.compare_rates()
+            if self._has_synchronised and rates.have_differed and not had_differed:
+                # Equal gradients have made unequal steps, which a program that averages gradients would never undo.
+                Replicas(self._replicas, self._process.device).broadcast([get_local(each) for each in self._parameters])
+        rates.count_step()
+
+    def compare_rates(self) -> None:
+        """Compare the workers' learning rates; all must call this."""
+        rates = self.training.rates
+        with self.training.time_program():
+            rates.compare(self._replicas._gather_numbers(rates.write()), self._replicas.rank)
 
     def exchange_nothing(self, is_scaled: bool) -> None:
         """Take part in an exchange without gradients, and drop its result, as a worker that has no more inputs."""
@@ -412,7 +455,7 @@ class OptimizerLoop:
             for parameter in self._parameters:
                 parameter.grad = None
         self._before_update()
-        self._boost.apply(self.training.boost, self.training.stretch)
+        self._boost.apply(self.training.boost, self.training.stretch, self.training.rates.choose())
         if closure is None:
             return None
         if "closure" in kwargs:
@@ -423,7 +466,10 @@ class OptimizerLoop:
         """Mark the gradients as not yet exchanged, and finish the step, after `optimizer.step()`."""
         self._boost.undo()
         self._exchanged = False
-        self.finish_step()
+        if self._request.is_update:
+            self.finish_step()
+        else:
+            self.on_step_end()
 
     @torch.no_grad()
     def finish_step(self) -> None:
@@ -445,3 +491,4 @@ class OptimizerLoop:
         self._copy_to_model()
         for callback in self.after_step:
             callback(self._has_synchronised)
+        self.on_step_end()

@@ -19,6 +19,7 @@ from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, map_tree
+from quorate.engines.own_loop._shared_rates import SharedRates, read_rates
 from quorate.engines.own_loop.sharding import get_local
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
@@ -184,6 +185,8 @@ class LoopTraining:
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
         self.average: Callable[[], Coroutine[Any, Any, None]] | None = None
         """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
+        self.rates = SharedRates(optimizer)
+        """The workers' learning rates, which a program may compare within its own messages."""
         self.boost = 1.0
         """The factor by which the program wants the optimizer's learning rates multiplied."""
         self.stretch = 1.0
@@ -300,7 +303,7 @@ class LoopTraining:
     @property
     def largest_lr(self) -> float:
         """The largest learning rate of any parameter group; 0 if the optimizer chooses them itself."""
-        return max(float(group.get("lr") or 0.0) for group in self._optimizer.param_groups)
+        return max(self.rates.choose() or read_rates([self._optimizer]))
 
     @property
     def adaptive(self) -> bool:

@@ -1,12 +1,13 @@
-"""Manages torch's global random generator across the processes of a script written for a single process."""
+"""Manages the global random generators across the processes of a script written for a single process."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 import torch
 
+from quorate.engines.own_loop._generators import GENERATORS, TORCH, Generator
 from quorate.engines.own_loop.replicas import Replicas, compute_checksum
 from quorate.engines.processes.node import ProcessNode
 
@@ -15,29 +16,44 @@ from quorate.engines.processes.node import ProcessNode
 def separate_streams(node: ProcessNode) -> Iterator[None]:
     """Reseed processes with identical generator states so that they differ within this context; all must enter it.
 
-    They would otherwise shuffle alike, and compute the same batches. Rank 0 keeps its stream. Afterwards all have the
-    state of rank 0, so they are equal again. Generators that differ already are left alone.
+    They would otherwise shuffle alike, and compute the same batches. Rank 0 keeps its streams. Afterwards all have the
+    states of rank 0, so they are equal again. Generators that differ already are left alone.
     """
-    everyone, state = Replicas(node, node.device), torch.get_rng_state()
-    if everyone.find_different([state]):
-        yield
-        return
+    everyone = Replicas(node, node.device)
+    states = [each.read() for each in GENERATORS]
+    different = {id(each) for each in everyone.find_different(states)}
+    equal = [(each, state) for each, state in zip(GENERATORS, states, strict=True) if id(state) not in different]
     if node.rank:
-        torch.manual_seed(compute_checksum([state, torch.tensor(node.rank)]))
+        for generator, state in equal:
+            seed = compute_checksum([state, torch.tensor(node.rank)])
+            generator.seed(seed if generator is TORCH else seed % (1 << 32))
     yield
-    on_gpu = node.device.type == "cuda"
-    states = [torch.get_rng_state(), *([torch.cuda.get_rng_state(node.device)] if on_gpu else [])]
+    for generator, state in equal:
+        if node.rank:  # so a generator that rank 0 has not used is equal again, and need not be sent
+            generator.write(state)
+    seeded = [each for each, _ in equal]
+    _load_states_of_rank_zero(seeded, everyone)
+    if TORCH in seeded and node.device.type == "cuda":
+        on_gpu = torch.cuda.get_rng_state(node.device)
+        everyone.broadcast([on_gpu])
+        torch.cuda.set_rng_state(on_gpu, node.device)
+
+
+def _load_states_of_rank_zero(generators: Sequence[Generator], everyone: Replicas) -> None:
+    states = [each.read() for each in generators]
     everyone.broadcast(states)
-    torch.set_rng_state(states[0])
-    if on_gpu:
-        torch.cuda.set_rng_state(states[1], node.device)
+    for generator, state in zip(generators, states, strict=True):
+        generator.write(state)
 
 
 @contextmanager
 def use_generator_of_rank_zero(node: ProcessNode) -> Iterator[None]:
-    """Make all processes draw rank 0's CPU random numbers within this context; only rank 0's generator advances."""
-    state = torch.get_rng_state()
-    Replicas(node, node.device).broadcast([state])
-    with torch.random.fork_rng(devices=[], enabled=node.rank > 0):
-        torch.set_rng_state(state)
+    """Make all processes draw rank 0's CPU random numbers within this context; only rank 0's generators advance."""
+    own = [each.read() for each in GENERATORS]
+    _load_states_of_rank_zero(GENERATORS, Replicas(node, node.device))
+    try:
         yield
+    finally:
+        if node.rank:
+            for generator, state in zip(GENERATORS, own, strict=True):
+                generator.write(state)

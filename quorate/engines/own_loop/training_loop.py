@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from types import TracebackType
 from typing import Any
@@ -16,9 +17,13 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core.errors import QuorateError
+from quorate.engines.own_loop._hooks import hide_from_copies
 from quorate.engines.own_loop._loads import Loads
 from quorate.engines.own_loop._loop import Loop
+from quorate.engines.own_loop._meetings import Meetings
 from quorate.engines.own_loop._outside_state import OPEN_LOOPS, BufferSync
+from quorate.engines.own_loop._own_model_uses import OwnModelUses
+from quorate.engines.own_loop._step_ends import StepEnds
 from quorate.engines.own_loop._uneven_inputs import Event, UnevenInputs
 from quorate.engines.own_loop.loop_checkpoints import LoopCheckpoints
 from quorate.engines.own_loop.loop_state import warn
@@ -46,6 +51,19 @@ def _remembers_parameters(loop: OptimizerLoop) -> bool:
     return overlaps or LoopCheckpoints.has_memory(loop) or not loop.traits.steps_locally
 
 
+def _as_module(copy: Any) -> nn.Module:
+    """Return the argument of `average_copy` as a module that shares its memory."""
+    if isinstance(copy, nn.Module):
+        return copy
+    tensors = getattr(copy, "shadow_params", copy)
+    if not isinstance(tensors, Sequence) or not all(isinstance(each, Tensor) for each in tensors):
+        raise QuorateError(
+            f"`loop.average_copy` can't find the tensors of a `{type(copy).__name__}`",
+            "pass the module that it holds, or a list of its tensors",
+        )
+    return nn.ParameterList(nn.Parameter(each.detach(), requires_grad=False) for each in tensors)
+
+
 class DistributedLoop(Loop):
     """Trains a model by a distributed program in the user's own loop; a context manager.
 
@@ -67,6 +85,7 @@ class DistributedLoop(Loop):
         exchange: The codec and the aggregator.
         weights: The weights of the workers in averages, the same on all; they sum to 1. None: equal weights.
         seed: The seed of stochastic codecs.
+        steps: The step of the first optimizer after which the workers average, as at the end of the context.
 
     Raises:
         QuorateError: If optimizers share a parameter, or one calls its closure several times. At
@@ -97,6 +116,7 @@ class DistributedLoop(Loop):
         exchange: Exchange | None = None,
         weights: Sequence[float] | None = None,
         seed: int = 0,
+        steps: int | None = None,
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
         model = unwrap_model(model)
@@ -120,7 +140,11 @@ class DistributedLoop(Loop):
                 f"`{self._loops[0].name or 'this program'}` can't train a sharded model",
                 'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
+        self._last_step = steps
+        self._step_ends = StepEnds(len(self._loops))
+        self._synchronised = time.monotonic()
         self._number = next(_COMPARISONS.setdefault(node, itertools.count()))
+        self._meetings = Meetings(node, str(self._number))
         with ExitStack() as stack:
             self._cleanup = stack
             self._attach(stack)
@@ -154,6 +178,26 @@ class DistributedLoop(Loop):
             self._protect_writes(loop)
         self._first_batch: FirstBatch | None = FirstBatch(model, self._disable_ddp_sync)
         stack.callback(self._first_batch.close)
+        self._loops[0].after_step.append(self._note_synchronisation)
+        self._uses = OwnModelUses(self._has_own_model, partial(warn, self._model.everyone))
+        stack.enter_context(hide_from_copies(model.modules(), self._uses.note_copy))
+        if not self._loops[0].traits.equal_replicas:
+            self._uses.watch(model, [each.optimizer for each in self._loops], stack)
+            for number, loop in enumerate(self._loops):
+                loop.on_step_end = partial(self._end_step, number)
+
+    def _has_own_model(self) -> bool:
+        return not self._model.shows_average and any(each.has_own_model() for each in self._loops)
+
+    def _note_synchronisation(self, has_synchronised: bool) -> None:
+        if has_synchronised:
+            self._synchronised = time.monotonic()
+
+    def _end_step(self, number: int) -> None:
+        """Average after the last step, so that the script's last validation and save see the final model."""
+        first = self._loops[0]
+        if self._step_ends.add(number) and first.steps == self._last_step and not first.training.is_uneven:
+            self.synchronize()
 
     @property
     def steps(self) -> int:
@@ -209,6 +253,7 @@ class DistributedLoop(Loop):
         for loop in self._loops:
             loop.copy_from_model(statistics=True)
             self._protect_writes(loop)
+        self._uses.report(may_resume=self._loops[0].traits.resumable_in_loop)
 
     def _protect_writes(self, loop: OptimizerLoop) -> None:
         """Count writes before the next step as loads if the program would shorten them; all processes call this."""
@@ -216,16 +261,18 @@ class DistributedLoop(Loop):
         if shortens and self._loads.find_changed(loop) is None:
             self._loads.watch_all(loop)
 
-    def average_copy(self, model: nn.Module) -> None:
+    def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
 
         Args:
-            model: A module that follows this worker's model and is not trained, such as a moving average of it.
+            model: A module that follows this worker's model and is not trained, such as a moving average of it;
+                or a list of its tensors, or an object that has them as `shadow_params`, like diffusers' `EMAModel`.
         """
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
+        copy = _as_module(model)
         self._require_equal_steps("`loop.average_copy()`")
-        self._model.outside.unify_copy(model, self._share)
+        self._model.outside.unify_copy(copy, self._share)
 
     @contextmanager
     def common(self) -> Iterator[None]:
@@ -241,7 +288,11 @@ class DistributedLoop(Loop):
         values = []
         for loop in self._loops:
             values += loop.find_common_values(self._loads.find_changed(loop) or ())
-        with self._model.show_values(values), self._checkpoints.save_common():
+        with (
+            self._uses.show_common(lacks_steps=self._has_own_model()),
+            self._model.show_values(values),
+            self._checkpoints.save_common(),
+        ):
             yield
 
     @contextmanager
@@ -257,6 +308,7 @@ class DistributedLoop(Loop):
             with self._time_communication():
                 self._require_equal_steps("`loop.averaged()`")
                 stack.enter_context(self._model.show_average(self._weight))
+            stack.enter_context(self._uses.show_common(lacks_steps=False))
             yield
 
     @contextmanager
@@ -274,7 +326,29 @@ class DistributedLoop(Loop):
                 self._require_equal_steps("`loop.checkpoint()`")
                 stack.enter_context(self._model.show_average(self._weight))
                 stack.enter_context(self._checkpoints.gather())
+            stack.enter_context(self._uses.show_common(lacks_steps=False))
             yield
+
+    def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
+        """Return `checkpoint` or `averaged` if all processes call this, and otherwise `common`."""
+        has_state = with_state and any(LoopCheckpoints.has_memory(each) for each in self._loops)
+        is_ready = self._loops[0].traits.equal_replicas and not has_state
+        is_ready |= self._model.shows_average and not with_state
+        if self._has_ended or (is_ready and not self.is_sharded):
+            return nullcontext()
+        for loop in self._loops:
+            loop.finish_step()
+        kind = "checkpoint" if with_state else "model"
+        was_alone = self._meetings.have_met.get(kind) is False
+        if self.is_sharded or self._meetings.meet(kind, self.steps, time.monotonic() - self._synchronised):
+            return self.checkpoint() if with_state else self.averaged()
+        if not was_alone:
+            warn(
+                self._model.everyone,
+                f"not all processes save after step {self.steps}, so the file has their last common model, and does"
+                " not resume exactly; for the present average, save on all processes",
+            )
+        return self.common()
 
     def _time_communication(self) -> AbstractContextManager[None]:
         """Return a context whose time the first optimizer's program counts as communication."""
@@ -354,6 +428,9 @@ class DistributedLoop(Loop):
                 loop.average_by_program()
         self._model.average(self._weight)
         self._model.outside.unify()
+        if not self._model.shows_average:
+            for loop in self._loops:
+                loop.is_averaged = True
 
     def _prepare_exchange(self, loop: OptimizerLoop) -> None:
         """Run the checks before a gradient exchange; restart the program if new parameters became trainable."""
@@ -363,6 +440,7 @@ class DistributedLoop(Loop):
                 " would be undone",
                 "train outside these contexts; to keep the average, call `loop.synchronize()`",
             )
+        self._uses.report(may_resume=loop.traits.resumable_in_loop)
         self._buffers.catch_up()
         self._checkpoints.drop_pending()
         if self._first_batch is not None:
@@ -478,6 +556,15 @@ class DistributedLoop(Loop):
                 "give all the same number of batches, e.g. by `itertools.islice(loader, n)`; skip none on one rank",
             )
 
+    def _compare_at_end(self) -> bool:
+        """Compare the rates that no round has compared, and return whether all processes have saved checkpoints."""
+        for loop in self._loops:
+            if not loop.traits.resumable_in_loop:
+                loop.compare_rates()
+        if self._loops[0].traits.equal_replicas:
+            return False
+        return all(each for (each,) in self._model.everyone.gather_numbers([self._uses.saves_checkpoints]))
+
     def __enter__(self) -> DistributedLoop:
         return self
 
@@ -493,10 +580,12 @@ class DistributedLoop(Loop):
                     self._uneven.finish()
                     with self._time_communication():
                         self._require_equal_steps("")
+                        all_save = self._compare_at_end()
                         self._average()
                     self._checkpoints.finish()
                     for loop in self._loops:
                         loop.stop()
+                    self._uses.finish(all_save, self._loops[0].steps)
             finally:
                 self._has_ended = True
 

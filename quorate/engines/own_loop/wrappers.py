@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial, wraps
@@ -14,10 +13,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.engines.own_loop._hooks import replace_attributes, replace_methods
+from quorate.engines.own_loop import _search
+from quorate.engines.own_loop._hooks import hide_from_copies, replace_attributes, replace_methods
 
-_INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer")
-_SAVING = ("save_state", "save_model")
+_Context = Callable[[], AbstractContextManager[Any]]
 
 
 def unwrap_model(model: nn.Module) -> nn.Module:
@@ -47,7 +46,7 @@ def unwrap_optimizers(given: Any) -> list[Optimizer]:
 
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     """Return the innermost wrapped optimizer; raise for LBFGS, `ZeroRedundancyOptimizer` or a non-optimizer."""
-    for name in _INNER_OPTIMIZERS:
+    for name in _search.INNER_OPTIMIZERS:
         inner = getattr(optimizer, name, None)
         if isinstance(inner, Optimizer) and inner is not optimizer:
             return _unwrap_optimizer(inner)
@@ -87,19 +86,9 @@ def _name_parameters(model: nn.Module, parameters: Iterable[Tensor]) -> dict[str
     return found | {f"parameter {number} of the optimizer": each for number, each in enumerate(held.values())}
 
 
-def _find_instances(base: type) -> list[Any]:
-    """Return the objects of a class and its subclasses; neither optimizers nor models know their users."""
-    classes = [base]
-    for each in classes:
-        classes += each.__subclasses__()
-    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), base)]
-
-
 def find_ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
     """Return the `DistributedDataParallel` modules around a model or its parts; torch keeps no list of them."""
-    own = {id(each) for each in model.parameters()}
-    built = [each for each in _find_instances(DistributedDataParallel) if hasattr(each, "reducer")]
-    return [each for each in built if any(id(parameter) in own for parameter in each.parameters())]
+    return _search.find_wrappers(model)
 
 
 def _require_dynamic_graph(wrapper: DistributedDataParallel) -> None:
@@ -141,7 +130,7 @@ def silence_ddp(
         with replace_attributes(wrapper, **silent):
             return plain_after(output)
 
-    with replace_methods(wrapper, _pre_forward=before, _post_forward=after):
+    with replace_methods(wrapper, _pre_forward=before, _post_forward=after), hide_from_copies([wrapper]):
         try:
             yield
         finally:
@@ -150,13 +139,18 @@ def silence_ddp(
 
 
 @contextmanager
-def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[Any]]) -> Iterator[None]:
+def wrap_saving(
+    accelerator: Any, context: Callable[[], AbstractContextManager[Any]], *, for_model: _Context | None = None
+) -> Iterator[None]:
     """Run the methods `save_state` and `save_model` of an `accelerate.Accelerator` within a context.
 
     Its `load_state` reads into host memory meanwhile, because a checkpoint holds the state of all workers.
+
+    Args:
+        for_model: Returns the context of `save_model`, if that is another.
     """
 
-    def wrap(method: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap(method: Callable[..., Any], context: _Context) -> Callable[..., Any]:
         """Wrap one of the accelerator's saving methods so that it runs inside `context()`."""
 
         @wraps(method)
@@ -167,6 +161,9 @@ def wrap_saving(accelerator: Any, context: Callable[[], AbstractContextManager[A
 
         return save
 
-    saving = {name: wrap(getattr(accelerator, name)) for name in _SAVING}
+    saving = {
+        "save_state": wrap(accelerator.save_state, context),
+        "save_model": wrap(accelerator.save_model, for_model or context),
+    }
     with replace_attributes(accelerator, load_state=partial(accelerator.load_state, map_location="cpu"), **saving):
         yield

@@ -40,20 +40,26 @@ class Outcome(NamedTuple):
         merge: Applies it to a worker's parameters (d,) and the average (d,), in place.
         agreement: The results of `measure_agreement`, if the route measures it.
         residuals: This worker's new residuals, by name.
+        notes: Each worker's note, if the round has any.
     """
 
     merge: Callable[[Tensor, Tensor], None]
     agreement: list[Tensor]
     residuals: dict[str, Tensor]
+    notes: list[Tensor]
 
 
 class Route(Protocol):
     """Carries rounds. A round has no effect until its outcome is used, so it can be dropped or sent again."""
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree
+        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
-        """Start the round of a fragment, in which the workers have the weights `shares`."""
+        """Start the round of a fragment, in which the workers have the weights `shares`.
+
+        Args:
+            note: A few numbers (k,) in float64 and in host memory, which all workers get.
+        """
 
 
 class AllGather:
@@ -68,17 +74,21 @@ class AllGather:
         self._measures = measures
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree
+        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
         """Start the round of a fragment."""
-        return self._node.spawn(self._run(sent, shares))
+        return self._node.spawn(self._run(sent, shares, note))
 
-    async def _run(self, sent: Sequence[Sent], shares: Sequence[float]) -> Outcome:
-        calls = [self._gather(each) for each in sent]
+    async def _run(self, sent: Sequence[Sent], shares: Sequence[float], note: Tensor | None) -> Outcome:
+        calls = [self._gather(each, note if each is sent[0] else None) for each in sent]
+        notes = []
         received: list[tuple[Sequence[Message], list[float]]] = []
         agreement = []
         for own, call in zip(sent, calls, strict=True):
             messages = await call
+            if note is not None and own is sent[0]:
+                notes = [each[-1] for each in messages]
+                messages = [type(each)(each[:-1]) for each in messages]
             stretches = [own.stretch] * len(shares)
             if self._measures:
                 stretches = [float(each[-1]) for each in messages]
@@ -91,14 +101,17 @@ class AllGather:
             for own, (messages, weights) in zip(sent, received, strict=True):
                 own.bucket.merge(local, average, messages, weights, own.context)
 
-        return Outcome(merge, agreement, {})
+        return Outcome(merge, agreement, {}, notes)
 
-    def _gather(self, own: Sent) -> Awaitable[list[Message]]:
+    def _gather(self, own: Sent, note: Tensor | None) -> Awaitable[list[Message]]:
         message, like = own.message, own.bucket.template
         if self._measures:  # different processors may round the agreement differently, but the average must be equal
             stretch = torch.tensor([own.stretch], dtype=torch.float64, device=message[0].device)
             message = type(message)((*message, stretch))
             like = type(like)((*like, stretch.to("meta")))
+        if note is not None:
+            message = type(message)((*message, note.to(message[0].device)))
+            like = type(like)((*like, note.to("meta")))
         return self._node.all_gather(message, like)
 
 
@@ -141,13 +154,18 @@ class ReduceScatter:
         return [_name(each) for each in shards if each is not None]
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree
+        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
         """Start the round of a fragment."""
-        return self._node.spawn(self._run(fragment, sent, shares, dict(leaves(residuals))))
+        return self._node.spawn(self._run(fragment, sent, shares, dict(leaves(residuals)), note))
 
     async def _run(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: dict[str, Tensor]
+        self,
+        fragment: int,
+        sent: Sequence[Sent],
+        shares: Sequence[float],
+        residuals: dict[str, Tensor],
+        note: Tensor | None,
     ) -> Outcome:
         parts: list[Message] = [() for _ in shares]
         for own in sent:
@@ -158,7 +176,7 @@ class ReduceScatter:
         new_residuals: dict[str, Tensor] = {}
 
         def combine(received: list[Message]) -> Message:
-            """Return the means of this worker's shards, followed by their agreement."""
+            """Return the means of this worker's shards, followed by their agreement and the note in one tensor."""
             readers = [iter(each) for each in received]
             result: Message = ()
             agreement = torch.zeros(2, dtype=torch.float64, device="cpu")
@@ -172,9 +190,10 @@ class ReduceScatter:
                 terms = _list_terms(messages, [each / own.stretch for each in shares], own.context)
                 mean, new_residuals[_name(shard)] = _encode_mean(shard, terms, residuals.get(_name(shard)), own.context)
                 result += mean
-            return (*result, agreement)
+            return (*result, agreement if note is None else torch.cat([agreement, note]))
 
-        like = [(*each, torch.empty(2, dtype=torch.float64, device="cpu")) for each in parts]
+        length = 2 if note is None else 2 + len(note)
+        like = [(*each, torch.empty(length, dtype=torch.float64, device="cpu")) for each in parts]
         results = await self._start_hops(parts, combine, like, fragment)
 
         def merge(local: Tensor, average: Tensor) -> None:
@@ -184,7 +203,8 @@ class ReduceScatter:
                 mean = tuple(torch.cat([next(each) for each in owners]).to(local.device) for _ in own.message)
                 own.bucket.merge_answer(local, average, mean, own.message, own.context)
 
-        return Outcome(merge, [each[-1] for each in results], new_residuals)
+        notes = [] if note is None else [each[-1][2:] for each in results]
+        return Outcome(merge, [each[-1][:2] for each in results], new_residuals, notes)
 
 
 def _name(shard: ChangeBucket) -> str:

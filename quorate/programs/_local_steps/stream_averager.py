@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Collection, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor
@@ -37,6 +37,16 @@ class Stream:
     lookahead: float = 0.0
     scatter: bool = False
     adaptive_rate: bool = False
+
+
+class Rates(Protocol):
+    """The learning rates of workers whose scripts set them."""
+
+    def write(self) -> Tensor:
+        """Return this worker's (groups,)."""
+
+    def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
+        """Take those of all workers, by rank."""
 
 
 class _InTransit(NamedTuple):
@@ -78,7 +88,8 @@ class StreamAverager:
         self.weights: Weights = None
         """The workers' weights in the rounds that begin next."""
         self.rate: float | None = 1.0
-        """A number that is proportional to the user's present learning rate; None while `control` must not learn."""
+        """A number that is proportional to the user's present learning rate; None while not all workers train."""
+        self._rates: Rates | None = training.rates if training.in_loop else None  # type: ignore[attr-defined]
         self.control = RateControl()
         if stream.adaptive_rate and "rate_control" in own:
             self.control.load_state(leaf(own, "rate_control"))
@@ -113,13 +124,16 @@ class StreamAverager:
             context = StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
             message = messages[number] if messages else bucket.encode(self.local, self.average, context)
             sent.append(Sent(bucket, message, context, 1.0 if bucket.has_statistics else stretch))
-        outcome = self._route.start(fragment, sent, shares, self._residuals)
+        note = None if self._rates is None else self._rates.write()
+        outcome = self._route.start(fragment, sent, shares, self._residuals, note)
         self._in_transit[fragment] = _InTransit(step, shares, stretch, [each.message for each in sent], outcome)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""
         outcome = await self._merge_fragment(fragment)
         if self.rate is not None:
+            if self._rates is not None and outcome.notes:
+                self._rates.compare(outcome.notes, self._node.rank)
             self.control.add(fragment, outcome.agreement, self.rate)
 
     async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> Outcome:

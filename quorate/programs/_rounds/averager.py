@@ -256,9 +256,10 @@ class ServerAverager:
     def _handle(self, arrival: Arrival) -> None:
         header, tensors = arrival.packet
         if isinstance(header, WantsModel):
-            own = Upload()
+            own = Upload(schedule=self._describe().get("schedule"))
             if self.training:
-                own = Upload(training=self.training, version=self.state.version, step=self.state.step)
+                state = self.state
+                own = Upload(training=self.training, version=state.version, step=state.step, schedule=state.schedule)
             self._link.send(Packet(own, as_messages({name: each.clone() for name, each in self.common.items()})))
         elif isinstance(header, Welcome):
             self._handle_welcome(header, tensors)

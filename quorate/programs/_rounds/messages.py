@@ -20,6 +20,10 @@ from quorate.core.tensor_files import iterate_bytes
 from quorate.programs._local_steps.step_lengths import LARGEST_BOOST
 
 MOST_FRAGMENTS = 1024
+MOST_NUMBERS, LONGEST_NAME = 256, 64
+"""The limits of a script's schedulers in a message."""
+MOST_CALLS = 1024
+"""The limit of a scheduler's calls in each step; Accelerate makes one for each process."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 """The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
 _SAMPLED = 4096  # entries of a model that its checksum covers
@@ -29,8 +33,7 @@ Seconds = Annotated[float, Field(ge=0, le=1e9)]
 Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
 """The number of rounds that a model includes; -1 for no model of the run."""
 Fragments = Annotated[tuple[Count, ...], Field(max_length=MOST_FRAGMENTS)]
-Schedulers = Annotated[dict[Annotated[str, Field(max_length=20)], float], Field(max_length=64)]
-"""Numbers about a script's learning rate schedulers, which the server passes on to newcomers."""
+Name = Annotated[str, Field(max_length=LONGEST_NAME)]
 
 
 class InvalidMessage(RunError):
@@ -74,6 +77,32 @@ class Pace(_Header):
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
 
+class Schedule(_Header):
+    """Where a script is in its schedule of learning rates, just before a step.
+
+    Args:
+        step: The steps that the run had done.
+        made: Those that the script had made, with those of a checkpoint that it has loaded.
+        origin: The run's step at which `made` was 0, had the script skipped none.
+        is_by_hand: Whether its rates follow its own counter, so that no other script can continue from them.
+        rates: The learning rate of each parameter group of all optimizers.
+        numbers: The attributes of its schedulers, by names such as "0.last_epoch".
+        calls: For each scheduler, its calls in each step; 0 for one that is called less often.
+        processes: Those of its worker, by which Accelerate multiplies the calls and the schedule's length.
+        sources: In the run's schedule, the workers whose schedules it stands for.
+    """
+
+    step: Count = 0
+    made: Count = 0
+    origin: Annotated[int, Field(gt=-1 << 53, lt=1 << 53)] = 0
+    is_by_hand: bool = False
+    rates: Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(max_length=1 << 14)] = ()
+    numbers: Annotated[dict[Name, int | float], Field(max_length=MOST_NUMBERS)] = {}
+    calls: Annotated[tuple[Annotated[float, Field(ge=0, le=MOST_CALLS)], ...], Field(max_length=MOST_NUMBERS)] = ()
+    processes: Count = 1
+    sources: Annotated[tuple[Count, ...], Field(max_length=1 << 14)] = ()
+
+
 class Hello(_Header):
     """A worker's state when it connects.
 
@@ -83,7 +112,7 @@ class Hello(_Header):
         checksum: That of its copy of the common parameters; see `compute_checksum`.
         pace: The one by which it would read the next result.
         crc: That of its whole initial model, with which it may need no download.
-        generator: A checksum of torch's global generator.
+        generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
     """
 
@@ -95,7 +124,7 @@ class Hello(_Header):
     checksum: Count = 0
     pace: Pace | None = None
     crc: Count = 0
-    generator: Count = 0
+    generators: Annotated[tuple[Count, ...], Field(max_length=8)] = ()
     samplers: Count = 0
 
     def advance(self, state: State) -> Hello:
@@ -144,7 +173,7 @@ class Update(_Header):
     download: Seconds = 0.0
     model_download: Seconds = 0.0
     delay: Seconds = 0.0
-    schedulers: Schedulers = {}
+    schedule: Schedule | None = None
 
 
 class Upload(_Header):
@@ -154,6 +183,7 @@ class Upload(_Header):
     training: Count = 0
     version: Version = -1
     step: Count = 0
+    schedule: Schedule | None = None
 
 
 class WantsModel(_Header):
@@ -185,7 +215,7 @@ class State(_Header):
     is_last: bool = False
     crc: Count = 0
     same_batch: bool = False
-    schedulers: Schedulers = {}
+    schedule: Schedule | None = None
 
 
 class Welcome(State):
@@ -194,7 +224,7 @@ class Welcome(State):
     Args:
         taken: For each fragment, the sequence number of the worker's last update that a round has taken. None if its
             updates may have gone to an earlier server.
-        same_generator: Whether another process has begun with the same generator; likewise for the samplers.
+        same_generator: Whether another process has begun with the same state of a generator; likewise for the samplers.
     """
 
     kind: Literal["welcome"] = "welcome"

@@ -230,6 +230,8 @@ class Server:
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
             loss = f"that model has step {step}; the outer optimizer's state was lost, and is reset"
+        if recovered.upload.schedule is not None and len(recovered.workers) == 1:  # one of several may lie
+            record.scripts.begin_schedule(recovered.workers[0], recovered.upload.schedule)
         record.step = min(step, self._method.steps or step)
         if step and not isinstance(self._method.outer_optimizer, Sgd | None):
             self._observer.log(Problem(loss))
@@ -261,11 +263,12 @@ class Server:
     def _welcome(self, worker: int, member: Member, sends_model: bool) -> None:
         hello = member.hello
         scripts = self.record.scripts
+        repeated = [scripts.is_repeated("generator", each, hello.process) for each in hello.generators]
         welcome = Welcome(
             **dict(self._describe_state()) | {"same_batch": bool(member.same_batch)},
             training=self.record.training,
             taken=dict(member.taken) if member.is_fresh or member.received is not None else None,
-            same_generator=scripts.is_repeated("generator", hello.generator, hello.process),
+            same_generator=any(repeated),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
         )
         tensors: Mapping[str, Message] = {}
@@ -287,7 +290,7 @@ class Server:
             checksum=self._checksum,
             is_last=record.is_over,
             crc=self._compute_crc() if record.is_over else 0,
-            schedulers=record.scripts.schedulers,
+            schedule=record.scripts.schedule,
         )
 
     def _compute_crc(self) -> int:
@@ -364,7 +367,8 @@ class Server:
                     self._members[worker].taken[fragment] = each.update.sequence
                 if each.change is not None:
                     counted[worker] = each
-        record.scripts.add_schedulers((each.update for each in counted.values()), self._rule.count_liars())
+        schedules = {worker: each.update.schedule for worker, each in counted.items() if each.update.schedule}
+        record.scripts.add_schedules(schedules, self._present, round.step, self._rule.count_liars())
         self._measure_rate(agreement, counted.values())
         if self._chooser is not None and not round.is_final and not self._rule.is_ending:
             self._choose_pace(self._chooser)

@@ -27,7 +27,7 @@ class PacedWorker:
     Args:
         worker: This worker's number.
         initial: The flat parts of its model, in host memory, which are donated.
-        describe: Returns the fields `samples`, `rate`, `first_batch` and `schedulers` of an update, where known.
+        describe: Returns the fields `samples`, `rate`, `first_batch` and `schedule` of an update, where known.
     """
 
     _pace: Pace

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import inspect
 import os
+import sys
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import wraps
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import cache, partial, wraps
 from numbers import Real
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -18,7 +19,9 @@ from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
+from quorate.core.log import print_event
 from quorate.engines.own_loop._loop import Loop
+from quorate.engines.own_loop._script_objects import ScriptObjects
 from quorate.engines.own_loop.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.engines.own_loop.split_batches import ACTIVE
 from quorate.engines.own_loop.split_batches import split_batches as split_batches
@@ -30,6 +33,7 @@ from quorate.runs.own_loop.settings import LoopSettings, _count_processes
 
 _P = ParamSpec("_P")
 _C = TypeVar("_C")
+_FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
 
 def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
@@ -53,6 +57,14 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
     return create
 
 
+@cache
+def _warn_of_fork() -> None:
+    print_event(
+        "warning: `grpc` was imported before the loop, so forked processes, such as a `DataLoader`'s, may crash; start"
+        f" the script with {_FORK_SUPPORT}=0"
+    )
+
+
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
     if federation is None:
@@ -60,7 +72,9 @@ def _read_settings(program: Any, codec: Any, federation: object, settings: Mappi
     if not isinstance(federation, str | os.PathLike):
         raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")  # a loader's processes don't use the connection
+    if "grpc" in sys.modules and _FORK_SUPPORT not in os.environ:  # it has read the variable already
+        os.register_at_fork(before=_warn_of_fork)
+    os.environ.setdefault(_FORK_SUPPORT, "0")  # a loader's processes don't use the connection
     require("federations over a network", "grpc", "cryptography")
     from quorate.runs.own_loop._federation.setup import Settings
 
@@ -79,6 +93,9 @@ def distributed(
     timeout: float | None = None,
     accelerator: Any = None,
     federation: str | os.PathLike[str] | None = None,
+    scheduler: Any = None,
+    sampler: Any = None,
+    scaler: Any = None,
     **settings: Any,
 ) -> Iterator[Loop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
@@ -99,13 +116,19 @@ def distributed(
         timeout: The seconds after which a collective call fails if some process has not joined it. None: the timeout
             of an existing process group, or else 300.
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
-            `DistributedLoop.checkpoint`.
+            `DistributedLoop.checkpoint`, or within `DistributedLoop.common` if not all processes call them.
         federation: The path of an invitation from `quorate federation invite`. This script, with all processes of its
             process group, is then one worker, which connects only to the federation's server, and may join or leave
             at any time. The program must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then
             compressed by default, and `timeout` also limits the wait for a server.
+        scheduler: The loop's learning rate scheduler, or a list of them, which a worker in a federation keeps at the
+            run's place. None searches for those of `torch.optim.lr_scheduler`.
+        sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
+            worker in a federation has the same. None searches for samplers.
+        scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
-            `aggregator="median"`, `seed=1`. `period` may be a number of steps.
+            `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
+            the workers average after that step, so the script's last validation and save see the final model.
 
     Yields:
         The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
@@ -134,6 +157,7 @@ def distributed(
         raise QuorateError(f"`timeout` must be a number of seconds, got {timeout!r}", "timeout=300")
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    objects = ScriptObjects(scheduler, sampler, scaler)
     if federation is not None:
         from quorate.runs.own_loop._federation.loop import FederatedLoop
 
@@ -142,10 +166,10 @@ def distributed(
             if _count_processes() > 1:
                 synchronous = LoopSettings("synchronous_sgd", None, {})
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
-            worker = FederatedLoop(model, optimizer, chosen, Path(federation), group, timeout or _TIMEOUT)
+            worker = FederatedLoop(model, optimizer, chosen, Path(federation), group, timeout or _TIMEOUT, objects)
             stack.enter_context(worker)
             if accelerator is not None:
-                stack.enter_context(wrap_saving(accelerator, worker.checkpoint))
+                stack.enter_context(_wrap_saving(accelerator, worker))
             yield worker
         return
     if not is_distributed():
@@ -153,8 +177,12 @@ def distributed(
         return
     with _run_in_group(model, optimizer, chosen, device, timeout) as loop, ExitStack() as stack:
         if accelerator is not None:
-            stack.enter_context(wrap_saving(accelerator, loop.checkpoint))
+            stack.enter_context(_wrap_saving(accelerator, loop))
         yield loop
+
+
+def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:
+    return wrap_saving(accelerator, loop._save_on_any, for_model=partial(loop._save_on_any, with_state=False))
 
 
 @contextmanager
@@ -169,7 +197,8 @@ def _run_in_group(
             chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node.device
         )
         chosen.require_runnable(node.size)
-        loop = DistributedLoop(model, optimizer, chosen.program, node, exchange=chosen.exchange, seed=chosen.seed)
+        settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
+        loop = DistributedLoop(model, optimizer, chosen.program, node, **settings)
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
         yield loop

@@ -31,10 +31,7 @@ IN_LOOPS = (
 """The built-in programs with `Traits.runs_in_loop`; only hints use this list."""
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
-_OF_LOOP = {
-    "steps": "the loop decides when it ends",
-    "learning_rate": "use a scheduler of `torch.optim.lr_scheduler`",
-}
+_OF_LOOP = {"learning_rate": "use a scheduler of `torch.optim.lr_scheduler`"}
 _OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False)
 """A placeholder with the optimizer attributes that program plans read; the loop provides the real optimizer."""
 _PERIODS = ("period", "site_period")
@@ -63,6 +60,9 @@ class LoopSettings:
             "the codec": _canonical_text(codec),
             "a setting": _canonical_text(settings),
         }
+        self.steps: int | None = settings.pop("steps", None)
+        if self.steps is not None:
+            self.steps = registry.convert_value("`steps`", int, self.steps, "steps=1000")
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
         self._name = program if isinstance(program, str) else ""

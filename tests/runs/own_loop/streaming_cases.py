@@ -20,7 +20,7 @@ import quorate
 from quorate.core.errors import QuorateError
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto import choice
-from tests.integrations.launch import flatten, run_cases
+from tests.integrations.launch import OWN_MODEL, flatten, run_cases
 from tests.programs.plain_streaming import keep_largest_signs, round_to_4_bits, train_plainly, train_with_owners
 from tests.runs.own_loop.federation import machines, scripts
 from tests.runs.own_loop.guest_program import OUTER, assert_same, average, create, save, train, train_diloco_by_hand
@@ -569,4 +569,4 @@ def case_parameters_that_share_memory_are_refused(folder):
 
 
 if __name__ == "__main__":
-    run_cases(globals())
+    run_cases(globals(), OWN_MODEL)

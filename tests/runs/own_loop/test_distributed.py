@@ -161,3 +161,9 @@ def test_buffers_loaded_weights_and_join_behave_as_with_ddp(tmp_path):
 @pytest.mark.engine_run
 def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
     require_cases_pass("streaming_cases", tmp_path, package="runs.own_loop", ranks=3)
+
+
+@pytest.mark.processes
+@pytest.mark.engine_run
+def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path):
+    require_cases_pass("script_cases", tmp_path, package="runs.own_loop")

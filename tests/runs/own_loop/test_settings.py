@@ -75,8 +75,8 @@ def test_sites_are_a_table():
 
 
 def test_settings_that_the_loop_decides_get_a_warning():
-    with pytest.warns(QuorateWarning, match="`steps` has no effect"):
-        assert enter(steps=100) is None
+    with pytest.warns(QuorateWarning, match="`learning_rate` has no effect"):
+        assert enter(learning_rate="cosine", steps=100) is None
 
 
 @pytest.mark.parametrize("variable", ["SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_SIZE", "WORLD_SIZE"])

@@ -2,62 +2,60 @@
 
 from __future__ import annotations
 
-import random
+from collections.abc import Iterable
 from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import Sampler
 
 from quorate.core.prng import Rand
-from quorate.engines.own_loop.wrappers import _find_instances
+from quorate.engines.own_loop._generators import GENERATORS
 from quorate.programs._rounds.messages import compute_crc
 
 _SEEDS = ("seed", "initial_seed")  # of `DistributedSampler`, and of Accelerate's `SeedableRandomSampler`
 
-
-def _list_seeds() -> list[tuple[Any, str]]:
-    """Return each sampler that does not use the global generator, with the name of its seed or generator."""
-    found = []
-    for sampler in _find_instances(Sampler):
-        names = [name for name in _SEEDS if type(vars(sampler).get(name)) is int]
-        if isinstance(vars(sampler).get("generator"), torch.Generator):
-            names.append("generator")
-        found += [(sampler, name) for name in names]
-    return found
+Seed = torch.Generator | tuple[Any, str]
+"""A generator, or a sampler with the name of its seed."""
 
 
-def _get_seed(sampler: Any, name: str) -> int:
-    value = getattr(sampler, name)
-    return int(value.initial_seed() if isinstance(value, torch.Generator) else value)
+def list_seeds(samplers: Iterable[Any]) -> list[Seed]:
+    """Return the seeds of those samplers and loaders that don't use the global generator."""
+    seeds: list[Seed] = []
+    generators = {}
+    for sampler in samplers:
+        attributes = getattr(sampler, "__dict__", {})
+        seeds += [(sampler, name) for name in _SEEDS if type(attributes.get(name)) is int]
+        generator = attributes.get("generator", sampler)
+        if isinstance(generator, torch.Generator):
+            generators[id(generator)] = generator
+    return [*seeds, *generators.values()]
 
 
-def describe_generator() -> int:
-    """Return a checksum of torch's global generator."""
-    return compute_crc({"state": torch.get_rng_state()})
+def _get_value(seed: Seed) -> int:
+    return int(seed.initial_seed() if isinstance(seed, torch.Generator) else getattr(*seed))
 
 
-def describe_samplers() -> int:
+def describe_generators() -> tuple[int, ...]:
+    """Return a checksum of each global generator."""
+    return tuple(compute_crc({"state": each.read()}) for each in GENERATORS)
+
+
+def describe_samplers(seeds: Iterable[Seed]) -> int:
     """Return a checksum of the samplers' seeds and ranks; 0 if there are none."""
-    seeds = {str((_get_seed(sampler, name), getattr(sampler, "rank", 0))) for sampler, name in _list_seeds()}
-    return Rand(0).fold(*sorted(seeds)).seed % (1 << 32) if seeds else 0
+    texts = {str((_get_value(each), getattr(each[0], "rank", 0) if isinstance(each, tuple) else 0)) for each in seeds}
+    return Rand(0).fold(*sorted(texts)).seed % (1 << 32) if texts else 0
 
 
 def reseed_generators(rand: Rand) -> None:
-    """Give the global generators of torch, NumPy and Python a seed that depends on `rand` and on torch's state."""
-    seed = rand.fold(describe_generator()).seed % (1 << 31)
-    torch.manual_seed(seed)
-    np.random.seed(seed)
-    random.seed(seed)
+    """Give each global generator a seed that depends on `rand` and on its state."""
+    for generator, checksum in zip(GENERATORS, describe_generators(), strict=True):
+        generator.seed(rand.fold(checksum).seed % (1 << 31))
 
 
-def reseed_samplers(rand: Rand) -> None:
+def reseed_samplers(seeds: Iterable[Seed], rand: Rand) -> None:
     """Change the samplers' seeds; equal ones stay equal, so the processes of a worker still divide their data."""
-    seeds = [
-        (sampler, name, rand.fold(str(_get_seed(sampler, name))).seed % (1 << 31)) for sampler, name in _list_seeds()
-    ]
-    for sampler, name, seed in seeds:
-        if name == "generator":
-            sampler.generator.manual_seed(seed)
+    for seed in seeds:
+        value = rand.fold(str(_get_value(seed))).seed % (1 << 31)
+        if isinstance(seed, torch.Generator):
+            seed.manual_seed(value)
         else:
-            setattr(sampler, name, seed)
+            setattr(*seed, value)

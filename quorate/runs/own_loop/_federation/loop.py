@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import warnings
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -19,9 +19,13 @@ from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.core.tensor_files import write_tensors
 from quorate.engines.own_loop._boost import Boost
-from quorate.engines.own_loop._hooks import LoadHook
+from quorate.engines.own_loop._hooks import LoadHook, hide_from_copies, replace_methods
 from quorate.engines.own_loop._loop import Loop
+from quorate.engines.own_loop._own_model_uses import OwnModelUses
+from quorate.engines.own_loop._script_objects import ScriptObjects
+from quorate.engines.own_loop._search import is_or_wraps
 from quorate.engines.own_loop._shortened_writes import ShortenedWrites
+from quorate.engines.own_loop._step_ends import StepEnds
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.same_batches import FirstBatch
 from quorate.engines.own_loop.training_loop import DistributedLoop
@@ -37,16 +41,19 @@ from quorate.runs.own_loop._federation import draws
 from quorate.runs.own_loop._federation.link import GrpcLink
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.schedules import Schedules
+from quorate.runs.own_loop._federation.script_end import ScriptEnd, Verdict, find_script_line
 from quorate.runs.own_loop._federation.setup import Settings
+from quorate.runs.own_loop._federation.short_passes import ShortPasses
 from quorate.runs.own_loop._federation.storage import to_worker
 from quorate.runs.own_loop._federation.team import Team
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
+_SAMPLED = 4096  # parameters by which a worker's model is told from the server's
 
 
-class _RunEnded(BaseException):
-    """Leaves a loop that has more steps than the run; the `with` catches it, and `except Exception` does not."""
+class _RunEnded(SystemExit):
+    """Leaves a loop that has too many steps left; the `with` catches it, and `except Exception` does not."""
 
 
 class FederatedLoop(Loop):
@@ -67,6 +74,7 @@ class FederatedLoop(Loop):
         invitation: Path,
         group: DistributedLoop | None,
         timeout: float,
+        objects: ScriptObjects,
     ) -> None:
         self._model = unwrap_model(model)
         self._optimizers = unwrap_optimizers(optimizer)
@@ -74,9 +82,14 @@ class FederatedLoop(Loop):
         self._team = Team(group)
         self._parts = ModelParts(self._model, self._optimizers, settings)
         self._worker: PacedWorker | None = None
-        self._schedules: Schedules | None = None
+        self._objects = objects
         self._step = 0
-        self._made = 0
+        self._made = 0  # also after the run's end
+        self._step_ends = StepEnds(len(self._optimizers))
+        self._is_in_step = False  # whether the rates of the present step are chosen
+        self._rates: Sequence[float] | None = None
+        self._passes: ShortPasses | None = None
+        self._updates = 0  # of all optimizers
         self._is_over = False
         self._news = 0  # how often the first process has had a new state or model for the others
         self._first_batch_checksum = 0
@@ -88,10 +101,14 @@ class FederatedLoop(Loop):
         self._has_left = False
         self._interrupts = True
         self._has_told_weight = False
-        self._known_pace: dict[str, float] = {}
+        self._uses = OwnModelUses(self._differs_from_server, self._warn)
         self._boosts = [Boost(each) for each in self._optimizers]
         self._writes = ShortenedWrites(lambda: self._parts.trained, lambda: self._state.pace.stretch)
         identity = ClientIdentity.load(invitation)
+        list_schedulers = partial(objects.list_schedulers, self._optimizers)
+        self._schedules = Schedules(
+            self._optimizers, list_schedulers, to_worker(identity.number), len(self.shares), self._warn
+        )
         with ExitStack() as stack:
             self._join(identity, timeout, stack)
             self._add_hooks(stack)
@@ -134,11 +151,9 @@ class FederatedLoop(Loop):
         if self._team.loop is not None:
             self._team.loop.exchange(is_scaled)
 
-    def adapt_to_framework(self, schedules_each_step: bool = False) -> bool:
+    def adapt_to_framework(self) -> bool:
         """Leave it to a framework to end its loop when `is_over`; return whether the samplers have got new seeds."""
         self._interrupts = False
-        if schedules_each_step:
-            self._known_pace = {"rate 0": 1.0}
         return self._has_new_seeds
 
     def _join(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> None:
@@ -149,9 +164,11 @@ class FederatedLoop(Loop):
                 "start each worker by itself, with `python` or `torchrun --standalone`",
             )
         repeats = None
+        seeds = draws.list_seeds(self._objects.list_samplers())
         if self._team.is_first:
-            self._worker = self._connect(identity, timeout, stack)
+            self._worker = self._connect(identity, seeds, timeout, stack)
             self._run(self._worker.begin())
+            self._script_end = ScriptEnd(self._now())
             welcome = self._worker.averager.welcome
             repeats = (welcome.same_generator, welcome.same_samplers)
         same_generator, same_samplers = self._team.gather(repeats)[0]
@@ -161,7 +178,7 @@ class FederatedLoop(Loop):
         if same_generator:
             draws.reseed_generators(rand)
         if same_samplers:
-            draws.reseed_samplers(rand)
+            draws.reseed_samplers(seeds, rand)
         if self._worker is not None:
             note = f"step {self._step}: `{identity.name}` has the run's model; {self._settings.describe()}"
             if self._has_new_seeds:
@@ -174,17 +191,20 @@ class FederatedLoop(Loop):
                 " run, start the server with another --out, and use one `with` for all epochs"
             )
 
-    def _connect(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> PacedWorker:
+    def _connect(
+        self, identity: ClientIdentity, seeds: list[draws.Seed], timeout: float, stack: ExitStack
+    ) -> PacedWorker:
         model = self._parts.read()
         hello = Hello(
             process=secrets.randbits(52),
             checksum=messages.compute_checksum(model[PARAMETERS]),
             crc=messages.compute_crc(model),
-            generator=draws.describe_generator(),
-            samplers=draws.describe_samplers(),
+            generators=draws.describe_generators(),
+            samplers=draws.describe_samplers(seeds),
         )
         link = GrpcLink(identity, self._parts.setup, hello, timeout, print_event)
         stack.callback(link.close)
+        self._now = link.now
         method = self._parts.setup.make_method()
         return PacedWorker(method, link, to_worker(identity.number), self._parts, model, self._describe)
 
@@ -203,25 +223,24 @@ class FederatedLoop(Loop):
 
     def _add_hooks(self, stack: ExitStack) -> None:
         untraced: Any = torch.compiler.disable
-        first = self._optimizers[0]
-        stack.enter_context(first.register_step_pre_hook(untraced(self._before_step)))
-        for optimizer, boost in zip(self._optimizers, self._boosts, strict=True):
-            stack.callback(boost.undo)
-            stack.enter_context(optimizer.register_step_pre_hook(untraced(partial(self._begin_update, boost))))
-            stack.enter_context(
-                optimizer.register_step_post_hook(untraced(partial(self._end_update, optimizer, boost)))
-            )
+        for number, optimizer in enumerate(self._optimizers):
+            stack.callback(self._boosts[number].undo)
+            stack.enter_context(optimizer.register_step_pre_hook(untraced(partial(self._begin_update, number))))
+            stack.enter_context(optimizer.register_step_post_hook(untraced(partial(self._end_update, number))))
+        for scaler in self._objects.list_scalers():
+            stack.enter_context(replace_methods(scaler, step=partial(self._step_scaled, scaler.step)))
         self._first_batch = FirstBatch(self._model, lambda wrapper: None)
         stack.callback(self._first_batch.close)
         hook = LoadHook(self._note_load)
         for module in self._model.modules():
             stack.enter_context(nn.Module._register_load_state_dict_pre_hook(module, hook, with_module=True))
+        self._uses.watch(self._model, self._optimizers, stack)
+        stack.enter_context(hide_from_copies(self._model.modules(), self._uses.note_copy))
 
     def _describe(self) -> Mapping[str, Any]:
-        schedulers = {} if self._schedules is None else self._schedules.pace
-        rate = max(0.0, *(float(group.get("lr") or 0) for each in self._optimizers for group in each.param_groups))
-        own = {"first_batch": self._first_batch_checksum, "samples": self._samples, "rate": rate}
-        return {**own, "schedulers": schedulers}
+        schedule = self._schedules.describe()
+        rate = max(self._rates or schedule.rates)
+        return {"first_batch": self._first_batch_checksum, "samples": self._samples, "rate": rate, "schedule": schedule}
 
     def _follow_worker(self) -> None:
         """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
@@ -243,8 +262,8 @@ class FederatedLoop(Loop):
             self._print_choice()
         if self._state.same_batch:
             self._warn(
-                "another process has begun with the same batch, so they may duplicate each other's work; shuffle by a"
-                " sampler that exists before the `with`, or by the global generators within it"
+                "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
+                " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
             )
 
     def _print_choice(self) -> None:
@@ -270,48 +289,105 @@ class FederatedLoop(Loop):
             self._parts.write(self._worker.averager.common)
         self._follow_model()
 
-    def _before_step(self, *_: Any) -> None:
+    def _step_scaled(self, step: Callable[..., Any], optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call `GradScaler.step`. A step that it skips counts, as it does for the script, whose loop ends no later."""
+        updates = self._updates
+        result = step(optimizer, *args, **kwargs)
+        for number, each in enumerate(self._optimizers):
+            if self._updates == updates and is_or_wraps(optimizer, each):
+                self._begin_update(number)
+                self._end_update(number)
+        return result
+
+    def _begin_update(self, number: int, *_: Any) -> None:
+        """Give an optimizer the run's learning rates for its step, raised as far as the pace wants."""
+        if self._shows_average and not self.is_over:
+            raise QuorateError("a step within `loop.averaged()` would be undone", "train outside this context")
+        if number == 0 and self._step_ends.close():
+            self._end_step()
+        if not self._is_in_step:
+            self._is_in_step = True
+            self._begin_step()
         if self.is_over:
-            if self._interrupts:
-                raise _RunEnded
             return
-        if self._schedules is None:
-            self._schedules = Schedules(self._optimizers, self._step == 0, self._warn)
-        skipped = self._step - self._made
-        self._schedules.catch_up(self._made, skipped, self._state.schedulers | self._known_pace)
-        if skipped and not self._script_reads_steps:
-            self._schedules.warn_if_set_by_hand()
-            if self._settings.steps is None:
+        self._require_no_load()
+        self._writes.compare(self._made)
+        first = sum(len(each.param_groups) for each in self._optimizers[:number])
+        rates = None if self._rates is None else self._rates[first:]
+        self._boosts[number].apply(self._state.pace.boost, self._state.pace.stretch, rates)
+
+    def _begin_step(self) -> None:
+        if not self.is_over:
+            self._uses.report(may_resume=False)
+            if self._made < _FIRST_STEPS or self._made % _FIRST_STEPS == 0:  # the first process may read them alone
+                self._schedules.script_reads_steps = bool(self._team.follow_numbers([self._script_reads_steps])[0])
+            self._schedules.round_steps = 2 * self._state.pace.cycle
+            self._rates = self._schedules.begin_step(self._step, self._made, self._state.schedule)
+            if self._step > self._made and self._settings.steps is None:
                 self._warn(
                     "this worker has skipped steps, but the length of the run is unknown: it ends when a worker's own"
                     " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
                 )
-        if skipped and self._interrupts and self._schedules.are_exhausted():
-            raise _RunEnded
+            is_ahead = self._step > self._made or self._schedules.has_taken_over
+            if is_ahead and self._interrupts and self._schedules.are_exhausted():
+                self._send_last_steps()
+        if self.is_over or self._has_left:
+            self._schedules.hold()
+            if self._interrupts:
+                self._approach_scripts_end()
 
-    def _begin_update(self, boost: Boost, *_: Any) -> None:
-        """Raise an optimizer's learning rates for its step, as far as the pace wants."""
-        if self.is_over:
-            return
-        if self._shows_average:
-            raise QuorateError("a step within `loop.averaged()` would be undone", "train outside this context")
-        self._require_no_load()
-        self._writes.compare(self._made)
-        boost.apply(self._state.pace.boost, self._state.pace.stretch)
+    def _approach_scripts_end(self) -> None:
+        """Let the script make another step after the run's end, unless its own end is too far."""
+        verdict = Verdict.LEAVE
+        if self._worker is not None and self.is_over:
+            loaded = self._schedules.loaded_steps
+            verdict = self._script_end.judge(self._now(), self._made, loaded, self._step, self._passes)
+        verdict = Verdict(self._team.follow_numbers([int(verdict)])[0])
+        if verdict == Verdict.HURRY and self._passes is None:
+            self._passes = ShortPasses()
+            self._cleanup.enter_context(self._passes.shorten())
+        if verdict == Verdict.LEAVE:
+            raise self._interrupt(find_script_line())
 
-    def _end_update(self, optimizer: torch.optim.Optimizer, boost: Boost, *_: Any) -> None:
-        boost.undo()
+    def _interrupt(self, line: str) -> _RunEnded:
+        """Say what has not run of a loop that is left at a line, and return the exception that leaves it."""
+        self._was_interrupted = True
+        self._load_servers_model()  # the last forward pass has changed the running statistics
+        text = (
+            f"the run has ended after step {self._step}, and the script's loop is left at {line} after"
+            f" {self._made} steps of its own, so its later validations and saves have not run"
+        )
+        place = "the server has the final model in `parameters.safetensors`"
+        if not self._is_enclosed:
+            return _RunEnded(
+                f"QuorateError: {text}, nor has the code after the loop; {place}\nhint: leave the loop when"
+                " `loop.is_over`, or use `with quorate.distributed(...):`, after which the script goes on"
+            )
+        text += f"; {place}, and so has `model` after the `with`, where the script goes on"
+        if self._made < self._step or self._uses.has_any_use:
+            self._warn(text)
+        elif self._worker is not None:  # a loop that is meant to be ended
+            print_event(text)
+        return _RunEnded()
+
+    def _end_update(self, number: int, *_: Any) -> None:
+        self._updates += 1
+        self._boosts[number].undo()
         if self.is_over:  # the last model stays, whichever optimizer steps
             self._load_servers_model()
-            return
-        if optimizer is self._optimizers[0]:
-            self._count_step()
+        if self._step_ends.add(number):
+            self._end_step()
         self._writes.remember()
 
-    def _count_step(self) -> None:
+    def _end_step(self) -> None:
         if not self._made:
             self._first_batch_checksum = self._first_batch._compute_checksum(self._model.parameters()) % (1 << 52)
         self._made += 1
+        self._is_in_step = False
+        if self._passes is not None:
+            self._passes.steps += 1
+        if self.is_over:
+            return
         if self._worker is not None:
             self._run(self._worker.after_step())
             self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
@@ -351,6 +427,14 @@ class FederatedLoop(Loop):
     def _has_own_model(self) -> bool:
         return not (self.is_over or self._has_left or self._shows_average)
 
+    def _differs_from_server(self) -> bool:
+        if self._worker is None or not self._made or not self._has_own_model:
+            return False
+        common = self._worker.averager.common[PARAMETERS]
+        stride = len(common) // _SAMPLED | 1
+        own = self._parts.parameters.sample(stride, len(common)).cpu()
+        return not torch.allclose(own, common[::stride], rtol=self._parts.precision, atol=0)
+
     def common(self) -> AbstractContextManager[None]:
         """Return a context with the server's last model, which only the first process of a worker has."""
         if not self._has_own_model:
@@ -366,12 +450,14 @@ class FederatedLoop(Loop):
 
     @contextmanager
     def _show_servers_model(self) -> Iterator[None]:
+        lacks_steps = self._differs_from_server()
         own = self._parts.read()
         if self._worker is not None:
             self._parts.write(self._worker.averager.common)
         self._shows_average = True
         try:
-            yield
+            with self._uses.show_common(lacks_steps):
+                yield
         finally:
             self._shows_average = False
             self._parts.write(own)
@@ -391,6 +477,10 @@ class FederatedLoop(Loop):
         """Return `averaged`, since the server keeps the state of the run."""
         return self.averaged()
 
+    def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
+        """Return `common` on the first process, which writes the model."""
+        return self.common() if self._team.is_first else nullcontext()
+
     def begin_batch(self) -> None:
         """See `DistributedLoop.begin_batch`."""
         if self._team.loop is not None:
@@ -400,7 +490,7 @@ class FederatedLoop(Loop):
         """Raise a `QuorateError`."""
         self._refuse("synchronize")
 
-    def average_copy(self, model: nn.Module) -> None:
+    def average_copy(self, model: Any) -> None:
         """Raise a `QuorateError`."""
         self._refuse("average_copy")
 
@@ -418,8 +508,8 @@ class FederatedLoop(Loop):
             f"leave out `loop.{name}()`; `with loop.averaged():` loads the server's last model",
         )
 
-    def _finish(self) -> None:
-        """Send the last steps, and load the last model."""
+    def _send_last_steps(self) -> None:
+        """Leave the run, or end it, and load its last model."""
         self._has_left = True
         self._require_no_load()
         for boost in self._boosts:
@@ -434,6 +524,20 @@ class FederatedLoop(Loop):
                 f"this worker has left at step {self._step} of {self._settings.steps}, with the model of that step;"
                 " the run continues without it"
             )
+
+    def _finish(self) -> None:
+        if self._step_ends.close():
+            self._end_step()
+        if not self._has_left:
+            self._send_last_steps()
+        if self._passes is not None and self._passes.ended and not self._was_interrupted:
+            self._warn(
+                f"the run ended before the script's loop, so {self._passes.ended} passes over the training data"
+                " were cut short. What it does after each epoch has seen the final model; what it does after a number"
+                f" of steps above {self._made} has not run, and its last training losses are of few batches"
+            )
+        if self.is_over and not self._was_interrupted:
+            self._uses.finish(all_save=False, steps=self._made)
         if self._parts.compute_frozen_checksum() != self._parts.setup.frozen:
             self._warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
 
@@ -444,10 +548,11 @@ class FederatedLoop(Loop):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Unless an error occurred, finish the run; then disconnect."""
+        has_ended = kind is _RunEnded
         with self._cleanup:
-            if kind in (None, _RunEnded):
+            if kind is StopIteration and self._passes is not None and self._passes.ended:
+                has_ended = True  # the script has not expected its loader to end
+                self._interrupt("`next()`")
+            if kind is None or has_ended:
                 self._finish()
-            if kind is _RunEnded:
-                self._load_servers_model()  # the last forward pass has changed the running statistics
-                print_event(f"the run has ended after step {self._step}; the script continues after the `with`")
-        return kind is _RunEnded
+        return has_ended

@@ -55,6 +55,7 @@ class ModelParts:
         self._templates = self.setup.make_templates()
         self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
         """The trained parameters as one vector (d,), without a copy."""
+        self.precision = max(torch.finfo(each.dtype).eps for each in self.trained.values())
 
     def _find_trained(self) -> dict[str, Tensor]:
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]

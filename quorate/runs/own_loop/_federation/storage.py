@@ -22,7 +22,7 @@ from quorate.core.files import to_json
 from quorate.core.jsonl import append_line
 from quorate.core.trees import Tree, branch, map_tree
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.messages import Pace, Schedule
 from quorate.programs._rounds.record import Record
 from quorate.programs._rounds.scripts import Scripts
 from quorate.runs.own_loop._federation.setup import Setup
@@ -62,10 +62,19 @@ def load_run(store: ServerStore) -> Saved | None:
         pace=Pace(period=setup.settings.period, fragments=1),
         is_over=facts["is_over"],
         workers=[to_worker(each) for each in facts["workers"]],
-        scripts=Scripts(schedulers=facts["pace"], checksums=facts["checksums"]),
+        scripts=Scripts(schedule=_read_pace(facts["pace"]), checksums=facts["checksums"]),
     )
     state = {**saved.state, **{name: {"0": branch(saved.state, name)} for name in ("outer", "downlink")}}
     return Saved(setup, record, state, facts["seconds"])
+
+
+def _read_pace(pace: Mapping[str, float]) -> Schedule:
+    """Return the schedule of format 1, which has each scheduler's position at step 0, and its calls for each step."""
+    count = max((int(name.split()[1]) + 1 for name in pace), default=0)
+    numbers: dict[str, int | float] = {
+        f"{each}.last_epoch": int(pace.get(f"origin {each}", 0)) for each in range(count)
+    }
+    return Schedule(numbers=numbers, calls=tuple(pace.get(f"rate {each}", 0.0) for each in range(count)))
 
 
 def to_worker(client: int) -> int:

@@ -107,6 +107,7 @@ def case_a_run_survives_the_loss_of_every_process(folder):
         require_same(states)
         for own in rates:
             assert min(own) >= 20
+            own.pop(1000, None)  # the steps after the run's end
             assert own == pytest.approx({step: 0.01 * (1 - step / 1000) for step in own})
         assert not set(draws[0]) & set(draws[1])
         assert "Warning" not in workers[0].log + workers[1].log

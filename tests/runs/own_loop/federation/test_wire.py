@@ -4,10 +4,12 @@ import pytest
 import torch
 
 from quorate.network.frames import MalformedMessage, Spec, unframe
-from quorate.programs._rounds.messages import Packet, Update
+from quorate.programs._rounds.messages import Packet, Schedule, Update
 from quorate.runs.own_loop._federation.wire import Head, PacketReader, Piece, iterate_frames
 
-UPDATE = Update(sequence=3, version=2, step=8, fragments=(1,), schedulers={"rate 0": 0.5})
+UPDATE = Update(
+    sequence=3, version=2, step=8, fragments=(1,), schedule=Schedule(rates=(0.5,), numbers={"0.last_epoch": 3})
+)
 FIELDS = {"kind": "update", "sequence": 1, "version": 0, "step": 1}
 EMPTY = memoryview(b"")
 

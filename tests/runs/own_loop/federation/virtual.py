@@ -13,12 +13,14 @@ from types import SimpleNamespace
 
 import torch
 from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
 
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
+from quorate.engines.own_loop import _search
 from quorate.programs._rounds.messages import Arrival, Farewell, State, Upload, Welcome
 from quorate.programs._rounds.server import Server
-from quorate.runs.own_loop._federation import draws, loop, schedules
+from quorate.runs.own_loop._federation import draws, loop
 from quorate.runs.own_loop._federation.storage import to_worker
 
 
@@ -174,8 +176,7 @@ class World:
         monkeypatch.setattr(loop, "GrpcLink", self._open_link)
         monkeypatch.setattr(loop, "print_event", lambda text: self.current.log(text))
         # Searching the heap of a test process would take most of the time, and the workers share their generators.
-        monkeypatch.setattr(schedules, "_find_instances", lambda _: self.schedulers)
-        monkeypatch.setattr(draws, "_find_instances", lambda _: [])
+        monkeypatch.setattr(_search, "_list_instances", lambda base: self.schedulers * (base is LRScheduler))
         monkeypatch.setattr(draws, "reseed_generators", lambda _: None)
 
     def start(self, function, number, at=0.0, rate=1e9, latency=0.001, **kwargs):

@@ -1,0 +1,115 @@
+"""One learning rate for all workers: they compare their rates when they exchange, and follow those of one worker.
+
+A follower's script keeps its own rates, since a scheduler may compute the next one from the last. They are replaced
+within `optimizer.step()` alone.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Sequence
+from math import inf, isclose
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateWarning
+
+_ROUNDING = 1e-6  # processors may round a cosine differently
+_NEAR = 0.1  # the relative difference of two rates of a smooth schedule that are a few steps apart
+_STEPS_BETWEEN = 8  # comparisons that need a message of their own, as long as the rates have always been equal
+_MOST_STEPS_BETWEEN = 256  # the same if that message must wait behind others
+
+
+def read_rates(optimizers: Sequence[torch.optim.Optimizer]) -> tuple[float, ...]:
+    """Return the learning rate of each parameter group; 0 if it has no positive, finite one."""
+    rates = (float(group.get("lr") or 0) for each in optimizers for group in each.param_groups)
+    return tuple(rate if 0 < rate < inf else 0.0 for rate in rates)
+
+
+def are_equal(first: Sequence[float], second: Sequence[float], tolerance: float = _ROUNDING) -> bool:
+    """Return whether two lists of rates are equal within a relative tolerance."""
+    if len(first) != len(second):
+        return False
+    return all(isclose(one, other, rel_tol=tolerance) for one, other in zip(first, second, strict=True))
+
+
+def are_near(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Return whether two lists of rates may be those of one schedule, a few steps apart."""
+    return are_equal(first, second, _NEAR)
+
+
+def follow_rates(now: Sequence[float], own: Sequence[float], common: Sequence[float]) -> Sequence[float]:
+    """Return the rates for a step, given the script's present ones, and its own and the common ones when last compared.
+
+    A script that was near the common rates moves them along. Any other one says nothing about their course.
+    """
+    if len(now) != len(common) or are_equal(own, common):
+        return now
+    if now == own or not are_near(own, common):
+        return common
+    return [rate * wanted / had if had else wanted for rate, had, wanted in zip(now, own, common, strict=True)]
+
+
+def describe_difference(own: Sequence[float], common: Sequence[float]) -> tuple[str, str]:
+    """Return the first rate that differs, of both lists, as texts."""
+    pairs = list(zip(own, common, strict=True))
+    one, other = next((pair for pair in pairs if not isclose(*pair, rel_tol=_ROUNDING)), pairs[0])
+    return f"{one:.4g}", f"{other:.4g}"
+
+
+class SharedRates:
+    """The learning rates of one optimizer in a process group, where those of rank 0 count."""
+
+    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+        self._optimizer = optimizer
+        self._own: Sequence[float] = ()
+        self._common: Sequence[float] = ()
+        self._age = 0  # the steps since the last comparison
+        self._has_warned = False
+        self.have_differed = False
+
+    @property
+    def were_compared(self) -> bool:
+        """Whether there has been any comparison."""
+        return bool(self._common)
+
+    def write(self) -> Tensor:
+        """Return the script's rates (groups,), for a comparison."""
+        return torch.tensor(read_rates([self._optimizer]), dtype=torch.float64, device="cpu")
+
+    def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
+        """Take all workers' results of `write`, by rank."""
+        rows = [tuple(each.tolist()) for each in gathered]
+        self._own = rows[rank]
+        self._common = rows[0]
+        self._age = 0
+        self.have_differed |= not all(are_equal(each, rows[0]) for each in rows)
+        # A scheduler is a step behind if its worker's `GradScaler` has skipped one, which is nobody's mistake.
+        other = next((number for number, each in enumerate(rows) if not are_near(each, rows[0])), None)
+        if other is not None and rank == 0 and not self._has_warned:
+            self._has_warned = True
+            its, first = describe_difference(rows[other], rows[0])
+            warnings.warn(
+                f"rank {other} has the learning rate {its}, but rank 0 has {first}; all workers now follow rank 0,"
+                " though the others' scripts see their own rates. Give a scheduler the same metric, and load the same"
+                " checkpoint, on all processes",
+                QuorateWarning,
+                stacklevel=2,
+            )
+
+    def is_due(self, has_synchronised: bool, is_exchanging: bool) -> bool:
+        """Return whether the workers should compare their rates by a message of its own."""
+        if is_exchanging:
+            return has_synchronised and self._age >= _MOST_STEPS_BETWEEN
+        return has_synchronised and self._age >= (1 if self.have_differed else _STEPS_BETWEEN)
+
+    def count_step(self) -> None:
+        """Note a step."""
+        self._age += 1
+
+    def choose(self) -> Sequence[float] | None:
+        """Return the rates for the next step; None if they are the script's."""
+        if not self.have_differed:
+            return None
+        return follow_rates(read_rates([self._optimizer]), self._own, self._common)

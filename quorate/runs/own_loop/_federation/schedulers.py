@@ -1,0 +1,84 @@
+"""A script's learning rate schedulers as a flat table of numbers, from which those of another worker can continue."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from math import inf, isfinite
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from quorate.programs._rounds.messages import LONGEST_NAME, MOST_NUMBERS
+
+
+def _walk(name: str, scheduler: Any) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield the attributes of a scheduler and of those within it, each with its name."""
+    attributes = getattr(scheduler, "__dict__", {})
+    yield name, attributes
+    for key in ("_schedulers", "schedulers"):  # of PyTorch, and of ignite
+        for number, inner in enumerate(attributes.get(key, ())):
+            yield from _walk(f"{name}.{number}", inner)
+
+
+def _get_position(scheduler: Any) -> int:
+    """Return how often a scheduler has been called; always 0 for one that only the script can call."""
+    if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+        return 0
+    return next((int(each["last_epoch"]) for _, each in _walk("", scheduler) if "last_epoch" in each), 0)
+
+
+def find_position(numbers: Mapping[str, int | float], scheduler: int) -> float:
+    """Return how often one of the schedulers has been called, given the result of `Schedulers.read`."""
+    names = [name for name in numbers if name.startswith(f"{scheduler}.") and name.endswith(".last_epoch")]
+    return numbers[min(names, key=len)] if names else 0
+
+
+def _count_calls_left(scheduler: Any) -> float:
+    """Return the calls after which a scheduler such as `OneCycleLR` has the rate of its last step."""
+    return float(getattr(scheduler, "total_steps", inf)) - 1 - _get_position(scheduler)
+
+
+class Schedulers:
+    """Reads, writes and calls schedulers of any class."""
+
+    def __init__(self, schedulers: Sequence[Any]) -> None:
+        self._schedulers = schedulers
+
+    def __len__(self) -> int:
+        return len(self._schedulers)
+
+    def _list_numbers(self) -> Iterator[tuple[str, dict[str, Any], str]]:
+        """Yield the name of each number, with the attributes that hold it, and its key there."""
+        for number, scheduler in enumerate(self._schedulers):
+            for name, attributes in _walk(str(number), scheduler):
+                for key, value in attributes.items():
+                    if isinstance(value, int | float) and not isinstance(value, bool):
+                        yield f"{name}.{key}", attributes, key
+
+    def read(self) -> dict[str, int | float]:
+        """Return the numbers that a message can hold."""
+        numbers = ((name, attributes[key]) for name, attributes, key in self._list_numbers())
+        fitting = [(name, each) for name, each in numbers if isfinite(each) and len(name) <= LONGEST_NAME]
+        return dict(fitting[:MOST_NUMBERS])
+
+    def write(self, numbers: Mapping[str, int | float]) -> None:
+        """Overwrite those numbers that the schedulers have."""
+        for name, attributes, key in self._list_numbers():
+            attributes[key] = numbers.get(name, attributes[key])
+
+    def get_positions(self) -> list[int]:
+        """Return how often each scheduler has been called, as far as `call` can repeat that."""
+        return [_get_position(each) for each in self._schedulers]
+
+    def call(self, counts: Sequence[float]) -> None:
+        """Call each scheduler a number of times, but not beyond its end."""
+        for scheduler, count in zip(self._schedulers, counts, strict=True):
+            if count >= 1 and isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+                with warnings.catch_warnings(action="ignore"):  # about calls before `optimizer.step()`
+                    for _ in range(int(min(count, _count_calls_left(scheduler)))):
+                        scheduler.step()
+
+    def have_ended(self) -> bool:
+        """Return whether a scheduler has passed its last step, so that its next call would fail."""
+        return any(_count_calls_left(each) < 0 for each in self._schedulers)
