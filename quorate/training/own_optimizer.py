@@ -26,7 +26,8 @@ from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
-from quorate.training.optimizer import Optimizer, Tolerance, Update, _Factors, state_key
+from quorate.training._rate_tolerance import Tolerance
+from quorate.training.optimizer import Optimizer, Update, _Factors, state_key
 
 _STEPS = "steps"
 """The state key of the step count, which the schedule depends on."""
