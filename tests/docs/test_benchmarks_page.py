@@ -20,7 +20,7 @@ def is_module(name: str) -> bool:
 
 
 def test_the_pages_are_made_from_the_stored_results():
-    stored = {path: path.read_text() for path in (page.DOCS / "benchmarks.md", *page.DOCS.glob("benchmarks/*"))}
+    stored = {path: path.read_text() for path in (page.DOCS / "benchmarks.md", *page.DOCS.glob("benchmarks/*.md"))}
     is_current = page.render_pages() == stored
     assert is_current, "renew them: python -m benchmarks.page"
 

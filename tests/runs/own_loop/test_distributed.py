@@ -158,7 +158,6 @@ def test_buffers_loaded_weights_and_join_behave_as_with_ddp(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.engine_run
 def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
     require_cases_pass("streaming_cases", tmp_path, package="runs.own_loop", ranks=3)
 
