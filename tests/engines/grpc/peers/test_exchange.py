@@ -43,7 +43,7 @@ def exchanging(clients: int, rounds: int, peers: str = "true"):
 
 
 def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path, monkeypatch):
-    # Rounds don't wait for the check of the clients' ports, so on a busy machine the server would send the first model.
+    # Rounds don't wait for the check of the clients' ports, which takes several rounds on a busy machine.
     monkeypatch.setattr(directory, "is_reachable", AsyncMock(return_value=True))
 
     async def main() -> None:
@@ -52,10 +52,10 @@ def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path, m
             await it.server
             status = it.servers[0].status()
             await asyncio.gather(*clients)
-        copies = 6 * 4 * COPY
-        assert status.bytes_down + status.bytes_from_peers >= copies
-        assert status.bytes_down < copies / 2
-        assert status.bytes_from_peers > copies / 2
+        # The first request may leave before any client has offered its port; the server then sends five more copies.
+        received = status.bytes_down + status.bytes_from_peers
+        assert received >= 6 * 4 * COPY
+        assert status.bytes_down < received / 2
 
     run(main)
 
