@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from functools import cache, partial, wraps
+from functools import partial, wraps
 from numbers import Real
 from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
@@ -19,7 +18,6 @@ from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
-from quorate.core.log import print_event
 from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop._script_objects import ScriptObjects
 from quorate.engines.own_loop.joining import _TIMEOUT, is_distributed, join_processes
@@ -33,7 +31,6 @@ from quorate.runs.own_loop.settings import LoopSettings, _count_processes
 
 _P = ParamSpec("_P")
 _C = TypeVar("_C")
-_FORK_SUPPORT = "GRPC_ENABLE_FORK_SUPPORT"
 
 
 def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
@@ -57,24 +54,12 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
     return create
 
 
-@cache
-def _warn_of_fork() -> None:
-    print_event(
-        "warning: `grpc` was imported before the loop, so forked processes, such as a `DataLoader`'s, may crash; start"
-        f" the script with {_FORK_SUPPORT}=0"
-    )
-
-
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
     if federation is None:
         return LoopSettings(program, codec, settings)
     if not isinstance(federation, str | os.PathLike):
         raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    if "grpc" in sys.modules and _FORK_SUPPORT not in os.environ:  # it has read the variable already
-        os.register_at_fork(before=_warn_of_fork)
-    os.environ.setdefault(_FORK_SUPPORT, "0")  # a loader's processes don't use the connection
     require("federations over a network", "grpc", "cryptography")
     from quorate.runs.own_loop._federation.setup import Settings
 

@@ -16,7 +16,8 @@ from quorate.core.errors import RunError
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
-from quorate.network.channels import _choose_window, channel_options, open_channel
+from quorate.network._relayed_stream import open_relayed_stream
+from quorate.network.channels import _choose_window, channel_options
 from quorate.network.frames import MessageHeader, frame
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, State, Upload, Welcome
@@ -123,11 +124,9 @@ class GrpcLink(ReconnectingClient[None]):
 
     async def _connect(self, address: str) -> None:
         options = [*channel_options(self._settings), *_choose_window(address)]
-        async with open_channel(self._identity, address, options) as channel:
-            call = channel.stream_stream(f"/{protocol.SERVICE}/{protocol.METHOD}")()
+        with open_relayed_stream(self._identity, address, options, f"/{protocol.SERVICE}/{protocol.METHOD}") as call:
             await call.write(frame(protocol.Hello(protocol=protocol.PROTOCOL, configuration=CONFIGURATION, facts={})))
-            with suppress(grpc.RpcError, asyncio.InvalidStateError):  # the answer says why the stream has ended
-                await call.write(frame(Joining(setup=self._setup.model_dump(mode="json"), hello=self._hello)))
+            await call.write(frame(Joining(setup=self._setup.model_dump(mode="json"), hello=self._hello)))
             admitted, _ = await self._read(call, (Admitted,))
             assert isinstance(admitted, Admitted)
             self._was_admitted = True

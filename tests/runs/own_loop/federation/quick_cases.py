@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
+import time
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import load_file
@@ -108,6 +111,29 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         assert "quorate resume" in net.server.wait()
         resumed = net.command("resume", net.run)
         until(lambda: f"the run has done {last} rounds" in resumed.log, 60)
+
+
+def case_a_worker_may_fork_and_its_connection_has_a_process_that_ends_with_it(folder):
+    def fork_often(number, **settings):
+        model, optimizer = create()
+        statuses = set()
+        with quorate.distributed(model, optimizer, "local_sgd", period=1, **settings):
+            for step in range(40):  # with gRPC in this process, one fork of six would abort
+                take_step(model, optimizer, make_batch(number, step))
+                child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(0.02,))
+                child.start()
+                child.join()
+                statuses.add(child.exitcode)
+                if step == 20:
+                    (relay,) = psutil.Process().children()
+                    relay.kill()
+        return statuses, len(psutil.Process().children())
+
+    with Federation(folder) as net:
+        worker = net.join(fork_often, 0, steps=40)
+        assert worker.result() == ({0}, 0)
+        assert "the process that holds the connection has ended" in worker.log
+        assert net.rounds()[-1]["step"] == 40
 
 
 def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):

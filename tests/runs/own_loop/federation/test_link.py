@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import queue
 import time
-from contextlib import asynccontextmanager, closing
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -64,16 +64,12 @@ def calls(monkeypatch):
     """Return the queue of the streams that a link opens."""
     opened = queue.Queue()
 
-    def open_call():
+    def open_stream(*_):
         call = Call()
         opened.put(call)
-        return call
+        return nullcontext(call)
 
-    @asynccontextmanager
-    async def open_channel(*_):
-        yield SimpleNamespace(stream_stream=lambda _: open_call)
-
-    monkeypatch.setattr(link, "open_channel", open_channel)
+    monkeypatch.setattr(link, "open_relayed_stream", open_stream)
     monkeypatch.setattr(link, "TIMEOUTS", wire.TIMEOUTS.model_copy(update={"reconnect": 0.001, "keepalive": 1000.0}))
     monkeypatch.setattr(_reconnection, "while_renewing", lambda coroutine, *_: coroutine)
     return opened
