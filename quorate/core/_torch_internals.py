@@ -30,6 +30,8 @@ require_attributes(
     "nn.modules.batchnorm._NormBase",
     "nn.modules.conv._ConvNd",
     "nn.modules.dropout._DropoutNd",
+    "nn.parallel.DistributedDataParallel._pre_forward",
+    "nn.parallel.DistributedDataParallel._post_forward",
     "utils.data.dataloader._BaseDataLoaderIter",
     "utils._python_dispatch.TorchDispatchMode",
     "utils._pytree.tree_leaves",
@@ -112,6 +114,37 @@ LoaderIterator: Any = torch.utils.data.dataloader._BaseDataLoaderIter
 def count_loaded_batches(iterator: Any) -> int:
     """Return the batches that a `DataLoader` has yielded in its present pass."""
     return int(iterator._num_yielded)
+
+
+DDP_BEFORE_FORWARD, DDP_AFTER_FORWARD = "_pre_forward", "_post_forward"
+"""The methods in which `DistributedDataParallel` broadcasts buffers, and prepares to average gradients."""
+
+
+def has_python_reducer(wrapper: Any) -> bool:
+    """Return whether a DDP wrapper reads `require_backward_grad_sync` in the backward pass, not the forward pass."""
+    return bool(wrapper._use_python_reducer)
+
+
+def is_joining(joinable: Any) -> bool:
+    """Return whether an enabled `Join` has been created for a DDP wrapper, which then communicates in each call."""
+    return bool(joinable._join_config.enable)
+
+
+def set_joining(joinable: Any, enable: bool) -> None:
+    """Change the result of `is_joining`."""
+    joinable._join_config = joinable._join_config._replace(enable=enable)
+
+
+def throws_on_early_termination(joinable: Any) -> bool:
+    """Return the argument `throw_on_early_termination` of a DDP wrapper's `Join`."""
+    return bool(joinable._join_config.throw_on_early_termination)
+
+
+def list_joinables(join: Any) -> list[tuple[Any, Any]]:
+    """Return the objects of a `Join`, each with its hook; none if it is disabled."""
+    if not join._enable:
+        return []
+    return list(zip(join._joinables, join._join_hooks, strict=True))
 
 
 def get_default_store() -> Store:

@@ -6,6 +6,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.algorithms.join import Join, JoinHook
 
 from quorate.core import _torch_internals as internals
 
@@ -99,6 +100,28 @@ def test_default_group_shares_its_store_and_can_be_aborted():
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()
+
+
+@pytest.mark.integration
+def test_a_ddp_wrapper_surrounds_its_forward_pass_and_knows_its_join():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        wrapper = nn.parallel.DistributedDataParallel(nn.Linear(1, 1))
+        assert not internals.has_python_reducer(wrapper)
+        assert not internals.is_joining(wrapper)
+        assert internals.list_joinables(wrapper.join(enable=False)) == []
+        ((joinable, hook),) = internals.list_joinables(wrapper.join(throw_on_early_termination=True))
+        assert joinable is wrapper
+        assert isinstance(hook, JoinHook)
+        assert internals.is_joining(wrapper)
+        assert internals.throws_on_early_termination(wrapper)
+        internals.set_joining(wrapper, False)
+        assert Join.notify_join_context(wrapper) is None
+        setattr(wrapper, internals.DDP_BEFORE_FORWARD, lambda x: ((0 * x,), {}))
+        setattr(wrapper, internals.DDP_AFTER_FORWARD, lambda output: -output)
+        assert wrapper(torch.ones(1)) == -wrapper.module.bias
+    finally:
+        dist.destroy_process_group()
 
 
 def test_modules_keep_their_parts_in_dictionaries():

@@ -16,6 +16,7 @@ from typing import Any
 from torch.distributed.algorithms.join import Join
 from torch.nn.parallel import DistributedDataParallel
 
+from quorate.core._torch_internals import is_joining, list_joinables, set_joining, throws_on_early_termination
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._hooks import replace_attributes
 from quorate.engines.own_loop._outside_state import BufferSync
@@ -59,7 +60,7 @@ class UnevenInputs:
         if not self.wrappers:
             self._replace_join()
         self.wrappers.append(wrapper)
-        if wrapper._join_config.enable and self._wrapper is None:
+        if is_joining(wrapper) and self._wrapper is None:
             self._begin(wrapper)
 
     def _replace_join(self) -> None:
@@ -69,7 +70,7 @@ class UnevenInputs:
         plain_notify = Join.notify_join_context
 
         def find_own(join: Any) -> list[Any]:
-            return [each for each in join._joinables if join._enable and each in self.wrappers]
+            return [each for each, _ in list_joinables(join) if each in self.wrappers]
 
         def enter(join: Any) -> None:
             if find_own(join):
@@ -87,7 +88,7 @@ class UnevenInputs:
             finally:
                 self._changes.close()
                 for each in find_own(join):
-                    each._join_config = each._join_config._replace(enable=False)
+                    set_joining(each, False)
 
         def notify(joinable: Any) -> Any:
             for number, (other, _) in enumerate(self._others):
@@ -101,8 +102,7 @@ class UnevenInputs:
 
     def _enter(self, join: Any, wrapper: DistributedDataParallel) -> None:
         """Begin a `Join` within the loop."""
-        pairs = zip(join._joinables, join._join_hooks, strict=True)
-        others = [(each, hook) for each, hook in pairs if each not in self.wrappers]
+        others = [(each, hook) for each, hook in list_joinables(join) if each not in self.wrappers]
         if any(isinstance(each, DistributedDataParallel) for each, _ in others):
             raise QuorateError(
                 "`Join` has a `DistributedDataParallel` whose model is not that of this loop",
@@ -184,7 +184,7 @@ class UnevenInputs:
 
     def _require_possible(self, event: int) -> None:
         """Raise on all workers unless the others can go on after one has joined."""
-        if self._wrapper._join_config.throw_on_early_termination:  # scripts catch these errors of PyTorch
+        if throws_on_early_termination(self._wrapper):  # scripts catch these errors of PyTorch
             if self._has_joined:
                 raise RuntimeError(f"Rank {self._model.everyone.node.rank} exhausted all inputs.")
             raise RuntimeError("Detected at least one rank that exhausted inputs. Throwing across all ranks.")

@@ -23,15 +23,15 @@ from quorate.core import registry
 from quorate.core._torch_internals import get_default_store, get_default_timeout
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
-from quorate.engines.own_loop.overlap import bucket_layout, join_state, overlapping_exchange, split_state
+from quorate.engines.own_loop.overlap import overlapping_exchange
 from quorate.engines.processes.coroutines import StartedCoroutine, interleave
 from quorate.engines.processes.node import ProcessNode
+from quorate.exchange._named_buckets import bucket_layout, join_state, split_state
 from quorate.exchange.codecs import Codec, CollectiveCodec, State
-from quorate.exchange.codecs.error_feedback import ErrorFeedback
+from quorate.exchange.codecs._default_feedback import with_error_feedback
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
 
-_NEGLIGIBLE = 1e-3  # relative error, in energy, up to which a codec needs no error feedback
 _FEW = 8  # workers up to which codecs with several rounds of communication sum by `direct`
 _HOOKS = itertools.count()  # each hook has connections of its own
 
@@ -89,12 +89,6 @@ def ddp_hook(
 def build_named_codec(name: str) -> Codec:
     """Build a codec from its name in recipes, wrapped in `error_feedback` if its compression error is considerable."""
     return with_error_feedback(registry.build("codec", {"name": name}))
-
-
-def with_error_feedback(codec: Codec) -> Codec:
-    """Wrap a codec in `error_feedback` if its compression error is considerable; otherwise return it unchanged."""
-    lossy = not codec.unbiased and not isinstance(codec, CollectiveCodec) and codec.bound(1 << 20) > _NEGLIGIBLE
-    return ErrorFeedback(codec) if lossy else codec
 
 
 class _Bucket:

@@ -22,6 +22,7 @@ from quorate.engines.own_loop.optimizer_loop import OptimizerLoop
 from quorate.engines.own_loop.program_adapter import ProgramState
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
 from quorate.engines.own_loop.sharding import get_local, reshard
+from quorate.engines.own_loop.wrappers import _count_optimizer_steps
 from quorate.exchange.codecs.identity import Identity
 
 KEY = "quorate"
@@ -33,10 +34,9 @@ def _measure_progress(loop: OptimizerLoop, saved: SavedState | None) -> int:
     """Return 0 for an optimizer without a state, and otherwise one more than its steps, as far as they are known."""
     if saved is not None:
         return 1 + int(saved._header["step"])
-    first = next(iter(loop.optimizer.state.values()), None)
-    if first is None:
+    if not loop.optimizer.state:
         return 0
-    return 1 + int(first.get("step", 0)) if isinstance(first, dict) else 1
+    return 1 + _count_optimizer_steps(loop.optimizer)
 
 
 class LoopCheckpoints:

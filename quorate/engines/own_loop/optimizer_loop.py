@@ -34,13 +34,13 @@ from quorate.engines.own_loop._gradients_view import GradientsView, Marks, Place
 from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop._rate_changes import find_rate_changes
 from quorate.engines.own_loop.local_gradients import LocalGradients
-from quorate.engines.own_loop.overlap import bucket_layout
 from quorate.engines.own_loop.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.engines.own_loop.replicas import Replicas
 from quorate.engines.own_loop.sharding import get_local, is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
+from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.exchange import Exchange
 from quorate.training.sync_periods import stateful
 

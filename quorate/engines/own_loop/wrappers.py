@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import LBFGS, Optimizer
 
+from quorate.core import _torch_internals as internals
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop import _search
 from quorate.engines.own_loop._hooks import hide_from_copies, replace_attributes, replace_methods
@@ -78,6 +79,12 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     return optimizer  # type: ignore[no-any-return]
 
 
+def _count_optimizer_steps(optimizer: Optimizer) -> int:
+    """Return the steps in an optimizer's state, as after loading a checkpoint; 0 if it counts none, like SGD."""
+    first = next(iter(optimizer.state.values()), None)
+    return int(first.get("step", 0)) if isinstance(first, dict) else 0
+
+
 def _name_parameters(model: nn.Module, parameters: Iterable[Tensor]) -> dict[str, Tensor]:
     """Return an optimizer's parameters by name, in the model's order; then those that are not the model's."""
     held = {id(each): each for each in parameters}
@@ -112,25 +119,31 @@ def silence_ddp(
         QuorateError: If it has a static graph, with which it always averages.
     """
     _require_dynamic_graph(wrapper)
-    plain_before: Callable[..., Any] = wrapper._pre_forward
-    plain_after: Callable[..., Any] = wrapper._post_forward
+    plain_before: Callable[..., Any] = getattr(wrapper, internals.DDP_BEFORE_FORWARD)
+    plain_after: Callable[..., Any] = getattr(wrapper, internals.DDP_AFTER_FORWARD)
     silent = {"require_backward_grad_sync": False, "require_forward_param_sync": False}
     synchronised = getattr(wrapper, "require_backward_grad_sync", True)
 
     def before(*args: Any, **kwargs: Any) -> Any:
         _require_dynamic_graph(wrapper)
         before_forward(wrapper)
-        with replace_attributes(wrapper, _join_config=wrapper._join_config._replace(enable=False), **silent):
-            return plain_before(*args, **kwargs)
+        was_joining = internals.is_joining(wrapper)
+        internals.set_joining(wrapper, False)
+        try:
+            with replace_attributes(wrapper, **silent):
+                return plain_before(*args, **kwargs)
+        finally:
+            internals.set_joining(wrapper, was_joining)
 
     def after(output: Any) -> Any:
         wrapper.require_forward_param_sync = torch.is_grad_enabled() and wrapper.require_backward_grad_sync
-        if wrapper._use_python_reducer:  # which reads the flag in the backward pass
+        if internals.has_python_reducer(wrapper):
             wrapper.require_backward_grad_sync = False
         with replace_attributes(wrapper, **silent):
             return plain_after(output)
 
-    with replace_methods(wrapper, _pre_forward=before, _post_forward=after), hide_from_copies([wrapper]):
+    methods = {internals.DDP_BEFORE_FORWARD: before, internals.DDP_AFTER_FORWARD: after}
+    with replace_methods(wrapper, **methods), hide_from_copies([wrapper]):
         try:
             yield
         finally:

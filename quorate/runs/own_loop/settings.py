@@ -18,8 +18,8 @@ from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateWarning, RecipeError, suggestion
 from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
-from quorate.engines.own_loop.ddp_hook import with_error_feedback
 from quorate.exchange.codecs import Codec
+from quorate.exchange.codecs._default_feedback import with_error_feedback
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema

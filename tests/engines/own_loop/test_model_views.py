@@ -8,7 +8,7 @@ from torch import nn
 
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._model_views import ParametersView
-from quorate.engines.own_loop.overlap import bucket_layout
+from quorate.exchange._named_buckets import bucket_layout
 
 
 def make_view(*tensors):

@@ -12,7 +12,7 @@ from quorate.core._flat_views import materialize
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.prng import Rand, StepContext
 from quorate.engines.own_loop._model_views import ParametersView
-from quorate.engines.own_loop.overlap import bucket_layout
+from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.codecs._properties import load_cpu_kernels
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int2 import Int2

@@ -17,7 +17,7 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest, suggestion
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
-from quorate.engines.own_loop.overlap import bucket_layout
+from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.network.frames import Count
