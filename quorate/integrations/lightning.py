@@ -270,7 +270,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         if trainer.strategy._is_federated:
             trainer.strategy.on_train_end()
         elif trainer.strategy.loop is not None:
-            trainer.strategy.loop.synchronize()
+            trainer.strategy.loop._synchronize(is_last=True)
             _average_copies(trainer.strategy.loop, trainer)
 
 

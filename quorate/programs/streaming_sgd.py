@@ -200,7 +200,7 @@ async def streaming_sgd(
         if step % interval == 0 and (step or interval == 1):  # a slow link is spared the empty first round
             await worker.begin_round(step // interval % fragments, step)
         if training.in_loop:  # which may end after any step, and has its own learning rates
-            training.offer_average(partial(average_now, step))  # type: ignore[attr-defined]
+            training.offer_average(partial(average_now, step), is_mean=True)  # type: ignore[attr-defined]
             training.stretch = averager.control.stretch  # type: ignore[attr-defined]
             if adaptive_rate:
                 training.boost = averager.control.boost  # type: ignore[attr-defined]

@@ -374,5 +374,12 @@ def case_a_callback_without_its_private_copy_is_refused(folder):
         fit(diloco(), callbacks=[callback])
 
 
+def case_the_last_checkpoint_of_a_compressed_stream_has_the_final_model(folder):
+    strategy = QuorateStrategy("streaming_sgd", fragments=2, overlap=1, codec="int2", timeout=60)
+    trainer = fit(strategy, callbacks=[save_all(folder)])
+    assert is_same_on_both(trainer.model)
+    assert_close(trainer.model, Regression.load_from_checkpoint(folder / "epoch=2.ckpt"))
+
+
 if __name__ == "__main__":
     run_cases(globals())

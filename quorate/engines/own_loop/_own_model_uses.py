@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -99,11 +99,12 @@ class OwnModelUses:
         finally:
             self._shows_old_model = before
 
-    def _report(self, use: str) -> None:
+    def _report(self, uses: Collection[str]) -> None:
         if not self._has_warned:
             self._has_warned = True
             self._warn(
-                f"the script {use} this worker's own model, which differs from the workers' common one; do that within"
+                f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which differs from the"
+                " workers' common one, as may a best model that it keeps; do that within"
                 " `with loop.common():`, or after the loop has ended"
             )
 
@@ -115,7 +116,7 @@ class OwnModelUses:
             uses.remove(_SAVES)
         self._forget_step()
         if uses:
-            self._report(max(uses))
+            self._report(uses)
 
     @property
     def saves_checkpoints(self) -> bool:
@@ -136,4 +137,4 @@ class OwnModelUses:
                 f" lacks the final model; repeat it after the loop has ended, or give its length, `steps={steps}`"
             )
         elif self._has_checkpoints and not all_save:
-            self._report(_SAVES)
+            self._report([_SAVES])

@@ -185,6 +185,7 @@ class LoopTraining:
         """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
         self.average: Callable[[], Coroutine[Any, Any, None]] | None = None
         """The program's own way to give all workers the same parameters before its next gradient, if it has one."""
+        self.average_is_mean = False
         self.rates = SharedRates(optimizer)
         """The workers' learning rates, which a program may compare within its own messages."""
         self.boost = 1.0
@@ -234,9 +235,14 @@ class LoopTraining:
             return self._seconds
         return self._seconds + time.perf_counter() - self._entered
 
-    def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Let the loop average the workers by this function, until it computes the next gradient."""
+    def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]], is_mean: bool = False) -> None:
+        """Let the loop average the workers by this function, until it computes the next gradient.
+
+        Args:
+            is_mean: Whether it is only a cheaper way to the mean of their parameters.
+        """
         self.average = average
+        self.average_is_mean = is_mean
 
     def initial(self) -> Tensor:
         """Return the flat tensor of initial parameters."""

@@ -141,6 +141,7 @@ class DistributedLoop(Loop):
                 'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
         self._last_step = steps
+        self._has_shown_mean = False  # since the last step
         self._step_ends = StepEnds(len(self._loops))
         self._synchronised = time.monotonic()
         self._number = next(_COMPARISONS.setdefault(node, itertools.count()))
@@ -245,15 +246,18 @@ class DistributedLoop(Loop):
         Only `streaming_sgd`, and `diloco` with `finish_rounds`, compress this average. The program's own
         synchronisations stay at their steps.
         """
-        if self._has_ended:
-            return
+        if not self._has_ended:
+            self._synchronize(is_last=False)
+            self._uses.report(may_resume=self._loops[0].traits.resumable_in_loop)
+
+    def _synchronize(self, is_last: bool) -> None:
+        """Give all workers the same model; `is_last`: no step follows, so it is the one that the context ends with."""
         with self._time_communication():
             self._require_equal_steps("`loop.synchronize()`")
-            self._average()
+            self._average(is_last)
         for loop in self._loops:
             loop.copy_from_model(statistics=True)
             self._protect_writes(loop)
-        self._uses.report(may_resume=self._loops[0].traits.resumable_in_loop)
 
     def _protect_writes(self, loop: OptimizerLoop) -> None:
         """Count writes before the next step as loads if the program would shorten them; all processes call this."""
@@ -299,7 +303,8 @@ class DistributedLoop(Loop):
     def averaged(self) -> Iterator[None]:
         """Load the average of all workers into the model within this context, for validation or export.
 
-        All processes must enter it. Afterwards, each has its own parameters again, so the training does not change.
+        All processes must enter it. Afterwards, each has its own parameters again, so later steps do not change. If
+        none follows, the loop ends with this average, and not with a compressed one.
         """
         if self._has_ended:
             yield
@@ -308,7 +313,7 @@ class DistributedLoop(Loop):
             with self._time_communication():
                 self._require_equal_steps("`loop.averaged()`")
                 stack.enter_context(self._model.show_average(self._weight))
-            stack.enter_context(self._uses.show_common(lacks_steps=False))
+            stack.enter_context(self._note_shown_mean())
             yield
 
     @contextmanager
@@ -326,8 +331,14 @@ class DistributedLoop(Loop):
                 self._require_equal_steps("`loop.checkpoint()`")
                 stack.enter_context(self._model.show_average(self._weight))
                 stack.enter_context(self._checkpoints.gather())
-            stack.enter_context(self._uses.show_common(lacks_steps=False))
+            stack.enter_context(self._note_shown_mean())
             yield
+
+    def _note_shown_mean(self) -> AbstractContextManager[None]:
+        """Return the context in which the script sees the workers' mean, with which most programs would end."""
+        self._has_shown_mean = True
+        offers = [each.training for each in self._loops if each.training.average is not None]
+        return self._uses.show_common(lacks_steps=not all(each.average_is_mean for each in offers))
 
     def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
         """Return `checkpoint` or `averaged` if all processes call this, and otherwise `common`."""
@@ -418,13 +429,14 @@ class DistributedLoop(Loop):
         """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""
         self._buffers.catch_up()
 
-    def _average(self) -> None:
-        """Give all workers the same model."""
+    def _average(self, is_last: bool) -> None:
+        """Give all workers the same model. The last one is not compressed if the script has validated or saved it."""
         for loop in self._loops:
             if not self._model.shows_average:
                 self._loads.warn_of_shortened_writes(loop, is_last=True)
             self._adopt_loads(loop, warns=False)
-            if not self._model.shows_average:
+            is_exact = is_last and self._has_shown_mean and loop.training.average_is_mean
+            if not self._model.shows_average and not is_exact:
                 loop.average_by_program()
         self._model.average(self._weight)
         self._model.outside.unify()
@@ -441,6 +453,7 @@ class DistributedLoop(Loop):
                 "train outside these contexts; to keep the average, call `loop.synchronize()`",
             )
         self._uses.report(may_resume=loop.traits.resumable_in_loop)
+        self._has_shown_mean = False
         self._buffers.catch_up()
         self._checkpoints.drop_pending()
         if self._first_batch is not None:
@@ -581,7 +594,7 @@ class DistributedLoop(Loop):
                     with self._time_communication():
                         self._require_equal_steps("")
                         all_save = self._compare_at_end()
-                        self._average()
+                        self._average(is_last=True)
                     self._checkpoints.finish()
                     for loop in self._loops:
                         loop.stop()

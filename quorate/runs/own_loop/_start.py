@@ -122,7 +122,8 @@ def _require_finish() -> None:
             " loop by `sys.exit`, so the workers have not averaged their last steps",
             "call `quorate.finish()` after the loop, before the last evaluation and save",
         )
-        print(f"QuorateError: {error}", file=sys.stderr, flush=True)
+        sys.stderr.write(f"QuorateError: {error}\n")  # in one call, since all processes write it at once
+        sys.stderr.flush()
         _fail_at_exit()
     _abort(error)
 

@@ -188,10 +188,108 @@ def skip_steps_that_overflow(host):
         return save(model.state_dict())
 
 
+class Milestones:
+    """Another library's scheduler that is called before each step, and remembers between which milestones it is."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.calls = 0
+        self.index = 0
+
+    def __call__(self):
+        steps, rates = (0, 10, 35, 1000), (0.0, 0.05, 0.02, 0.0)
+        while not steps[self.index] <= self.calls < steps[self.index + 1]:
+            self.index += 1
+        part = (self.calls - steps[self.index]) / (steps[self.index + 1] - steps[self.index])
+        for group in self.optimizer.param_groups:
+            group["lr"] = rates[self.index] + part * (rates[self.index + 1] - rates[self.index])
+        self.calls += 1
+
+    def state_dict(self):
+        return {"calls": self.calls}
+
+
+def call_the_scheduler_before_each_step(host):
+    model, optimizer = create()
+    scheduler = Milestones(optimizer)
+    with host.distribute(model, optimizer, scheduler=scheduler):
+        for step in range(STEPS):
+            scheduler()
+            host.train(model, TRAIN[step % BATCHES], optimizer)
+        host.validate(model)
+        return save(model.state_dict())
+
+
+def reload_the_best_module(host):
+    """It pickles the whole module, and reports the metric of that file after the loop."""
+    model, optimizer = create()
+    best = math.inf
+    with host.distribute(model, optimizer):
+        for _ in range(EPOCHS):
+            for batch in TRAIN:
+                host.train(model, batch, optimizer)
+            if float(compute_loss(model.eval(), TRAIN.flatten(0, 1)).detach()) <= best:
+                best = float(compute_loss(model, TRAIN.flatten(0, 1)).detach())
+                saved = save(model)
+    host.validate(saved)
+    return saved.state_dict()
+
+
+def alternate_two_networks(host):
+    """Each has its own backward pass and step, and the second one's pass also reaches the first."""
+    model, _ = create()
+    critic, maker = torch.optim.SGD(model[2].parameters(), 0.02), torch.optim.SGD(model[0].parameters(), 0.05)
+    with host.distribute(model, critic, maker):
+        for step in range(STEPS):
+            host.pause()
+            for optimizer in (critic, maker):
+                optimizer.zero_grad()
+                compute_loss(model.train(), TRAIN[step % BATCHES]).backward()
+                optimizer.step()
+        host.validate(model)
+        return save(model.state_dict())
+
+
+def anneal_in_each_rollout(host):
+    """It has no loader, makes many steps at one rate, and follows the model with a second network."""
+    model, optimizer = create()
+    target = copy.deepcopy(model)
+    with host.distribute(model, optimizer):
+        for rollout in range(EPOCHS):
+            optimizer.param_groups[0]["lr"] = 0.05 * (1 - rollout / EPOCHS)
+            with torch.no_grad():
+                model(HELD_OUT)
+            for batch in TRAIN:
+                host.train(model, batch, optimizer)
+            for theirs, own in zip(target.parameters(), model.parameters(), strict=True):
+                theirs.data.copy_(own.data)
+    host.validate(target)
+    return save(target.state_dict())
+
+
+def swap_in_other_weights_to_save(host):
+    """As with a moving average, it writes them into the model through `data`, and then restores the model's."""
+    model, optimizer = create()
+    with host.distribute(model, optimizer):
+        for _ in range(EPOCHS):
+            for batch in TRAIN:
+                host.train(model, batch, optimizer)
+            stored = [each.detach().clone() for each in model.parameters()]
+            for each in model.parameters():
+                each.data.mul_(2)
+            saved = save(model.state_dict())
+            for each, values in zip(model.parameters(), stored, strict=True):
+                each.data.copy_(values)
+        host.validate(model)
+    return {name: each / 2 for name, each in saved.items()}
+
+
 EACH_STEP = (chain_two_schedulers, warm_up_and_then_anneal, run_one_cycle, step_two_optimizers)
 EACH_EPOCH = (decay_in_each_epoch, decay_on_a_plateau)
 BY_HAND = (count_and_set_the_rate_by_hand, tell_the_scheduler_the_epoch)
-ALL = (*EACH_STEP, *EACH_EPOCH, *BY_HAND, use_another_library, skip_steps_that_overflow)
+FOREIGN = (use_another_library, call_the_scheduler_before_each_step)
+OTHERS = (reload_the_best_module, alternate_two_networks, anneal_in_each_rollout, swap_in_other_weights_to_save)
+ALL = (*EACH_STEP, *EACH_EPOCH, *BY_HAND, *FOREIGN, *OTHERS, skip_steps_that_overflow)
 
 
 def run_plainly(habit):

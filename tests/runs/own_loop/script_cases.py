@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import warnings
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -122,6 +122,8 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
         train(lambda model, _: habits.save(model))
     with expect_on_rank_zero("the script saves this worker's own model"):
         train(lambda *both: rank or save_both(*both))
+    with expect_on_rank_zero("the script validates and saves this worker's own model"):
+        train(lambda model, _: habits.save(model.eval()))
     with expect_on_rank_zero("last save came before the last average, so it lacks the final model"):
         train(lambda model, _: model.state_dict(), (10,))
     with expect_on_rank_zero("last save came before the last average"):
@@ -132,6 +134,32 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
                 model.eval()
                 with loop.common():
                     habits.save(model)
+
+
+def case_the_loop_ends_with_the_average_that_the_script_has_seen_last(folder):
+    rank = join()
+
+    def train(pair, show, **settings):
+        with quorate.distributed(*pair, **settings) as loop:
+            for _ in range(7):
+                habits.Host().train(pair[0], habits.TRAIN[rank], pair[1])
+            mean = gather(pair[0][0].weight.detach()).mean(0)
+            with getattr(loop, show)() if show else nullcontext():
+                saved = show and habits.save(pair[0].state_dict())
+        return mean, saved
+
+    for scatter in (False, True):
+        streaming = {"program": "streaming_sgd", "fragments": 2, "overlap": 2, "codec": "int2", "scatter": scatter}
+        pair = habits.create()
+        for show in ("averaged", "checkpoint", ""):  # each loop continues the last one
+            with expect_on_rank_zero():
+                mean, saved = train(pair, show, **streaming)
+            assert is_same_on_both(pair[0])
+            assert torch.allclose(pair[0][0].weight, mean, rtol=0, atol=1e-12) == bool(show)
+            torch.testing.assert_close(saved or pair[0].state_dict(), pair[0].state_dict(), rtol=0, atol=0)
+    with expect_on_rank_zero("last save came before the last average"):
+        rounds = {"period": 3, "overlap": 2, "merge": "keep_progress", "finish_rounds": True}
+        train(habits.create(), "averaged", program="diloco", **rounds)
 
 
 def case_a_saved_module_is_that_of_plain_pytorch(folder):

@@ -41,19 +41,14 @@ from quorate.runs.own_loop._federation import draws
 from quorate.runs.own_loop._federation.link import GrpcLink
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.schedules import Schedules
-from quorate.runs.own_loop._federation.script_end import ScriptEnd, Verdict, find_script_line
+from quorate.runs.own_loop._federation.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
 from quorate.runs.own_loop._federation.setup import Settings
-from quorate.runs.own_loop._federation.short_passes import ShortPasses
 from quorate.runs.own_loop._federation.storage import to_worker
 from quorate.runs.own_loop._federation.team import Team
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's
-
-
-class _RunEnded(SystemExit):
-    """Leaves a loop that has too many steps left; the `with` catches it, and `except Exception` does not."""
 
 
 class FederatedLoop(Loop):
@@ -82,13 +77,13 @@ class FederatedLoop(Loop):
         self._team = Team(group)
         self._parts = ModelParts(self._model, self._optimizers, settings)
         self._worker: PacedWorker | None = None
+        self._now: Callable[[], float] | None = None
         self._objects = objects
         self._step = 0
         self._made = 0  # also after the run's end
         self._step_ends = StepEnds(len(self._optimizers))
         self._is_in_step = False  # whether the rates of the present step are chosen
         self._rates: Sequence[float] | None = None
-        self._passes: ShortPasses | None = None
         self._updates = 0  # of all optimizers
         self._is_over = False
         self._news = 0  # how often the first process has had a new state or model for the others
@@ -168,9 +163,9 @@ class FederatedLoop(Loop):
         if self._team.is_first:
             self._worker = self._connect(identity, seeds, timeout, stack)
             self._run(self._worker.begin())
-            self._script_end = ScriptEnd(self._now())
             welcome = self._worker.averager.welcome
             repeats = (welcome.same_generator, welcome.same_samplers)
+        self._end = ScriptEnd(self._team, self._now, stack)
         same_generator, same_samplers = self._team.gather(repeats)[0]
         self._follow_worker()
         rand = Rand(self._settings.seed).fold("worker", identity.number, self._step)
@@ -329,46 +324,28 @@ class FederatedLoop(Loop):
                     " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
                 )
             is_ahead = self._step > self._made or self._schedules.has_taken_over
-            if is_ahead and self._interrupts and self._schedules.are_exhausted():
+            if is_ahead and self._interrupts and self._schedules.own.is_exhausted():
                 self._send_last_steps()
         if self.is_over or self._has_left:
-            self._schedules.hold()
-            if self._interrupts:
-                self._approach_scripts_end()
+            self._schedules.own.hold()
+            if self._interrupts and not self._may_go_on():
+                raise self._interrupt(find_script_line())
 
-    def _approach_scripts_end(self) -> None:
-        """Let the script make another step after the run's end, unless its own end is too far."""
-        verdict = Verdict.LEAVE
-        if self._worker is not None and self.is_over:
-            loaded = self._schedules.loaded_steps
-            verdict = self._script_end.judge(self._now(), self._made, loaded, self._step, self._passes)
-        verdict = Verdict(self._team.follow_numbers([int(verdict)])[0])
-        if verdict == Verdict.HURRY and self._passes is None:
-            self._passes = ShortPasses()
-            self._cleanup.enter_context(self._passes.shorten())
-        if verdict == Verdict.LEAVE:
-            raise self._interrupt(find_script_line())
+    def _may_go_on(self) -> bool:
+        return self.is_over and self._end.allow_step(self._made, self._schedules.loaded_steps, self._step)
 
-    def _interrupt(self, line: str) -> _RunEnded:
+    def _interrupt(self, line: str) -> RunEnded:
         """Say what has not run of a loop that is left at a line, and return the exception that leaves it."""
         self._was_interrupted = True
         self._load_servers_model()  # the last forward pass has changed the running statistics
-        text = (
-            f"the run has ended after step {self._step}, and the script's loop is left at {line} after"
-            f" {self._made} steps of its own, so its later validations and saves have not run"
-        )
-        place = "the server has the final model in `parameters.safetensors`"
+        text = describe_interruption(line, self._made, self._step, self._is_enclosed)
         if not self._is_enclosed:
-            return _RunEnded(
-                f"QuorateError: {text}, nor has the code after the loop; {place}\nhint: leave the loop when"
-                " `loop.is_over`, or use `with quorate.distributed(...):`, after which the script goes on"
-            )
-        text += f"; {place}, and so has `model` after the `with`, where the script goes on"
+            return RunEnded(text)
         if self._made < self._step or self._uses.has_any_use:
             self._warn(text)
         elif self._worker is not None:  # a loop that is meant to be ended
             print_event(text)
-        return _RunEnded()
+        return RunEnded()
 
     def _end_update(self, number: int, *_: Any) -> None:
         self._updates += 1
@@ -384,8 +361,7 @@ class FederatedLoop(Loop):
             self._first_batch_checksum = self._first_batch._compute_checksum(self._model.parameters()) % (1 << 52)
         self._made += 1
         self._is_in_step = False
-        if self._passes is not None:
-            self._passes.steps += 1
+        self._end.count_step()
         if self.is_over:
             return
         if self._worker is not None:
@@ -530,12 +506,8 @@ class FederatedLoop(Loop):
             self._end_step()
         if not self._has_left:
             self._send_last_steps()
-        if self._passes is not None and self._passes.ended and not self._was_interrupted:
-            self._warn(
-                f"the run ended before the script's loop, so {self._passes.ended} passes over the training data"
-                " were cut short. What it does after each epoch has seen the final model; what it does after a number"
-                f" of steps above {self._made} has not run, and its last training losses are of few batches"
-            )
+        if self._end.cut_passes and not self._was_interrupted:
+            self._warn(self._end.describe_cut_passes(self._made))
         if self.is_over and not self._was_interrupted:
             self._uses.finish(all_save=False, steps=self._made)
         if self._parts.compute_frozen_checksum() != self._parts.setup.frozen:
@@ -548,9 +520,9 @@ class FederatedLoop(Loop):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Unless an error occurred, finish the run; then disconnect."""
-        has_ended = kind is _RunEnded
+        has_ended = kind is RunEnded
         with self._cleanup:
-            if kind is StopIteration and self._passes is not None and self._passes.ended:
+            if kind is StopIteration and self._end.cut_passes:
                 has_ended = True  # the script has not expected its loader to end
                 self._interrupt("`next()`")
             if kind is None or has_ended:

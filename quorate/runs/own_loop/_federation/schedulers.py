@@ -45,9 +45,6 @@ class Schedulers:
     def __init__(self, schedulers: Sequence[Any]) -> None:
         self._schedulers = schedulers
 
-    def __len__(self) -> int:
-        return len(self._schedulers)
-
     def _list_numbers(self) -> Iterator[tuple[str, dict[str, Any], str]]:
         """Yield the name of each number, with the attributes that hold it, and its key there."""
         for number, scheduler in enumerate(self._schedulers):
@@ -66,6 +63,11 @@ class Schedulers:
         """Overwrite those numbers that the schedulers have."""
         for name, attributes, key in self._list_numbers():
             attributes[key] = numbers.get(name, attributes[key])
+
+    def list_foreign_numbers(self) -> list[str]:
+        """Return the names of the numbers of other libraries' schedulers, whose calls only the script can make."""
+        foreign = {str(number) for number, each in enumerate(self._schedulers) if not isinstance(each, LRScheduler)}
+        return [name for name, _, _ in self._list_numbers() if name.partition(".")[0] in foreign]
 
     def get_positions(self) -> list[int]:
         """Return how often each scheduler has been called, as far as `call` can repeat that."""

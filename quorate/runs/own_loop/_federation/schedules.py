@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.engines.own_loop._shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
-from quorate.programs._rounds.messages import MOST_CALLS, Schedule
-from quorate.runs.own_loop._federation.schedulers import Schedulers, find_position
+from quorate.engines.own_loop.wrappers import _count_optimizer_steps
+from quorate.programs._rounds.messages import Schedule
+from quorate.runs.own_loop._federation.own_schedule import OwnSchedule, Record
 
 _NEAR = 0.9  # the share of the steps from which a script counts as being at the same place of a schedule
 _FEW_STEPS = 16
@@ -27,26 +27,8 @@ _REMEMBERED = 4096  # steps, if no result tells that they are no longer needed
 _REMEDY = "compute the rate from `loop.steps`, or by a scheduler that counts its own calls, given as `scheduler=`"
 
 
-class _Record(NamedTuple):
-    """The script's schedule before a step.
-
-    Args:
-        step: The steps that the run had done.
-        made: Those that the script had made.
-        calls: For each scheduler, its calls by the script so far.
-    """
-
-    step: int
-    made: int
-    rates: tuple[float, ...]
-    numbers: Mapping[str, int | float]
-    calls: Sequence[int]
-
-
-def _count_loaded_steps(optimizer: Optimizer) -> int:
-    """Return the steps of a checkpoint that the script has loaded, if its optimizer counts them."""
-    first = next(iter(optimizer.state.values()), None)
-    return int(first.get("step", 0)) if isinstance(first, dict) else 0
+def _differ(own: Mapping[str, float], common: Mapping[str, float]) -> bool:
+    return any(own.get(name, each) != each for name, each in common.items())
 
 
 class Schedules:
@@ -75,12 +57,12 @@ class Schedules:
         self._has_loaded = bool(optimizers[0].state)
         self.has_taken_over = False
         """Whether the schedulers have got the numbers of another worker's."""
-        self.loaded_steps = _count_loaded_steps(optimizers[0])
+        self.loaded_steps = _count_optimizer_steps(optimizers[0])
         self.script_reads_steps = False
         """Whether the script may compute its rates from the run's step."""
         self.round_steps = 0
         """The steps by which the run's schedule may be older than this worker's."""
-        self._records: deque[_Record] = deque(maxlen=_REMEMBERED)
+        self._records: deque[Record] = deque(maxlen=_REMEMBERED)
         self._first_step = 0
         self._followed: Schedule | None = None
         self._compared: tuple[Sequence[float], Sequence[float]] | None = None  # the script's rates and the run's
@@ -88,21 +70,11 @@ class Schedules:
         self._is_by_hand = False
         self._uses_runs_step = False
         self._has_warned = False
-        self._has_counted = False  # whether a scheduler has counted the last step
-        self._use_schedulers(list_schedulers())
-
-    def _use_schedulers(self, schedulers: Sequence[Any]) -> None:
-        self._schedulers = Schedulers(schedulers)
-        none = [0] * len(self._schedulers)
-        self._last = _Record(0, self.loaded_steps, read_rates(self._optimizers), self._schedulers.read(), none)
-        self._positions = self._schedulers.get_positions()
-        self._last_calls: Sequence[int | None] = [None] * len(none)  # between the last two steps
-        self._calls_per_step = list(none)
-        self._skipped = 0  # steps for which no scheduler has been called yet
+        self.own = OwnSchedule(optimizers, list_schedulers(), self.loaded_steps)
 
     def describe(self) -> Schedule:
         """Return the schedule before the script's last step."""
-        last = self._last
+        last = self.own.last
         return Schedule(
             step=last.step,
             made=last.made,
@@ -111,7 +83,7 @@ class Schedules:
             rates=last.rates,
             numbers=dict(last.numbers),
             processes=self._processes,
-            calls=tuple(self._calls_per_step),
+            calls=tuple(self.own.calls_per_step),
         )
 
     def begin_step(self, step: int, made: int, common: Schedule | None) -> Sequence[float] | None:
@@ -124,22 +96,21 @@ class Schedules:
         """
         if not made:
             self._first_step = step
-            if not self._schedulers and (found := self._list_schedulers()):  # created within the `with`
-                self._use_schedulers(found)
+            if not self.own.has_schedulers and (found := self._list_schedulers()):  # created within the `with`
+                self.own = OwnSchedule(self._optimizers, found, self.loaded_steps)
             if common is not None and common.is_by_hand and self._has_loaded and not self.loaded_steps:
                 self._guess_loaded_steps(common)
-        calls = self._observe_script(step, made, common)
-        if made:
-            self._skipped += max(0, step - self._last.step - 1)
-        if any(self._calls_per_step):
-            self._schedulers.call([self._skipped * each for each in self._calls_per_step])
-            self._skipped = 0
-        self._last = self._record(step, self.loaded_steps + made, calls)
-        self._records.append(self._last)
+        is_set = self.own.observe(step, self.loaded_steps + made, is_first=not made)
+        if is_set and self.script_reads_steps:
+            self._uses_runs_step = True
+            is_set = not made and self._begins_elsewhere(step, common)
+        self._is_by_hand |= is_set or (common is not None and common.is_by_hand)
+        self.own.make_up_skipped_steps()
+        self._records.append(self.own.last)
         if common is not None and (common != self._followed or self._is_undecided):
             self._follow(common)
+            self._records[-1] = self.own.last
             self._warn_of_new_epochs(common)
-        self._positions = self._schedulers.get_positions()
         return self._choose_rates()
 
     def _guess_loaded_steps(self, common: Schedule) -> None:
@@ -147,32 +118,11 @@ class Schedules:
         if are_equal(read_rates(self._optimizers), common.rates, _FIRST_TOLERANCE):
             self.loaded_steps = common.made + self._first_step - common.step
 
-    def _record(self, step: int, made: int, calls: Sequence[int]) -> _Record:
-        return _Record(step, made, read_rates(self._optimizers), self._schedulers.read(), calls)
-
-    def _observe_script(self, step: int, made: int, common: Schedule | None) -> list[int]:
-        """Note what the script has done to its rates since the last step, and return all its calls of schedulers."""
-        new = [now - then for now, then in zip(self._schedulers.get_positions(), self._positions, strict=True)]
-        now = self._record(step, made, ())
-        counters = ((each, self._last.numbers.get(name, each)) for name, each in now.numbers.items())
-        self._has_counted = any(isinstance(each, int) and each > then for each, then in counters)
-        is_set = (now.rates != self._last.rates and not self._has_counted) or min(new, default=0) < 0
-        if is_set and self.script_reads_steps:
-            self._uses_runs_step = True
-            is_set = False
-            if common is not None and not made and common.step == step - 1 > _FEW_STEPS:
-                # A latecomer that really computes its rate from the run's step begins near the run's rate.
-                is_set = not are_equal(now.rates, common.rates, _FIRST_TOLERANCE)
-        self._is_by_hand |= is_set or (common is not None and common.is_by_hand)
-        if not made:
-            return list(self._last.calls)
-        for number, (count, before) in enumerate(zip(new, self._last_calls, strict=True)):
-            if count == before:  # a scheduler that is called in each epoch has no calls for a skipped step
-                self._calls_per_step[number] = min(max(0, count), MOST_CALLS)
-        if not any(new) and new == self._last_calls:
-            self._skipped = 0
-        self._last_calls = new
-        return [before + max(0, count) for before, count in zip(self._last.calls, new, strict=True)]
+    def _begins_elsewhere(self, step: int, common: Schedule | None) -> bool:
+        """Return whether a latecomer's first rate is far from the run's, so that it is not computed from its step."""
+        if common is None or not common.step == step - 1 > _FEW_STEPS:
+            return False
+        return not are_equal(self.own.last.rates, common.rates, _FIRST_TOLERANCE)
 
     def _follow(self, common: Schedule) -> None:
         """Compare the run's schedule with the script's at that step."""
@@ -183,83 +133,53 @@ class Schedules:
             self._records.popleft()
         then = self._records[0]
         is_same_step = then.step == common.step
-        is_elsewhere = any(then.numbers.get(name, each) != each for name, each in common.numbers.items())
+        is_elsewhere = _differ(then.numbers, common.numbers)
+        if not common.step:  # the source has described its start, and a script may call its scheduler before a step
+            is_elsewhere &= _differ(self.own.first_numbers, common.numbers)
         is_elsewhere |= any(common.calls) and not is_same_step
         # A replacement has the number of the source that it replaces.
-        is_source = self._worker in common.sources and not (is_first and self._last.step)
+        is_source = self._worker in common.sources and not (is_first and self.own.last.step)
         self._compared = None
         if self._is_by_hand and common.step and then.made < _NEAR * common.made:
             self._compared = ((), common.rates)
-        elif is_elsewhere and self._schedulers and not is_source and not self._is_by_hand:
-            if common.processes == self._processes or not any(common.calls):
-                self._take_over(common, then)
-            else:
-                self._catch_up(common, then)
+        elif is_elsewhere and self.own.has_schedulers and not is_source and not self._is_by_hand:
+            self._move_schedulers(common, then)
         elif common.step and (is_same_step or not self._uses_runs_step):  # before step 0, the script had set no rate
             self._compared = (then.rates, common.rates)
 
-    def _catch_up(self, common: Schedule, then: _Record) -> None:
-        """Reach the place of schedulers that may be called more or less often in each step than the script's."""
-        if self._last.made - self.loaded_steps < _OBSERVED:
+    def _move_schedulers(self, common: Schedule, then: Record) -> None:
+        """Reach the run's place. In a worker of another size, Accelerate calls a scheduler more or less often."""
+        may_differ = common.processes != self._processes and any(common.calls)
+        if may_differ and self.own.last.made - self.loaded_steps < _OBSERVED:
             self._compared = ((), common.rates)
             self._is_undecided = True
-        elif list(common.calls) == self._calls_per_step:
-            self._take_over(common, then)
+        elif may_differ and list(common.calls) != self.own.calls_per_step:
+            self.own.catch_up(common)
         else:
-            now = self._last
-            counts = []
-            for number, position in enumerate(self._schedulers.get_positions()):
-                theirs = common.calls[number] if number < len(common.calls) else 0
-                reached = find_position(common.numbers, number) / theirs + now.step - common.step if theirs else 0
-                counts.append(round(reached * self._calls_per_step[number]) - position)
-            self._schedulers.call(counts)
-            self._last = self._records[-1] = self._record(now.step, now.made, now.calls)
-
-    def _take_over(self, common: Schedule, then: _Record) -> None:
-        """Continue from the run's schedulers and rates, and repeat the calls since their step."""
-        now = self._last
-        self.has_taken_over = True
-        self._schedulers.write(common.numbers)
-        self._write_rates(common.rates)
-        counts = []
-        for number, (before, after) in enumerate(zip(then.calls, now.calls, strict=True)):
-            per_step = common.calls[number] if number < len(common.calls) else 0
-            counts.append(per_step * (now.step - common.step) if per_step else after - before)
-            self._calls_per_step[number] = int(per_step) or self._calls_per_step[number]
-        self._schedulers.call(counts)
-        self._skipped = 0
-        self._last = self._records[-1] = self._record(now.step, now.made, now.calls)
+            self.has_taken_over = True
+            self.own.take_over(common, then)
 
     def _warn_of_new_epochs(self, common: Schedule) -> None:
         """Say that a latecomer has become the source of a schedule of epochs."""
         is_source = self._worker in common.sources and common.step > self._first_step + _OBSERVED
-        if is_source and self._first_step and self._schedulers and not (self._has_counted or self._is_by_hand):
+        counts_epochs = self.own.has_schedulers and not (self.own.has_counted or self._is_by_hand)
+        if is_source and self._first_step and counts_epochs:
             self._warn(
                 f"the run's scheduler now counts the epochs of this worker, which began at step {self._first_step}, so"
                 " it may be up to one epoch late; one that is called in each step would continue exactly"
             )
 
-    def _write_rates(self, rates: Sequence[float]) -> None:
-        groups = [group for each in self._optimizers for group in each.param_groups]
-        if len(groups) != len(rates):
-            return
-        for group, rate in zip(groups, rates, strict=True):
-            if isinstance(group.get("lr"), Tensor):
-                group["lr"].fill_(rate)
-            elif group.get("lr") is not None:
-                group["lr"] = rate
-
     def _choose_rates(self) -> Sequence[float] | None:
         if self._compared is None or self._followed is None:
             return None
-        own = self._last.rates
+        own = self.own.last.rates
         rates = follow_rates(own, *self._compared)
-        if self._is_by_hand and self._followed.made < _NEAR * (self._last.step - _FEW_STEPS) - self.round_steps:
+        if self._is_by_hand and self._followed.made < _NEAR * (self.own.last.step - _FEW_STEPS) - self.round_steps:
             self._warn(
                 "the script sets its learning rate by its own counter, but no worker's has kept up with the run, so the"
                 f" rate stays at the last one that any script has reached; {_REMEDY}"
             )
-        elif not self._has_warned and not are_near(own, rates) and self._last.made - self.loaded_steps > 2:
+        elif not self._has_warned and not are_near(own, rates) and self.own.last.made - self.loaded_steps > 2:
             self._has_warned = True
             its, common = describe_difference(own, rates)
             self._warn(
@@ -267,16 +187,3 @@ class Schedules:
                 f" if that follows the script's own counter, {_REMEDY}"
             )
         return None if rates == own else rates
-
-    def hold(self) -> None:
-        """Undo the script's calls of its schedulers since the run's last step, which would take them past their end."""
-        if self._schedulers:
-            self._schedulers.write(self._last.numbers)
-            self._write_rates(self._last.rates)
-
-    def are_exhausted(self) -> bool:
-        """Return whether a schedule has passed its end, after which the rate would be negative, or its call fail."""
-        if not self._schedulers:
-            return False
-        rates = (float(group.get("lr") or 0) for each in self._optimizers for group in each.param_groups)
-        return self._schedulers.have_ended() or min(rates) < 0

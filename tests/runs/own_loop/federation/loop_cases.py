@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+from functools import partial
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import quorate
 from tests import emulated_gpu
 from tests.integrations.launch import run_cases
+from tests.runs.own_loop import habits
 from tests.runs.own_loop.federation.machines import (
     Federation,
     compute_loss,
@@ -175,6 +177,22 @@ def case_a_worker_may_be_two_processes_under_ddp(folder):
         workers = [net.join(train_part, 0, rank=rank, size=2) for rank in range(2)]
         workers.append(net.join(train_part, 1, rank=0, size=1))
         require_same([each.result() for each in workers], train_by_hand(2, 10, 4, create=create_plain))
+
+
+def case_the_habits_of_scripts_end_as_in_plain_pytorch(folder):
+    def run_habit(number, habit, **settings):
+        own = {"period": 20, "overlap": 0, "codec": "identity", "workers": 2, "steps": habits.STEPS}
+        host = habits.Host(partial(quorate.distributed, program="local_sgd", **own, **settings))
+        return habit(host), host.metric, host.rates
+
+    for habit in habits.ALL:
+        plain, expected = habits.run_plainly(habit)
+        with Federation(folder / habit.__name__) as net:
+            for worker in [net.join(run_habit, number, habit=habit) for number in range(2)]:
+                saved, metric, rates = worker.result()
+                torch.testing.assert_close(saved, expected, rtol=0, atol=1e-12)
+                assert metric == pytest.approx(plain.metric, abs=1e-12)
+                assert list(rates.values()) == list(plain.rates.values())[: max(len(rates), habits.STEPS - 2)]
 
 
 if __name__ == "__main__":

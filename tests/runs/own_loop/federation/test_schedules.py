@@ -17,7 +17,7 @@ from tests.runs.own_loop import habits
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:another process has begun with the same batch",
-    "ignore:the script (validates|saves) this worker's own",
+    "ignore:the script .* this worker's own",
     "ignore:this worker trains at the run's learning rate",
     "ignore:the run's scheduler now counts the epochs",
 )
@@ -50,7 +50,9 @@ def test_equal_workers_save_and_report_what_plain_pytorch_does(world, habit):
         assert host.metric == pytest.approx(plain.metric, abs=1e-12)
 
 
-@pytest.mark.parametrize("habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.BY_HAND, habits.use_another_library])
+@pytest.mark.parametrize(
+    "habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.BY_HAND, *habits.FOREIGN, *habits.OTHERS]
+)
 def test_slow_and_late_workers_have_the_runs_rates_and_save_its_last_model(world, habit):
     for number, (at, seconds) in enumerate([(0, 0.25), (0, 0.1), (2.5, 0.1)]):
         world.start(run_habit, number, at=at, habit=habit, seconds=seconds)
@@ -62,7 +64,7 @@ def test_slow_and_late_workers_have_the_runs_rates_and_save_its_last_model(world
     assert len(results[0][0].rates) < len(results[1][0].rates) / 2
 
 
-@pytest.mark.parametrize("habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, habits.use_another_library])
+@pytest.mark.parametrize("habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.FOREIGN])
 def test_a_schedule_outlives_all_workers_that_began_it(world, habit):
     world.at(2.45, world.start(run_habit, 0, habit=habit).kill)
     world.at(4.45, world.start(run_habit, 0, at=3.0, habit=habit).kill)
@@ -70,6 +72,14 @@ def test_a_schedule_outlives_all_workers_that_began_it(world, habit):
     ((host, _),) = world.run()
     assert min(host.rates)[0] > 30
     require_rates(host, habit, lag=0 if habit in habits.EACH_STEP else 10)
+
+
+@pytest.mark.parametrize("habit", habits.FOREIGN)
+def test_a_latecomer_reaches_the_very_step_of_another_librarys_scheduler(world, habit):
+    for number in range(2):
+        world.start(run_habit, number, at=1.5 * number, habit=habit, period=4, overlap=3)
+    _, (host, _) = world.run()
+    require_rates(host, habit, first=40)
 
 
 @pytest.mark.parametrize("habit", habits.BY_HAND)
