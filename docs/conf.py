@@ -19,7 +19,7 @@ NAVIGATION = {
     ],
     "Concepts": ["concepts", "trust", "glossary"],
     "Guides: data and models": ["notebooks", "tables", "models", "clicks", "language-models", "language-serving"],
-    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "tools"],
+    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "fleets", "tools"],
     "Guides: methods": ["recipes", "choosing", "comparing"],
     "Guides: slow or small machines": ["machines", "compression", "parallel", "placement"],
     "Guides: federations": ["federated", "own-training", "vertical", "sites", "studies", "formulas", "survival"],

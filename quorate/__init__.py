@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
+    from quorate.runs.own_loop._log import log as log
     from quorate.runs.own_loop._start import finish as finish
     from quorate.runs.own_loop._start import start as start
     from quorate.runs.own_loop.distributed import distributed as distributed
@@ -60,6 +61,7 @@ _PUBLIC = {
     "finish": "runs.own_loop._start",
     "group": "engines.processes.process_group",
     "load": "api",
+    "log": "runs.own_loop._log",
     "own_training": "tasks.own_training",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1

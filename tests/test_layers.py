@@ -26,6 +26,7 @@ MAY_LOOP = (
     "runs/federation/relayed/relayed_server.py",
     "runs/federation/server.py",
     "runs/own_loop/_federation/connections.py",
+    "runs/own_loop/_federation/enrolment.py",
     "runs/own_loop/_federation/link.py",
     "runs/own_loop/_federation/rounds.py",
     "runs/own_loop/_federation/server.py",

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from quorate.cli import _loops
 from quorate.cli.declarations import Command
 from quorate.cli.devices import TrainingDevice, TrainingThreads
 from quorate.cli.federation_attendance import approve, attend, log, report
@@ -119,6 +121,10 @@ def serve(
     allow_host: AllowHost = None,
     track: Track = None,
     details: _Details = False,
+    steps: Annotated[
+        int | None,
+        typer.Option(min=1, help="Without a recipe: continue the run in --out up to this step.", show_default=False),
+    ] = None,
 ) -> None:
     """Run a federation's server, which trains with its clients according to the recipe and relays their messages.
 
@@ -133,6 +139,8 @@ def serve(
     from quorate.runs.federation.operators import Ports
 
     hosts = check_allowed_hosts(allow_host, page, metrics)
+    if recipe is not None and steps is not None:
+        raise RecipeError("--steps is for workers that run their own loops", "set the length in the recipe")
     if recipe is not None and recipe.is_dir():
         from quorate.sites.queue.serve import serve as serve_queue
 
@@ -151,16 +159,17 @@ def serve(
         except KeyboardInterrupt:
             _log("run the same command again to continue the queue")
             raise
+    if recipe is None:
+        if seed is not None:
+            raise RecipeError("--seed needs a recipe", "set it in the workers' scripts")
+        where = out or run_folder.unused_folder_path("loops")
+        _serve_loops(identity, where, address, control, as_json, steps, page, metrics, hosts)
+        return
     if page is not None or metrics is not None:
         raise RecipeError(
-            "--page and --metrics are for a queue, but this is a single training run",
+            "--page and --metrics are for a queue or for own loops, but this is the run of a single recipe",
             "give a queue folder instead of a recipe",
         )
-    if recipe is None:
-        if seed is not None or track:
-            raise RecipeError("--seed and --track need a recipe", "set both in the workers' scripts")
-        _serve_loops(identity, out or run_folder.unused_folder_path("loops"), address, control, as_json)
-        return
     chosen = runs.load_recipe(recipe, seed, None)
     own, where = ServerIdentity.load(identity), out or run_folder.unused_folder_path(chosen.name)
     with stoppable(), workloads.progress(chosen, is_interactive(), _log) as progress:
@@ -168,15 +177,26 @@ def serve(
         print_result(result, run_folder.read(where), as_json, details=details)
 
 
-def _serve_loops(identity: Path, where: Path, address: str | None, control: str | None, as_json: bool) -> None:
+def _serve_loops(
+    identity: Path,
+    where: Path,
+    address: str | None,
+    control: str | None,
+    as_json: bool,
+    steps: int | None = None,
+    page: str | None = None,
+    metrics: str | None = None,
+    hosts: Sequence[str] = (),
+) -> None:
     """Serve workers that run their own loops, and print the result."""
     require_installed()
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation.operators import Ports
     from quorate.runs.own_loop._federation import server
 
+    show = partial(_loops.show_run, where, page, metrics, hosts, _log)
     with stoppable():
-        result = server.serve(ServerIdentity.load(identity), where, Ports(address, control), _log)
+        result = server.serve(ServerIdentity.load(identity), where, Ports(address, control), _log, steps, show)
         if as_json:
             print(to_json(result))
         else:
@@ -307,6 +327,9 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
         return
     control_plane.stop(identity, address)
     write_output("the server is stopping; `quorate resume RUN` on its machine continues the run")
+
+
+app.command(rich_help_panel=_TRAIN)(_loops.rewind)
 
 
 def _load_operator(run: Path | None, control: str | None, operator: Path | None) -> tuple[Any, str | None]:

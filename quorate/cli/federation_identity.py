@@ -144,11 +144,25 @@ def invite(
         ),
     ] = None,
     days: Days = 730.0,
+    members: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=4096,
+            help="Create one secret that up to this many scripts share at a time; each gets an identity of its own.",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Invite a client by creating its bundle: one file with everything that the client needs to connect."""
     require_installed()
     from quorate.network.identity import provisioning
 
+    if members is not None:
+        if renew or request is not None:
+            raise RecipeError("a shared secret is neither renewed nor requested", "create one with another name")
+        _create_secret(folder, name, out, members, days)
+        return
     asked = None if request is None else _confirm_request(request, name)
     invitation = provisioning.invite(folder, name, out, renew=renew, days=days, request=asked)
     if asked is None:
@@ -167,6 +181,16 @@ def invite(
         write_output(f"on the client: quorate federation join {bundle} RECIPE --data FOLDER")
         write_output(f"or, for many training runs: quorate federation attend {bundle} --data FOLDER --rules FILE")
         write_output(f'or, in your own script: quorate.distributed(model, optimizer, "auto", federation="{bundle}")')
+
+
+def _create_secret(folder: Path, name: str, out: Path | None, members: int, days: float) -> None:
+    from quorate.network.identity._shared_secrets import create_secret
+
+    path = create_secret(folder, name, out, members, days)
+    write_output(f"secret `{name}` lets up to {members} workers at a time join, for {days:g} days: {path}")
+    write_output("Anyone with this file can be all of these workers: treat it like a password.")
+    write_output(f'in your script: quorate.distributed(model, optimizer, "auto", federation="{path.name}")')
+    write_output(f"to withdraw it: quorate federation revoke {quote_path(folder)} {name}")
 
 
 def _confirm_request(path: Path, name: str) -> bytes:
@@ -195,24 +219,37 @@ def _confirm_request(path: Path, name: str) -> bytes:
 def show(bundle: Annotated[Path, typer.Argument(help="A client's bundle.", show_default=False)]) -> None:
     """Show a bundle's client, server, expiry date and fingerprint."""
     require_installed()
-    from quorate.network.identity import x509
+    from quorate.network.identity import bundles, x509
     from quorate.network.identity.credentials import ClientIdentity
 
-    client = ClientIdentity.load(bundle)
-    write_output(f"client `{client.name}`, number {client.number}, of federation `{client.federation}`")
+    is_shared = bundles.read(bundle).quorate == "secret"
+    client = ClientIdentity.load(bundle, "secret" if is_shared else "client")
+    what = f"shared secret `{client.name}`" if is_shared else f"client `{client.name}`, number {client.number},"
+    write_output(f"{what} of federation `{client.federation}`")
     write_output(f"server: {', '.join(client.addresses)}")
     write_output(f"valid until {x509.expires(client.cert):%Y-%m-%d}")
     write_output(_format_fingerprint(x509.fingerprint(client.cert)))
 
 
 def revoke(folder: Folder, name: Named) -> None:
-    """Revoke a client permanently. A running server disconnects it immediately."""
+    """Revoke a client permanently. A running server disconnects it immediately.
+
+    Given the name of a shared secret, this lets no further worker join with it.
+    """
     require_installed()
-    from quorate.network.identity import provisioning
+    from quorate.network.identity import client_registry, provisioning
+    from quorate.network.identity._shared_secrets import withdraw_secret
     from quorate.network.identity.client_registry import FILE
 
-    number = provisioning.revoke(folder, name)
-    write_output(f"client `{name}` ({number}) is revoked; its name and number can't be assigned again")
+    if withdraw_secret(folder, name):
+        write_output(
+            f"secret `{name}` is withdrawn; the workers that have joined with it go on, unless you revoke them"
+        )
+    else:
+        number = provisioning.revoke(folder, name)
+        write_output(f"client `{name}` ({number}) is revoked; its name and number can't be assigned again")
+        if (secret := client_registry.read(folder).clients[number].secret) is not None:
+            write_output(f"its machine can join under a new name until you also revoke the secret `{secret}`")
     write_output(f"the server uses its own copy of {folder / FILE}: if it runs elsewhere, copy this file there")
 
 
@@ -263,6 +300,9 @@ def list_clients(
     out_console.print(
         table if registry.clients else f"no clients yet: quorate federation invite {quote_path(folder)} NAME"
     )
+    for secret in registry.secrets:
+        validity = "withdrawn" if secret.state == "revoked" else f"valid until {secret.expires:%Y-%m-%d}"
+        write_output(f"shared secret `{secret.name}`, for {secret.members} workers at a time: {validity}")
     if runs is not None:
         write_output(
             f"\nruns in {runs} with this federation:" if took_part else f"\nno run in {runs} belongs to this federation"

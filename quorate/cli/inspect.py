@@ -102,8 +102,14 @@ def report(
 
     Runs whose recipes differ only in their seeds are drawn as one line, with their range.
     """
+    from quorate.cli import _loops
     from quorate.runs.report.page import write_report
 
+    if any(map(_loops.is_run_of_loops, runs)):
+        where = out or runs[0] / "report.html"
+        require_replaceable(where)
+        out_console.print(f"report: {_loops.write_report(runs, where, figure is not None)}", markup=False)
+        return
     if details:
         for run in runs:
             _print_details(run)

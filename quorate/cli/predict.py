@@ -197,15 +197,25 @@ def export(
             " model card. For pretrained: merge adapters into the base model.",
         ),
     ] = False,
+    step: Annotated[
+        int | None,
+        typer.Option(min=0, help="For a federation of own loops: the step of an earlier model.", show_default=False),
+    ] = None,
 ) -> None:
     """Export a run's model to a file: its named tensors, or a program that runs without Quorate.
 
     `pretrained` is a folder for `from_pretrained` of `transformers`, or of `peft` if only adapters were trained.
     """
+    from quorate.cli import _loops
     from quorate.runs._model import exports, loading
 
     name = "model" if client is None else f"model-{client}"
     where = out or run / f"{name}{exports.SUFFIXES[form]}"
-    for note in exports.export_model(loading.load_for_inputs(run, data, client), form, where, standalone):
-        err_console.print(escape_controls(note), markup=False)
+    if _loops.is_run_of_loops(run):
+        _loops.export_model(run, where, step, form != Form.SAFETENSORS or standalone or client is not None)
+    elif step is not None:
+        raise RunError(f"`{run}` is the run of a recipe, which keeps no earlier models", "leave out --step")
+    else:
+        for note in exports.export_model(loading.load_for_inputs(run, data, client), form, where, standalone):
+            err_console.print(escape_controls(note), markup=False)
     out_console.print(f"{form.value}: {where}", markup=False)

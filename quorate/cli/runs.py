@@ -287,8 +287,8 @@ def _resume(
     if facts["recipe"] is None and "ports" in facts:
         from quorate.cli.federation import _serve_loops
 
-        if workers or track or device or threads:
-            raise RecipeError("this run's workers have their own scripts", "leave out all options but --json")
+        if workers or device or threads:
+            raise RecipeError("this run's workers have their own scripts", "leave out all but --json and --track")
         _serve_loops(Path(facts["identity"]), run, as_json=as_json, **facts["ports"])
         return
     engine = engines.create_engine(facts["engine"])

@@ -26,6 +26,7 @@ from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.own_loop.loop_checkpoints import KEY
 from quorate.engines.own_loop.replicated_model import ReplicatedModel
+from quorate.runs.own_loop._log import log_numbers
 from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 require("Lightning strategies", "lightning")
@@ -259,8 +260,10 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         """Call the strategy's `on_validation_start` before the user's hooks run."""
         trainer.strategy.on_validation_start()
 
-    def on_train_batch_end(self, trainer: Trainer, *_: Any) -> None:
-        """Stop with a federation's run, which may end before the trainer has made all its steps."""
+    def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, *_: Any) -> None:
+        """Report to a federation, and stop with its run, which may end before the trainer has made all its steps."""
+        if trainer.strategy._is_federated:
+            log_numbers(_read_metrics(trainer, pl_module, outputs))
         if trainer.strategy.loop is not None and trainer.strategy.loop.is_over:
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
             trainer.should_stop = True  # which makes it validate, and so save, once more
@@ -272,6 +275,15 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         elif trainer.strategy.loop is not None:
             trainer.strategy.loop._synchronize(is_last=True)
             _average_copies(trainer.strategy.loop, trainer)
+
+
+def _read_metrics(trainer: Trainer, module: Any, outputs: Any) -> dict[str, Any]:
+    """Return what the module has logged, and the loss of its last batch."""
+    metrics = dict(trainer.callback_metrics)
+    loss = outputs.get("loss") if isinstance(outputs, dict) else None
+    if loss is not None:  # Lightning has divided it for the accumulation
+        metrics["loss"] = loss * (trainer.accumulate_grad_batches if module.automatic_optimization else 1)
+    return metrics
 
 
 def _average_copies(loop: Loop, trainer: Trainer) -> None:

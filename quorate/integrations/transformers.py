@@ -20,6 +20,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.engines.own_loop._hooks import replace_attributes
 from quorate.engines.own_loop._loop import Loop
+from quorate.runs.own_loop._log import log_numbers
 from quorate.runs.own_loop.distributed import _read_settings, distributed
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
@@ -28,6 +29,7 @@ for _package, _version in OLDEST_FOR_TRAINER.items():
 from transformers import Trainer, TrainerCallback  # noqa: E402
 
 _Trainer = TypeVar("_Trainer", bound=Trainer)
+_OF_SPEED = ("_runtime", "_per_second", "epoch")
 _UNSUPPORTED_OPTIMIZERS = {
     "lomo": "updates the parameters during the backward pass",
     "layerwise": "updates the parameters during the backward pass",
@@ -143,6 +145,7 @@ def _attach(trainer: Trainer) -> QuorateCallback:
     trainer.callback_handler.callbacks.insert(0, callback)  # the others see the average in `on_train_end`
     for name, context in contexts.items():
         setattr(trainer, name, _run_within(context, getattr(trainer, name)))
+    trainer.training_step = partial(callback._run_training_step, trainer.training_step)
     trainer.accelerator.prepare_model = partial(_prepare_model, trainer, trainer.accelerator.prepare_model)
     return callback
 
@@ -211,6 +214,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._stack = trainer, ExitStack()
         self._is_federated = False
         self._steps: int | None = None
+        self._loss: Any = None  # of the batches of the present step
         self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training on several processes, and None at other times."""
 
@@ -224,6 +228,21 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self.loop = loop
         if self._is_federated:
             loop.adapt_to_framework()
+
+    def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loss = step(*args, **kwargs)
+        if self._is_federated:
+            self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
+        return loss
+
+    def on_pre_optimizer_step(self, *args: Any, **kwargs: Any) -> None:
+        """Report the step's loss to a federation."""
+        log_numbers({"loss": self._loss})
+        self._loss = None
+
+    def on_evaluate(self, *args: Any, metrics: Any = None, **kwargs: Any) -> None:
+        """Report the metrics of an evaluation to a federation."""
+        log_numbers({name: each for name, each in (metrics or {}).items() if not name.endswith(_OF_SPEED)})
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""

@@ -15,6 +15,7 @@ from quorate.network.frames import HEADER_BYTES, MAX_CHUNK
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.proxy import proxy_options
 
+_JITTER = random.SystemRandom()  # the global generator belongs to the user's script
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
 FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 23))
 """gRPC options that fix the receive window of a stream at 8 MiB, twice Linux's default TCP send buffer.
@@ -112,7 +113,7 @@ def is_task_cancelled() -> bool:
 
 async def back_off(attempt: int, first: float, longest: float) -> None:
     """Wait before reconnecting: `first` seconds at attempt 0, doubling up to `longest`, less a jitter of up to half."""
-    await asyncio.sleep(min(longest, first * 2 ** min(attempt, 30)) * random.uniform(0.5, 1))
+    await asyncio.sleep(min(longest, first * 2 ** min(attempt, 30)) * _JITTER.uniform(0.5, 1))
 
 
 def is_certificate_mismatch(details: str) -> bool:

@@ -39,7 +39,7 @@ from quorate.programs._rounds.method import (
     make_pace,
 )
 from quorate.programs._rounds.over_node import NodeLink, NodeServer
-from quorate.programs._rounds.record import Record, Summary
+from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.training.lr_schedules import LearningRate
@@ -283,8 +283,12 @@ class _Committer:
     def note_waiting(self, text: str) -> None:
         pass
 
-    def note_violation(self, worker: int, problem: str) -> None:
-        raise RunError(f"rank {worker} has sent {problem}", "a lower learning rate")
+    def note_problem(self, worker: int, kind: ProblemKind, text: str) -> None:
+        if kind == "fault":  # a simulated machine has none, so the training has diverged
+            raise RunError(f"rank {worker} {text.partition(';')[0]}", "a lower learning rate")
+
+    def note_recovery(self, worker: int) -> None:
+        pass
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         for step in range(self._committed + 1, record.step + 1):

@@ -136,7 +136,13 @@ def _train_rank(run: OpenRun, store: Store, device: str) -> None:
     with run.open_records(record, ranks) as records:
         on_lost = print_event if recipe.plan(size).fault_tolerant else None
         node = ProcessNode(
-            recorder=records.recorder, trace=trace, store=store, device=device, timeout=timeout, on_lost=on_lost
+            recorder=records.recorder,
+            trace=trace,
+            store=store,
+            device=device,
+            timeout=timeout,
+            on_lost=on_lost,
+            survives_pauses=on_lost is None,
         )
         if node.heartbeats is not None:
             peers.lost = node.heartbeats.failed_ranks

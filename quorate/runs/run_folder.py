@@ -102,6 +102,7 @@ def create(
     Keys:
         quorate, torch, python: the versions with which the run was started.
         recipe: the recipe's name; null on the server of workers that run their own loops.
+        settings: on that server, the arguments of their `quorate.distributed`.
         recipe_folder: the folder of the files that the recipe names.
         data: the folder of data sets; null if none was given.
         engine: "simulator", "processes", "elastic", "federation" or "flower".
@@ -384,7 +385,7 @@ def read_run_recipe(folder: Path) -> Recipe:
     if facts["recipe"] is None:
         raise RunError(
             f"`{folder}` has no recipe, since its workers have trained with their own scripts",
-            "load its `parameters.safetensors` into your model; `quorate federation serve` continues the run",
+            f"`quorate export {quote_path(folder)}` writes the weights, for your own model's `load_state_dict`",
         )
     try:
         text = (folder / "recipe.toml").read_text(encoding="utf-8")

@@ -78,4 +78,6 @@ def find_properties(name: Any, folder: Path | None) -> TaskProperties:
 
 def find_run_properties(facts: Mapping[str, Any]) -> TaskProperties:
     """Return the properties of a stored run's task, given its `run.json`; this imports the task."""
+    if "task" not in facts:  # the workers have run their own scripts
+        return TaskProperties()
     return find_properties(facts["task"], Path(facts["recipe_folder"]))

@@ -84,6 +84,8 @@ INSTEAD: dict[str, str | Callable[[re.Match[str], Session], None]] = {
     r"torchrun .*--nnodes.* -m quorate measure": "tests/cli/test_measure.py::test_ranks_of_torchrun_write_one_file",
     r"quorate run .*--elastic": _ELASTIC,
     r"quorate join ": _ELASTIC,
+    r"quorate federation serve .*--out run --page": "tests/runs/own_loop/federation/fleet_cases.py"
+    "::case_replicas_share_a_secret_and_are_seen_everywhere",
     r"quorate .*--track mlflow": "tests/runs/trackers/test_mlflow.py"
     "::test_the_store_holds_the_metrics_and_settings_of_the_run_folder",
     r"quorate .*--track wandb": "tests/runs/trackers/test_wandb.py::test_a_killed_run_is_continued_under_its_id",

@@ -56,7 +56,7 @@ def test_the_back_off_doubles_up_to_its_limit(monkeypatch, jitter, expected):
         waited.append(seconds)
 
     monkeypatch.setattr(channels.asyncio, "sleep", sleep)
-    monkeypatch.setattr(channels.random, "uniform", jitter)
+    monkeypatch.setattr(channels._JITTER, "uniform", jitter)
     for attempt in (0, 1, 2, 3, 10_000):
         asyncio.run(channels.back_off(attempt, 1.0, 5.0))
     assert waited == expected

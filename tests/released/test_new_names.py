@@ -16,6 +16,7 @@ ADDED = {
     "quorate.exchange.codecs.sparse_sign.EXAMPLES",
     "quorate.Loop",
     "quorate.finish",
+    "quorate.log",
     "quorate.start",
     "quorate.programs.server_rounds",
     "quorate.programs.server_rounds.server_rounds",

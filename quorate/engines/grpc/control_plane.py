@@ -17,6 +17,7 @@ import grpc
 from pydantic import Field, TypeAdapter, ValidationError
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.network.channels import is_certificate_mismatch, open_channel
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 from quorate.network.secure_server import listening_async
@@ -36,7 +37,7 @@ class ClientStatus:
         name: the client's name.
         state: "never seen"; "away": disconnected; "waiting": idle; "asked": receiving a request, or training;
             "sending": uploading its reply; "replied"; "refused": its recipe or data don't match; "ended": it can't
-            train; "shut out": excluded from the run; "revoked".
+            train; "shut out": excluded from the run; "revoked"; "stalled": connected, but making no steps.
         seen: seconds since its last message; None if it has never connected.
         rounds: number of accepted training replies.
         bytes_up: bytes received from the client since the server was started.
@@ -46,6 +47,7 @@ class ClientStatus:
         samples: total samples in the client's accepted replies since the run began.
         bytes_from_peers: request bytes that the client has received from other clients instead of the server.
         days_left: days until the client's certificate expires; None if unknown.
+        training: the latest measurements of a script's own loop; None for a recipe, and before the client's first step.
     """
 
     number: int
@@ -60,6 +62,7 @@ class ClientStatus:
     samples: float = 0.0
     bytes_from_peers: int = 0
     days_left: float | None = None
+    training: TrainingStatus | None = None
 
 
 @dataclass(frozen=True)
@@ -74,9 +77,10 @@ class Status:
         seconds: elapsed time since the run was started, excluding downtime between a crash and the restart.
         eta: seconds left, estimated from the rounds since the last start; None if none is done yet.
         accuracy: accuracy at the last evaluation; None if there was none.
-        clients: status of every client, connected or not; empty if the server has ended.
+        clients: status of every client, connected or not; empty if the server of a recipe has ended.
         error: why the run was stopped or has failed; "" if it was not.
         excluded: once the server has ended, the numbers of the clients that were excluded for a forgery.
+        training: the latest measurements of scripts' own loops; None for a recipe.
     """
 
     run: str
@@ -89,6 +93,7 @@ class Status:
     clients: tuple[ClientStatus, ...]
     error: str = ""
     excluded: tuple[int, ...] = ()
+    training: TrainingStatus | None = None
 
     @property
     def bytes_up(self) -> int:

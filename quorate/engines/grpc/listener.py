@@ -117,6 +117,7 @@ async def listening(
     address: str,
     reply: Reply | None = None,
     streams: Mapping[str, Serve] | None = None,
+    may_grow: bool = False,
 ) -> AsyncIterator[int]:
     """Listen for clients at HOST:PORT while the context lasts, and yield the port; port 0 picks a free one.
 
@@ -125,6 +126,7 @@ async def listening(
         clients: number of clients.
         reply: handler for the questions that clients ask before they take part; None if there are none.
         streams: handlers for the streams of participants other than clients, by method name.
+        may_grow: whether any number of further clients may be invited while the server runs.
 
     Raises:
         RunError: if the server can't listen at the address.
@@ -137,15 +139,22 @@ async def listening(
         return
     handlers = {METHOD: grpc.stream_stream_rpc_method_handler(serve), **others}
     own = grpc.method_handlers_generic_handler(SERVICE, handlers)
-    async with _open_server(own, (2 + len(streams or {})) * clients + 16, identity, settings, address) as port:
+    calls = (2 + len(streams or {})) * clients + 16
+    async with _open_server(own, calls, identity, settings, address, may_grow) as port:
         yield port
 
 
 def _open_server(
-    handler: Any, calls: int, identity: ServerIdentity, settings: FederationSettings, address: str
+    handler: Any,
+    calls: int,
+    identity: ServerIdentity,
+    settings: FederationSettings,
+    address: str,
+    may_grow: bool = False,
 ) -> AbstractAsyncContextManager[int]:
     """Return a context manager that runs a gRPC server for up to `calls` concurrent calls, and yields its port."""
     handlers = handler, grpc.method_handlers_generic_handler(SERVICE, {renewal.METHOD: renewal.handler(identity)})
     options = [*channel_options(settings), *_choose_window(address, calls)]
     failure = RunError(f"can't listen at {address}", "another --address, e.g. 0.0.0.0:9443")
-    return listening_async(address, identity, handlers, options, grace=_GRACE, calls=calls, failure=failure)
+    most = max(calls, _MOST_SHARED) if may_grow else calls
+    return listening_async(address, identity, handlers, options, grace=_GRACE, calls=most, failure=failure)

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from quorate.core.log import print_event
 from quorate.engines.own_loop._hooks import LoadHook, replace_module_method
 
 _SAVES, _VALIDATES = "saves", "validates"
@@ -118,6 +119,11 @@ class OwnModelUses:
         if uses:
             self._report(uses)
 
+    def report_interruption(self) -> None:
+        """Say what a script has that catches Ctrl-C, and then saves."""
+        if self._has_own_model():
+            print_event("interrupted: the model is this worker's own, and differs from the workers' common one")
+
     @property
     def saves_checkpoints(self) -> bool:
         """Whether this process has saved its own model with its optimizer, now or before."""
@@ -130,7 +136,7 @@ class OwnModelUses:
             all_save: Whether `saves_checkpoints` holds on all processes.
             steps: The length of the loop.
         """
-        uses = self._old | (self._own - {_SAVES} if all_save else self._own)
+        uses = self._old | self._own
         if uses or self._evaluating:
             self._warn(
                 f"the script's last {'save' if _SAVES in uses else 'validation'} came before the last average, so it"

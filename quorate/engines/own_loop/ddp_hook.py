@@ -182,6 +182,6 @@ class DdpHook:
         """Return the hook's communication node, creating it on the default distributed store at first use."""
         if self._node is None:
             store = PrefixStore(f"quorate-hook-{next(_HOOKS)}", get_default_store())
-            self._node = ProcessNode(store=store, device=device, timeout=get_default_timeout())
+            self._node = ProcessNode(store=store, device=device, timeout=get_default_timeout(), survives_pauses=True)
             atexit.register(self.close)
         return self._node

@@ -89,7 +89,7 @@ def _use_existing_group(device: torch.device, timeout: float) -> Iterator[Proces
     needs_memory = one_machine.in_use() is None
     if needs_memory:
         one_machine.begin(dist.get_rank(), dist.get_world_size(), store, timeout)
-    node = ProcessNode(store=store, device=device, timeout=timeout)
+    node = ProcessNode(store=store, device=device, timeout=timeout, survives_pauses=True)
     assert node.heartbeats is not None
     try:
         with _report_errors(node):

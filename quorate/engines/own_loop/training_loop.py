@@ -599,6 +599,8 @@ class DistributedLoop(Loop):
                     for loop in self._loops:
                         loop.stop()
                     self._uses.finish(all_save, self._loops[0].steps)
+                elif kind is KeyboardInterrupt:
+                    self._uses.report_interruption()
             finally:
                 self._has_ended = True
 

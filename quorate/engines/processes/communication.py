@@ -294,7 +294,8 @@ class Communication:
         def receive() -> tuple[int, Message]:
             """Poll the mailbox until the message arrives; raise on a deadlock, a departed peer or a timeout."""
             standstill: StandstillCheck | None = None
-            step, since = progress[0], start
+            step = progress[0]
+            since = worker.now()  # not `start`, since the script may have validated meanwhile
             while True:
                 try:
                     with worker.waiting(what):

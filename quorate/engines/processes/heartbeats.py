@@ -71,6 +71,7 @@ class HeartbeatMonitor:
         state: returns the rank's own (step, calls, doing).
         on_lost: callback that receives a log line for each rank that fails while the run continues; it is called on one
             rank of each machine. None if such a failure ends the run.
+        patience: seconds for which a silent rank may only be pausing, and so does not count as failed.
     """
 
     def __init__(
@@ -81,9 +82,11 @@ class HeartbeatMonitor:
         host: str,
         state: Callable[[], tuple[int, int, str]],
         on_lost: Callable[[str], None] | None = None,
+        patience: float = 0.0,
     ) -> None:
         """Write this rank's first heartbeat to the store, and start the thread that writes the later ones."""
         self._lost = set[int]()
+        self._patience = patience
         self._store, self._rank, self._size, self._host, self._state = store, rank, size, host, state
         self._failed: str | None = None
         self._ended = False
@@ -207,7 +210,7 @@ class HeartbeatMonitor:
             if beat != heartbeat.beat:
                 since = time.monotonic()  # not `now`: the time of a slow read is no silence of that rank
             self._last[rank] = heartbeat.beat, since
-            timed_out = now - since > heartbeat.timeout
+            timed_out = now - since > max(heartbeat.timeout, 0.0 if heartbeat.failed else self._patience)
             if rank == self._rank or not (timed_out or heartbeat.ended):
                 continue
             if heartbeat.failed:

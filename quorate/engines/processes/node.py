@@ -65,6 +65,7 @@ class ProcessNode(RealRank, Communication):
         device: device of the tensors that are sent.
         timeout: seconds to wait for a message on a point-to-point connection.
         on_lost: see `HeartbeatMonitor`.
+        survives_pauses: whether to wait `timeout` for a silent rank, unless its connection breaks.
     """
 
     pads_ragged = False
@@ -83,6 +84,7 @@ class ProcessNode(RealRank, Communication):
         device: torch.device | str = "cpu",
         timeout: float = 300.0,
         on_lost: Callable[[str], None] | None = None,
+        survives_pauses: bool = False,
     ) -> None:
         """Create this process's node in the default process group; with a store, also start its heartbeats."""
         self.rank = dist.get_rank()
@@ -105,7 +107,9 @@ class ProcessNode(RealRank, Communication):
         self._init_communication(self, range(self.size))
         self.heartbeats: HeartbeatMonitor | None = None
         if store is not None:
-            self.heartbeats = HeartbeatMonitor(store, self.rank, self.size, self.host, self._heartbeat_state, on_lost)
+            patience = timeout if survives_pauses else 0.0
+            state = self._heartbeat_state
+            self.heartbeats = HeartbeatMonitor(store, self.rank, self.size, self.host, state, on_lost, patience)
         self._cpu_backends: GroupBackends | None = None
         if not has_cpu_backend():
             self._cpu_backends = self._connect_cpu_backend()

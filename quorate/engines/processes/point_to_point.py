@@ -55,6 +55,7 @@ _CLOSE = -1  # in place of the tag, in the last header of a connection
 _CLOSED = "its connection was closed"
 _CLOSE_TIMEOUT = 10.0  # seconds for all peers together to close their connections
 _AT_ONCE = datetime.timedelta(milliseconds=1)
+_IDLE = datetime.timedelta(days=365)  # a program that waits for a message has its own timeout
 _RECENT = 3  # messages of a tag and type signature, in whose sizes receives are posted
 _AHEAD = 8  # receives that are posted for the buckets of an all-gather
 _BUCKETS = range(1 << 16, 1 << 22)  # bytes of such a message
@@ -66,7 +67,7 @@ class PeerConnections:
 
     Args:
         store: shared by all ranks.
-        timeout: seconds in which a peer must connect, and after which an idle connection is closed.
+        timeout: seconds in which a peer must connect, and take or send the payloads of a message.
     """
 
     def __init__(self, rank: int, size: int, store: Store, timeout: float) -> None:
@@ -307,7 +308,7 @@ class _Receiver:
         self._post_expected()
         while True:
             header, work = self._headers.popleft()
-            _wait(work, "it sent nothing")
+            _wait(work, "it sent nothing", _IDLE)
             tag, signature, *rows = header.numbers
             if tag == _CLOSE:
                 self._mailbox.peer_closed(self._peer)
@@ -378,14 +379,14 @@ def _payload_keys(tag: int, signature: int, payloads: Iterable[framing.Payload])
     return tuple(_PayloadKey(tag, signature, number, payload.buffer_size) for number, payload in enumerate(payloads))
 
 
-def _wait(work: Any, on_timeout: str) -> None:
-    """Wait until a receive is complete.
+def _wait(work: Any, on_timeout: str, *timeout: datetime.timedelta) -> None:
+    """Wait until a receive is complete, by default for the timeout of the connection.
 
     Raises:
         ConnectionError: if the connection breaks, or times out, which `on_timeout` describes.
     """
     try:
-        work.wait()
+        work.wait(*timeout)
     except RuntimeError as error:
         if "timed out" in str(error).lower():
             raise ConnectionError(f"{on_timeout} in time") from error

@@ -190,7 +190,9 @@ def group(device: str = "cpu", timeout: float = 300.0, *, gpu: torch.device | No
         node_store = join(rank, size, store, os.environ["MASTER_ADDR"], device, timeout, gpu)
         node = None
         try:
-            node = ProcessNode(store=node_store, device=gpu or own_device(device, rank), timeout=timeout)
+            node = ProcessNode(
+                store=node_store, device=gpu or own_device(device, rank), timeout=timeout, survives_pauses=True
+            )
             yield node
             node.close()
         except BaseException:

@@ -43,7 +43,7 @@ class _Signed(_File):
         authority: certificate of the authority that must have signed the server's, PEM.
     """
 
-    quorate: Literal["client", "operator", "answer"]
+    quorate: Literal["client", "operator", "secret", "answer"]
     federation: str
     name: str
     number: int = Field(ge=0)
@@ -53,13 +53,13 @@ class _Signed(_File):
 
 
 class Bundle(_Signed):
-    """The identity of a client or an operator, to be kept like a password.
+    """The identity of a client or an operator, or a shared secret, to be kept like a password.
 
     Args:
         key: private key, PEM.
     """
 
-    quorate: Literal["client", "operator"]
+    quorate: Literal["client", "operator", "secret"]
     key: str
 
 
@@ -82,18 +82,23 @@ class Unanswered(_File):
     key: str
 
 
-_KINDS = ("client", "operator", "request")
+_KINDS = ("client", "operator", "secret", "request")
 _CONTENT: TypeAdapter[Bundle | Unanswered] = TypeAdapter(Annotated[Bundle | Unanswered, Field(discriminator="quorate")])
 
 
-def read(path: Path) -> Bundle:
+def read(path: Path, *, may_be_mounted: bool = False) -> Bundle:
     """Read a bundle, applying the certificate from an answer file next to it, if there is one.
+
+    Args:
+        may_be_mounted: whether to accept any permissions, since a container can't change those of its secrets.
 
     Raises:
         DataError: if it is missing or damaged, can be read by others, or has no certificate yet.
     """
-    bundle, answer = _read_bundle_file(path), answer_path(path)
-    if answer.exists() and bundle.quorate != "operator":
+    content = read_public(path) if may_be_mounted else read_private(path)
+    bundle = _parse_file(_CONTENT.validate_json, content, path, "bundle")
+    answer = answer_path(path)
+    if answer.exists() and bundle.quorate in ("client", "request"):
         return _apply_answer(path, bundle, answer)
     if isinstance(bundle, Unanswered):
         raise DataError(
@@ -141,7 +146,7 @@ def request(path: Path, name: str) -> tuple[Path, str]:
         raise DataError(f"`{sent}` already exists", "remove it, or name another file with --out")
     if path.exists():
         bundle = _read_bundle_file(path)
-        if bundle.quorate == "operator" or bundle.name.casefold() != name.casefold():
+        if bundle.quorate in ("operator", "secret") or bundle.name.casefold() != name.casefold():
             raise DataError(f"`{path}` is the bundle of `{bundle.name}`", "name another file with --out")
         asked = x509.request(bundle.key.encode())
     else:
@@ -180,6 +185,11 @@ def read_private(path: Path) -> bytes:
 def _read_bundle_file(path: Path) -> Bundle | Unanswered:
     """Read and validate a bundle file, without applying an answer."""
     return _parse_file(_CONTENT.validate_json, read_private(path), path, "bundle")
+
+
+def _parse_bundle(content: bytes, place: Path) -> Bundle:
+    """Validate the text of a complete bundle that comes from no file; `place` is for errors."""
+    return _parse_file(Bundle.model_validate_json, content, place, "bundle")
 
 
 def _apply_answer(path: Path, bundle: Bundle | Unanswered, answer_path: Path) -> Bundle:

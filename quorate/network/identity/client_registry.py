@@ -49,6 +49,7 @@ class RegisteredClient(_Entry):
             expires, since the answer may have been lost.
         state: "invited" or "revoked"; a revoked client can't be invited again.
         predecessors: how many clients had its number before.
+        secret: the name of the shared secret with which it has enrolled, if it has.
     """
 
     name: str
@@ -57,6 +58,7 @@ class RegisteredClient(_Entry):
     state: Literal["invited", "revoked"] = "invited"
     predecessors: int = Field(default=0, ge=0)
     former: str | None = Field(default=None, pattern="^[0-9a-f]{64}$")
+    secret: str | None = None
 
     @property
     def fingerprints(self) -> tuple[str, ...]:
@@ -65,8 +67,21 @@ class RegisteredClient(_Entry):
 
     @model_serializer(mode="wrap")
     def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Leave out `predecessors` and `former` if there are none, so that earlier versions can read the file."""
-        return {key: value for key, value in serialize(self).items() if key not in ("predecessors", "former") or value}
+        """Leave out the later keys if they are empty, so that earlier versions can read the file."""
+        later = ("predecessors", "former", "secret")
+        return {key: value for key, value in serialize(self).items() if key not in later or value}
+
+
+class _SharedSecret(RegisteredClient):
+    """The entry of a secret that enrols clients; "revoked" means that it is withdrawn.
+
+    Args:
+        members: the most clients that it has at a time.
+        issued: the number of names that it has given.
+    """
+
+    members: int = Field(ge=1)
+    issued: int = Field(default=0, ge=0)
 
 
 class Registry(_Entry):
@@ -79,6 +94,7 @@ class Registry(_Entry):
         control_port: the server's port for operators.
         clients: the registered clients, indexed by client number.
         operators: the registered operators, who may query the status of a run and stop it.
+        secrets: the shared secrets.
     """
 
     federation: str
@@ -87,6 +103,12 @@ class Registry(_Entry):
     control_port: int = Field(ge=1, le=65535)
     clients: tuple[RegisteredClient, ...] = ()
     operators: tuple[RegisteredClient, ...] = ()
+    secrets: tuple[_SharedSecret, ...] = ()
+
+    @model_serializer(mode="wrap")
+    def _without_default(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        """Leave out `secrets` if there are none, so that earlier versions can read the file."""
+        return {key: value for key, value in serialize(self).items() if key != "secrets" or value}
 
     @model_validator(mode="after")
     def _names_are_unique(self) -> Registry:

@@ -22,7 +22,7 @@ from quorate.network.identity import bundles, client_registry, x509
 from quorate.network.identity.client_registry import RegisteredClient, Registry
 from quorate.network.identity.x509 import KeyPair, expires, now, require_matching
 
-_WITH_ARTICLE = {"client": "a client", "operator": "an operator"}
+_WITH_ARTICLE = {"client": "a client", "operator": "an operator", "secret": "many scripts with `federation=`"}
 
 
 class AccessDenied(QuorateError):
@@ -218,14 +218,22 @@ class ClientIdentity:
         Raises:
             DataError: if the file is missing, damaged, of the other kind, expired, or can be read by others.
         """
-        version, bundle = bundles.version(path), bundles.read(path)
+        version = bundles.version(path)
+        identity = cls._from_bundle(bundles.read(path), path, kind)
+        identity._version = version
+        return identity
+
+    @classmethod
+    def _from_bundle(cls, bundle: bundles.Bundle, path: Path, kind: str) -> ClientIdentity:
+        """Validate a bundle that has been read from a path; see `load`."""
         if bundle.quorate != kind:
             raise DataError(f"`{path}` is the bundle of {_WITH_ARTICLE[bundle.quorate]}, not of {_WITH_ARTICLE[kind]}")
         pair = KeyPair(bundle.key.encode(), bundle.certificate.encode())
         require_matching(pair, bundle.authority.encode(), (path, path, path))
         expiry = expires(pair.certificate)
         if expiry <= now():
-            how = "quorate federation renew FOLDER" if kind == "operator" else manual_renewal_hint(path, bundle.name)
+            hints = {"operator": "quorate federation renew FOLDER", "secret": "ask the operator for a new secret"}
+            how = hints.get(kind) or manual_renewal_hint(path, bundle.name)
             raise DataError(f"the certificate in `{path}` expired on {expiry:%Y-%m-%d}", how)
         identity = cls(
             pair.key,
@@ -237,12 +245,11 @@ class ClientIdentity:
             client_registry.require_name(bundle.federation, "a federation"),
             path if kind == "client" else None,
         )
-        identity._version = version
         for address in identity.addresses:
             parse_address(address)
         return identity
 
-    def to_json(self, kind: Literal["client", "operator"] = "client") -> bytes:
+    def to_json(self, kind: Literal["client", "operator", "secret"] = "client") -> bytes:
         """Serialize the identity as a JSON bundle, including the private key, in the format that `load` reads."""
         return bundles.to_json(bundles.Bundle(quorate=kind, key=self.key.decode(), **self._public_fields()))
 

@@ -119,6 +119,8 @@ def invite(
             number, client = registry.client(name)
             _require_not_revoked(client)
             name, predecessors = client.name, client.predecessors
+        elif any(each.name.casefold() == name.casefold() for each in registry.secrets):
+            raise RecipeError(f"`{name}` is the name of a shared secret", "another name")
         elif name.casefold() in numbers:
             _require_not_revoked(registry.clients[number])
             raise RecipeError(
@@ -196,7 +198,7 @@ def renew_client(folder: Path, presented: bytes, request: bytes) -> bytes:
             raise DataError(f"the federation's authority expires on {end:%Y-%m-%d}, too")
         certificate = x509.issue_for(signer, request, client.name, x509.validity(presented))
         renewed = _make_registry_entry(client.name, certificate, client.predecessors)
-        renewed = renewed.model_copy(update={"former": x509.fingerprint(presented)})
+        renewed = renewed.model_copy(update={"former": x509.fingerprint(presented), "secret": client.secret})
         clients = (*registry.clients[:number], renewed, *registry.clients[number + 1 :])
         pair = KeyPair(b"", certificate)
         identity = _build_identity(folder, "ca", registry, renewed, number, pair, registry.addresses)

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from torch import Tensor
 
 from quorate.core._flat_views import write_slice
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.programs._local_steps.merges import make_merge
@@ -23,6 +23,7 @@ from quorate.programs._rounds.messages import (
     Farewell,
     InvalidMessage,
     Packet,
+    Report,
     Result,
     State,
     Update,
@@ -31,9 +32,12 @@ from quorate.programs._rounds.messages import (
     Welcome,
     compute_checksum,
     compute_crc,
+    get_progress,
 )
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.replica import OwnModel, make_replica
+
+_MOST_RELOADS = 3  # without two good cycles in between
 
 
 class Link(Protocol):
@@ -60,12 +64,17 @@ class OtherRun(RunError):
 
 
 class _InTransit(NamedTuple):
-    """This worker's change of a fragment, until a result has taken it."""
+    """This worker's change of a fragment, until a result has taken it.
+
+    Args:
+        is_void: Whether the worker has reloaded the model since, which therefore no longer holds the change.
+    """
 
     update: Update
     change: Change
     extras: Mapping[str, Tensor]
     time: float
+    is_void: bool = False
 
 
 class ServerAverager:
@@ -75,6 +84,7 @@ class ServerAverager:
         worker: This worker's number.
         common: The flat parts of its initial model, in host memory; they become its copy of the common model.
         describe: Returns the fields of an update that tell how this worker trains.
+        take_report: Returns the report for an update, if one is due; it is told whether the loop has ended.
     """
 
     welcome: Welcome
@@ -91,6 +101,7 @@ class ServerAverager:
         model: OwnModel,
         common: dict[str, Tensor],
         describe: Callable[[], Mapping[str, Any]],
+        take_report: Callable[[bool], Report | None] = lambda has_ended: None,
     ) -> None:
         method.load_kernels()
         self._method = method
@@ -99,12 +110,21 @@ class ServerAverager:
         self._model = model
         self.common = common
         self._describe = describe
+        self._take_report = take_report
         self._replica = make_replica(method, model, common[PARAMETERS])
         self.training = 0
         """The random number of the training; 0 before the first welcome."""
         self.called = Call(step=0)
         self.changed: list[slice] = []
         """The slices of this worker's parameters that were written; whoever needs them empties the list."""
+        self.reloads = 0
+        """How often this worker has given up its own model, to which its optimizer's state belongs."""
+        self.is_replaced = False
+        """Whether the server has replaced the model, and the step; whoever counts the steps resets this."""
+        self._faults = 0
+        self._recent_faults = 0
+        self._good_changes = 0  # that rounds have taken since the last fault
+        self._sequence = 0
         self._arrivals: deque[Arrival] = deque()
         self._in_transit: dict[int, _InTransit] = {}
         self._last_update: Update | None = None
@@ -137,7 +157,7 @@ class ServerAverager:
             await self.receive(fragment, step, step)
         self._has_open_rounds = False
         unsent: list[int] = []  # fragments whose previous change was still waiting at the server
-        while not self.is_over:
+        while not self.is_over and not self.is_replaced:
             if not self._has_open_rounds:
                 unsent = list(range(self.state.pace.fragments))
             free = self._list_free(unsent)
@@ -193,27 +213,41 @@ class ServerAverager:
         return [each for each in fragments if each not in self._in_transit and not self._wants_model]
 
     def _send_update(self, free: list[int], step: int, has_ended: bool = False, has_more: bool = False) -> None:
+        try:
+            changes = self._encode(free, has_ended)
+        except Diverged:
+            if not self._method.reloads:
+                raise
+            self._recover(self._faults + 1, "this worker's weights are not finite")
+            changes = self._encode(free, has_ended)
         own = {**self._describe(), **self._measured}
         self._measured.clear()
+        self._sequence += 1
         update = Update(
-            sequence=1 if self._last_update is None else self._last_update.sequence + 1,
+            sequence=self._sequence,
             version=self.state.version,
             pace=self.state.pace.number,
             step=step,
             fragments=tuple(free),
             has_ended=has_ended,
             has_more=has_more,
+            faults=self._faults,
             **own,
         )
-        context = self._method.make_context(update.version, self._worker)
-        for fragment in free:
-            buckets = self._coding.get_buckets(fragment, is_up=True, is_final=has_ended)
-            change = self._replica.encode(fragment, buckets, context)
+        for fragment, change in changes.items():
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
             self._in_transit[fragment] = _InTransit(update, change, extras, self._link.now())
         self._last_update = update
         self._has_open_rounds = True
-        self._transmit(update)
+        self._transmit(update, self._take_report(has_ended))
+
+    def _encode(self, fragments: Iterable[int], is_final: bool) -> dict[int, Change]:
+        context = self._method.make_context(self.state.version, self._worker)
+        changes = {}
+        for fragment in fragments:
+            buckets = self._coding.get_buckets(fragment, is_up=True, is_final=is_final)
+            changes[fragment] = self._replica.encode(fragment, buckets, context)
+        return changes
 
     def _read_extras(self) -> dict[str, Tensor]:
         extras = self._model.read_extras()
@@ -228,22 +262,25 @@ class ServerAverager:
             del extras[STATISTICS]
         return extras
 
-    def _transmit(self, update: Update) -> None:
+    def _transmit(self, update: Update, report: Report | None = None) -> None:
         """Send an update with those of its fragments that are still in transit."""
         own = {fragment: each for fragment, each in self._in_transit.items() if each.update is update}
         tensors: dict[str, Message] = {}
         for fragment, each in own.items():
             tensors |= each.change.name_messages(fragment) | as_messages(each.extras)
-        self._link.send(Packet(update.model_copy(update={"fragments": tuple(own)}), tensors))
+        self._link.send(Packet(update.model_copy(update={"fragments": tuple(own), "report": report}), tensors))
 
     def _send_again(self) -> None:
         """Repeat the updates that may not have arrived; the server ignores those that it knows."""
+        now = self._link.now()  # an outage is no delay of the link
+        self._in_transit = {fragment: each._replace(time=now) for fragment, each in self._in_transit.items()}
         updates = {each.update.sequence: each.update for each in self._in_transit.values()}
         for sequence in sorted(updates):
             self._transmit(updates[sequence])
         last = self._last_update
         if last is not None and last.pace == self.state.pace.number:  # it says how far this worker is
-            self._last_update = last.model_copy(update={"sequence": last.sequence + 1})
+            self._sequence += 1
+            self._last_update = last.model_copy(update={"sequence": self._sequence})
             self._transmit(self._last_update)
 
     # Receiving.
@@ -259,7 +296,7 @@ class ServerAverager:
             own = Upload(schedule=self._describe().get("schedule"))
             if self.training:
                 state = self.state
-                own = Upload(training=self.training, version=state.version, step=state.step, schedule=state.schedule)
+                own = Upload(training=self.training, schedule=state.schedule, **get_progress(state)._asdict())
             self._link.send(Packet(own, as_messages({name: each.clone() for name, each in self.common.items()})))
         elif isinstance(header, Welcome):
             self._handle_welcome(header, tensors)
@@ -280,6 +317,8 @@ class ServerAverager:
         answers = self._coding.read_changes(tensors, result.fragments, context, is_up=False, is_final=result.is_final)
         last = self._coding.count - 1
         with_extras = self._in_transit.get(last) if last in result.used else None
+        if with_extras is not None and with_extras.is_void:
+            with_extras = None
         for fragment in sorted({*answers, *result.used}):
             own = self._in_transit.pop(fragment, None) if fragment in result.used else None
             self._merge(fragment, answers.get(fragment), own)
@@ -291,6 +330,9 @@ class ServerAverager:
         self._adopt(result)
 
     def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:
+        if own is not None and own.is_void:
+            own = None
+        self._good_changes += own is not None
         is_late = own is not None and self._is_late(own)
         self._replica.merge(fragment, answer, None if own is None else own.change, is_late)
         self.changed += [each.place for each in self._coding.get_buckets(fragment, is_up=True)]
@@ -305,7 +347,7 @@ class ServerAverager:
             return
         copies = {name: each.to("cpu", copy=True) for name, each in extras.items()}
         self.common |= copies
-        if any(STATISTICS in each.extras for each in self._in_transit.values()):
+        if any(STATISTICS in each.extras and not each.is_void for each in self._in_transit.values()):
             copies.pop(STATISTICS, None)  # their later merge would take the server's values for progress
         elif own is not None and self._is_late(own) and STATISTICS in copies and STATISTICS in own.extras:
             merge = make_merge(self._method.merge, self._method.keep, {0: own.extras[STATISTICS]})
@@ -320,6 +362,8 @@ class ServerAverager:
             self.welcome = welcome
             self.state = welcome
             self._coding = Coding(self._method, welcome.pace)
+        elif welcome.replaces:
+            self._give_up_rounds(welcome)
         elif self.state.version > 0:
             self._require_same_training(welcome)
         if model is not None:
@@ -327,15 +371,30 @@ class ServerAverager:
             self._load_extras(model)
             self.changed.append(slice(0, len(self._replica.common)))
             self._wants_model = False
-        if not self.training or (model is not None and not self._describe()["made"]):
+        if self.is_replaced and welcome.replaces:
+            self._reload()
+        elif not self.training or (model is not None and not self._describe()["made"]):
             self._load_common()  # there is no progress to keep
         self.training = welcome.training
-        for fragment, own in list(self._in_transit.items()):
-            if self._was_taken(fragment, own.update, welcome):
-                self._merge(fragment, None, self._in_transit.pop(fragment))
+        taken = [each for each, own in self._in_transit.items() if self._was_taken(each, own.update, welcome)]
+        for fragment in taken:
+            self._merge(fragment, None, self._in_transit.pop(fragment))
+        if taken and welcome.taken is None:
+            text = f"a new server can't tell whether its model has this worker's last changes of {len(taken)} fragments"
+            self._link.log(Problem(f"{text}; they may be lost, since sending them again could apply them twice"))
         self._adopt(welcome)
         if not welcome.is_last:
             self._send_again()
+
+    def _give_up_rounds(self, welcome: Welcome) -> None:
+        """Forget the rounds of a model that the server replaces."""
+        text = f"the server replaces this worker's model of step {self.state.step} by its own of step {welcome.step}"
+        self._link.log(Problem(text))
+        self.is_replaced = True
+        self.called = Call(step=0)
+        self._in_transit.clear()
+        self._last_update = None
+        self._has_open_rounds = False
 
     def _was_taken(self, fragment: int, update: Update, welcome: Welcome) -> bool:
         """Return whether a change is in the server's model, though this worker has seen no result that says so."""
@@ -356,6 +415,8 @@ class ServerAverager:
         """Take the server's state, and check that the copy of its model is right."""
         if not state.pace.has_same_rounds(self.state.pace):
             for fragment, own in self._in_transit.items():  # the server drops these changes
+                if own.is_void:
+                    continue
                 self._replica.take_back(fragment, own.change, self._is_late(own))
                 self.changed += [each.place for each in own.change.buckets]
             self._in_transit.clear()
@@ -373,6 +434,30 @@ class ServerAverager:
         if state.is_last:
             self._load_common()
             self._link.send(Packet(Farewell()))
+        elif state.faults > self._faults:
+            self._recover(state.faults, "the server has left out an update of this worker, whose numbers are wrong")
+
+    def _recover(self, faults: int, why: str) -> None:
+        """Continue from the common model after a fault, or raise if that has not helped before."""
+        if self._good_changes >= 2 * self.state.pace.fragments + 1:
+            self._recent_faults = 0
+        self._recent_faults += 1
+        self._good_changes = 0
+        self._faults = faults
+        if self._recent_faults > _MOST_RELOADS:
+            raise RunError(
+                f"step {self.state.step}: {why}, although it has reloaded the run's model {_MOST_RELOADS} times",
+                f"replace this machine; if all workers fail alike, {NOT_FINITE}, or give `outlier_ratio=None`",
+            )
+        self._link.log(Problem(f"step {self.state.step}: {why}; it reloads the run's model, and resets its optimizer"))
+        self._reload()
+
+    def _reload(self) -> None:
+        """Give up all steps that no round has taken."""
+        self._in_transit = {fragment: each._replace(is_void=True) for fragment, each in self._in_transit.items()}
+        self._replica.forget_changes()
+        self._load_common()
+        self.reloads += 1
 
     def _load_common(self) -> None:
         """Replace this worker's model by the common one."""

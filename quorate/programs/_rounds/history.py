@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import Hello, Packet, Result, State
 
 
@@ -22,9 +23,9 @@ class Entry(NamedTuple):
     previous: State
     used: Mapping[tuple[int, int], tuple[int, ...]]
 
-    def address(self, worker: int, process: int, same_batch: bool) -> Packet:
+    def address(self, worker: int, member: Member) -> Packet:
         """Return the packet for one worker."""
-        own = {"used": self.used.get((worker, process), ()), "same_batch": same_batch}
+        own = {"used": self.used.get((worker, member.hello.process), ()), **member.describe_own_state()}
         return Packet(self.result.model_copy(update=own), self.packet.tensors)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from quorate.programs._rounds.messages import Hello
+from quorate.programs._rounds.messages import Hello, Update
 from quorate.programs._rounds.rule import Contribution
 
 
@@ -21,6 +21,12 @@ class Member:
         is_welcome: Whether it has got the run's model on its present connection.
         is_behind: Whether it gets no results, since it has not confirmed old ones.
         has_ended: Whether its loop has ended, so that it only answers a change of the pace.
+        was_welcome: Whether it has got this server's model on any connection, so that it has no newer one.
+        is_replaced: Whether its next welcome replaces its model.
+        faults: How often it has had to reload the model.
+        heard: The time since which it owes an update.
+        reached: The step of its last update; likewise the seconds of its steps, and its last delay.
+        is_sending: Whether an update has begun to arrive.
     """
 
     hello: Hello
@@ -34,6 +40,28 @@ class Member:
     has_ended: bool = False
     same_batch: bool | None = None
     has_last_model: bool = False
+    was_welcome: bool = False
+    is_replaced: bool = False
+    faults: int = 0
+    heard: float = 0.0
+    reached: int = 0
+    step_seconds: float = 0.0
+    delay: float = 0.0
+    is_sending: bool = False
+    is_stalled: bool = False
+
+    def note_update(self, update: Update, now: float) -> None:
+        """Remember what a complete update says of the process."""
+        self.received = update.sequence
+        self.has_ended = update.has_ended
+        self.heard = now
+        self.reached = update.step
+        self.step_seconds = update.step_seconds
+        self.delay = update.delay or self.delay
+
+    def describe_own_state(self) -> dict[str, object]:
+        """Return the fields of a `State` that are for this process alone."""
+        return {"same_batch": bool(self.same_batch), "faults": self.faults}
 
     def count_new_steps(self, contribution: Contribution, period: int) -> int:
         """Return the steps that a contribution adds to those in earlier rounds, and remember them."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import BaseModel, ConfigDict, Field, TypeAdapter
 from torch import Tensor
@@ -24,6 +24,8 @@ MOST_NUMBERS, LONGEST_NAME = 256, 64
 """The limits of a script's schedulers in a message."""
 MOST_CALLS = 1024
 """The limit of a scheduler's calls in each step; Accelerate makes one for each process."""
+MOST_VALUES = 32
+"""The limit of the names that scripts log."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 """The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
 _SAMPLED = 4096  # entries of a model that its checksum covers
@@ -85,22 +87,53 @@ class Schedule(_Header):
         made: Those that the script had made, with those of a checkpoint that it has loaded.
         origin: The run's step at which `made` was 0, had the script skipped none.
         is_by_hand: Whether its rates follow its own counter, so that no other script can continue from them.
+        is_computed: Whether it seems to compute them from the run's step.
         rates: The learning rate of each parameter group of all optimizers.
         numbers: The attributes of its schedulers, by names such as "0.last_epoch".
         calls: For each scheduler, its calls in each step; 0 for one that is called less often.
         processes: Those of its worker, by which Accelerate multiplies the calls and the schedule's length.
         sources: In the run's schedule, the workers whose schedules it stands for.
+        is_outdated: Whether an operator has changed the run since, so that only the schedulers' positions count.
     """
 
     step: Count = 0
     made: Count = 0
     origin: Annotated[int, Field(gt=-1 << 53, lt=1 << 53)] = 0
     is_by_hand: bool = False
+    is_computed: bool = False
     rates: Annotated[tuple[Annotated[float, Field(ge=0)], ...], Field(max_length=1 << 14)] = ()
     numbers: Annotated[dict[Name, int | float], Field(max_length=MOST_NUMBERS)] = {}
     calls: Annotated[tuple[Annotated[float, Field(ge=0, le=MOST_CALLS)], ...], Field(max_length=MOST_NUMBERS)] = ()
     processes: Count = 1
     sources: Annotated[tuple[Count, ...], Field(max_length=1 << 14)] = ()
+    is_outdated: bool = False
+
+
+class Report(_Header):
+    """What a worker has done since its last report.
+
+    Args:
+        waited: The part of its seconds that it has spent on the exchange and on waiting.
+        values: The means of what its script has logged.
+    """
+
+    steps: Count
+    seconds: Seconds
+    waited: Seconds
+    values: Annotated[dict[Name, float], Field(max_length=MOST_VALUES)] = {}
+
+
+class Progress(NamedTuple):
+    """How far a model has come; of two models, that with the greater tuple is the newer one."""
+
+    generation: int
+    step: int
+    version: int
+
+
+def get_progress(state: Any) -> Progress:
+    """Return the progress of a header or a record."""
+    return Progress(state.generation, state.step, state.version)
 
 
 class Hello(_Header):
@@ -119,6 +152,7 @@ class Hello(_Header):
     kind: Literal["hello"] = "hello"
     process: Count
     training: Count = 0
+    generation: Count = 0
     version: Version = -1
     step: Count = 0
     checksum: Count = 0
@@ -129,7 +163,7 @@ class Hello(_Header):
 
     def advance(self, state: State) -> Hello:
         """Return the state with which to connect again after a result or a welcome has arrived."""
-        known = {name: getattr(state, name) for name in ("version", "step", "checksum", "pace")}
+        known = {name: getattr(state, name) for name in ("generation", "version", "step", "checksum", "pace")}
         return self.model_copy(update={**known, "training": getattr(state, "training", self.training)})
 
 
@@ -153,6 +187,7 @@ class Update(_Header):
         download: The seconds for each byte of the last result; 0 if there is no new one.
         model_download: The same of the whole model, which is long enough to be believed at once.
         delay: The seconds from its last update to the result that includes it; 0 if there is no new one.
+        faults: How often it has reloaded the model after a fault.
     """
 
     kind: Literal["update"] = "update"
@@ -174,6 +209,8 @@ class Update(_Header):
     model_download: Seconds = 0.0
     delay: Seconds = 0.0
     schedule: Schedule | None = None
+    faults: Count = 0
+    report: Report | None = None
 
 
 class Upload(_Header):
@@ -181,6 +218,7 @@ class Upload(_Header):
 
     kind: Literal["upload"] = "upload"
     training: Count = 0
+    generation: Count = 0
     version: Version = -1
     step: Count = 0
     schedule: Schedule | None = None
@@ -206,6 +244,8 @@ class State(_Header):
         checksum: That of the common parameters; see `compute_checksum`.
         crc: That of the whole last model; 0 before.
         same_batch: Whether another process has begun with this worker's first batch.
+        generation: How often an operator has taken the run back to an earlier model.
+        faults: How often this worker has had to reload the model; it does so if this is more than it has.
     """
 
     version: Count
@@ -215,6 +255,8 @@ class State(_Header):
     is_last: bool = False
     crc: Count = 0
     same_batch: bool = False
+    generation: Count = 0
+    faults: Count = 0
     schedule: Schedule | None = None
 
 
@@ -225,6 +267,7 @@ class Welcome(State):
         taken: For each fragment, the sequence number of the worker's last update that a round has taken. None if its
             updates may have gone to an earlier server.
         same_generator: Whether another process has begun with the same state of a generator; likewise for the samplers.
+        replaces: Whether the worker's model is no ancestor of the server's, and is to be given up with all its steps.
     """
 
     kind: Literal["welcome"] = "welcome"
@@ -232,6 +275,7 @@ class Welcome(State):
     taken: dict[Count, Count] | None = None
     same_generator: bool = False
     same_samplers: bool = False
+    replaces: bool = False
 
 
 class Result(State):
@@ -299,7 +343,12 @@ def compute_crc(tensors: Mapping[str, Tensor]) -> int:
     return crc
 
 
-def compute_checksum(parameters: Tensor) -> int:
-    """Return the CRC-32 of evenly spaced parameters; reading all of them in each round would slow the steps."""
+def sample_parameters(parameters: Tensor) -> Tensor:
+    """Return a view of evenly spaced parameters; reading all of them in each round would slow the steps."""
     stride = len(parameters) // _SAMPLED | 1  # odd, so that it does not stay in one column of a matrix
-    return compute_crc({PARAMETERS: parameters[::stride]})
+    return parameters[::stride]
+
+
+def compute_checksum(parameters: Tensor) -> int:
+    """Return the CRC-32 of a sample of the parameters."""
+    return compute_crc({PARAMETERS: sample_parameters(parameters)})

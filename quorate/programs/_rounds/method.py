@@ -53,6 +53,8 @@ class Method:
         adaptive_rate: That of `streaming_sgd`, if the server chooses the pace.
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         may_coarsen: Whether the server may choose the codec `COARSE`.
+        outlier_ratio: See `Outliers`; None uses all finite updates.
+        reloads: Whether a worker whose numbers are not finite reloads the model, instead of raising an error.
         server: The number that stands for the server in a codec's context; the workers have the others.
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
     """
@@ -76,6 +78,8 @@ class Method:
     adaptive_rate: bool = False
     has_fixed_length: bool = False
     may_coarsen: bool = False
+    outlier_ratio: float | None = None
+    reloads: bool = False
     server: int = 0
     size: int = 0
 

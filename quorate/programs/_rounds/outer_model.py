@@ -18,6 +18,7 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs._quantizer import UniformQuantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.programs._local_steps.change_buckets import ChangeBucket
 from quorate.programs._local_steps.step_lengths import measure_agreement
@@ -27,6 +28,10 @@ from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
 
 _LARGEST = 1e15  # entry of an update; sums and squares of larger ones may overflow
+
+
+class Unusable(Exception):
+    """No round can use a change; the text follows the name of its worker."""
 
 
 class _Term(NamedTuple):
@@ -64,7 +69,9 @@ class OuterModel:
         self._last_aggregate = leaf(state, "last") if "last" in state else None
         # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
         # has left out, and leaves with the next answer.
-        self._exact = self.tensors[PARAMETERS].clone() if method.streams else None
+        self._exact: Tensor | None = None
+        if method.streams:
+            self._exact = leaf(state, "exact") if "exact" in state else self.tensors[PARAMETERS].clone()
 
     def get_state(self) -> Tree:
         """Return all that the server needs after a crash; later rounds change these tensors."""
@@ -75,22 +82,30 @@ class OuterModel:
         }
         if self._last_aggregate is not None:
             state["last"] = self._last_aggregate
+        if self._exact is not None:
+            state["exact"] = self._exact
         return state
 
-    def find_problem(self, change: Change, extras: Mapping[str, Tensor]) -> str | None:
-        """Return why a change can't be used; None if it can."""
-        tensors = [extras[STATISTICS]] if STATISTICS in extras else []
+    def get_lasting_state(self) -> Tree:
+        """Return the state that also suits a later model, which has got what the codec had left out of this one."""
+        return {name: each for name, each in self.get_state().items() if name in ("outer", "last")}
+
+    def measure(self, change: Change, extras: Mapping[str, Tensor]) -> dict[str, float]:
+        """Return the largest magnitude of a change by part, or raise `Unusable`."""
+        bounds = [0.0]
         for bucket, message, context in change.iterate():
-            if find_quantizer(self._method.uplink.codec, 1) is not None and _has_integer_codes(message):
-                tensors += message[1:]  # the scales bound the values
+            found = find_quantizer(bucket.codec, 1)
+            if found is not None and isinstance(found[0], UniformQuantizer):  # the scales bound the values
+                bounds.append(found[0].most * _find_largest(message[1]))
                 continue
             try:
-                tensors.append(bucket.decode(message, context))
+                bounds.append(_find_largest(bucket.decode(message, context)))
             except (QuorateError, LookupError, RuntimeError) as error:
-                return f"it can't be decoded: {error}"
-        if not all(abs(float(bound)) < _LARGEST for each in tensors if each.numel() for bound in each.aminmax()):
-            return "it holds NaN or huge values"
-        return None
+                raise Unusable(f"has sent a change that can't be decoded ({error})") from error
+        largest = {PARAMETERS: max(bounds)}
+        if STATISTICS in extras:
+            largest[STATISTICS] = _find_largest(extras[STATISTICS] - self.tensors[STATISTICS])
+        return largest
 
     def update(self, round: Round, coding: Coding, version: int, pace: Pace) -> Answer:
         """Apply a round to a version of the model."""
@@ -189,8 +204,11 @@ class OuterModel:
         return extras
 
 
-def _has_integer_codes(message: Message) -> bool:
-    return not message[0].is_floating_point() and len(message) > 1
+def _find_largest(tensor: Tensor) -> float:
+    bounds = [abs(float(each)) for each in tensor.aminmax()] if tensor.numel() else [0.0]
+    if not all(each < _LARGEST for each in bounds):
+        raise Unusable("has sent NaN or huge values")
+    return max(bounds)
 
 
 def _average(tensors: Sequence[Tensor], counts: Sequence[float]) -> Tensor:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from pydantic import BaseModel
 
 from quorate.core.trees import Tree
 from quorate.programs._rounds.messages import Pace
 from quorate.programs._rounds.scripts import Scripts
+
+ProblemKind = Literal["fault", "stalled", "lost"]
+"""A worker has sent wrong numbers; it makes no steps; or it has progress that the run lacks."""
 
 
 class Record(BaseModel):
@@ -18,6 +21,8 @@ class Record(BaseModel):
     Args:
         training: A random number that tells this training's models from those of others.
         version: The number of rounds done.
+        generation: How often an operator has taken the run back to an earlier model.
+        returned_to: The step of the last such model.
         workers: The numbers of those that were connected at the end of the last round.
     """
 
@@ -25,6 +30,8 @@ class Record(BaseModel):
     version: int
     step: int
     pace: Pace
+    generation: int = 0
+    returned_to: int | None = None
     is_over: bool = False
     workers: list[int] = []
     scripts: Scripts = Scripts()
@@ -54,8 +61,11 @@ class Observer(Protocol):
     def note_waiting(self, text: str) -> None:
         """Learn why the run can't go on; this is called again and again."""
 
-    def note_violation(self, worker: int, problem: str) -> None:
-        """Learn that a worker has sent an update that can't be used."""
+    def note_problem(self, worker: int, kind: ProblemKind, text: str) -> None:
+        """Learn of a worker's problem; the text follows its name."""
+
+    def note_recovery(self, worker: int) -> None:
+        """Learn that a stalled worker makes steps again."""
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Learn of a new model: after a round, or from a worker. Later rounds change the tensors and the record."""

@@ -71,6 +71,9 @@ class Replica(ABC):
     def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
         """Let a change that the server has dropped leave again with the next one."""
 
+    def forget_changes(self) -> None:  # noqa: B027 - a stream has no state besides the models
+        """Drop what is left of this worker's changes, before it continues from the common model."""
+
     def replace_common(self, values: Tensor) -> None:
         """Continue from another common model (d,), with this worker's progress since the last one."""
         for place in divide(0, len(values), -(-len(values) // _PIECE)):
@@ -158,6 +161,11 @@ class DilocoReplica(Replica):
         if any(leaves(self._codec_states.get(fragment, {}))):
             for bucket, message, context in own.iterate():
                 self._continue_from(self.common[bucket.place] - bucket.decode(message, context), fragment, is_late)
+
+    def forget_changes(self) -> None:
+        """Drop the codec's residuals, and the values that were sent."""
+        self._codec_states.clear()
+        self._merge.sent.clear()
 
     def _continue_from(self, values: Tensor, fragment: int, is_late: bool) -> None:
         """Load donated values (n,) of a fragment, merged with the worker's progress since it was sent."""

@@ -35,12 +35,14 @@ class Contribution(NamedTuple):
         process: The random number of the worker's process.
         change: None if it can't be used; the worker then loses it.
         extras: Running statistics and other buffers, which travel with the last fragment.
+        largest: The magnitude of its largest change of a parameter, and of a running statistic, by part.
     """
 
     process: int
     update: Update
     change: Change | None
     extras: Mapping[str, Tensor]
+    largest: Mapping[str, float]
 
 
 class Round(NamedTuple):

@@ -41,6 +41,13 @@ class Scripts(BaseModel):
         self.schedule = schedule.model_copy(update={"sources": schedule.sources or (worker,)})
         self.sources = dict.fromkeys(self.schedule.sources, schedule)
 
+    def outdate_schedule(self) -> None:
+        """Note that an operator has changed the run, so that new workers may have other schedulers or rates."""
+        if self.schedule is not None:
+            self.schedule = self.schedule.model_copy(update={"sources": (), "is_outdated": True})
+        if self.schedule is None or not self.schedule.is_by_hand:
+            self.sources = {}
+
     def add_schedules(self, new: Mapping[int, Schedule], present: Collection[int], step: int, liars: int) -> None:
         """Choose the run's schedule after the round at a step, given those in the workers' updates.
 
@@ -80,6 +87,7 @@ def _combine(schedules: Sequence[Schedule], liars: int) -> Schedule:
     found = {name: [each[name] for each in tables if name in each] for table in tables for name in table}
     return Schedule(
         step=choose(each.step for each in schedules),
+        is_computed=choose(each.is_computed for each in schedules) > 0,
         made=choose(each.made for each in schedules),
         processes=choose(each.processes for each in schedules),
         rates=choose_each([each.rates for each in schedules]),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from math import inf
 from statistics import median
 
 from torch import Tensor
@@ -11,9 +12,11 @@ from torch import Tensor
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
+from quorate.exchange.codecs.identity import Identity
 from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, RateControl
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
+from quorate.programs._rounds.health import Health
 from quorate.programs._rounds.history import Entry, History
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import (
@@ -34,9 +37,10 @@ from quorate.programs._rounds.messages import (
     Welcome,
     compute_checksum,
     compute_crc,
+    get_progress,
 )
 from quorate.programs._rounds.method import Method
-from quorate.programs._rounds.outer_model import OuterModel
+from quorate.programs._rounds.outer_model import OuterModel, Unusable
 from quorate.programs._rounds.record import Observer, Record, Summary
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
@@ -44,6 +48,8 @@ from quorate.training.outer_optimizers.sgd import Sgd
 
 _OLDEST_UPDATE = 16  # cycles
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
+_OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
+_WATCH_SECONDS = 1.0  # between two looks for stalled workers
 _IDLE_SECONDS = 0.05  # between two looks at a run that has not begun
 _SHORTEST_PAUSE = 1e-4  # seconds, so that a virtual clock advances
 
@@ -74,10 +80,17 @@ class Server:
         self._members: dict[int, Member] = {}
         self._present: dict[int, Member] = {}
         self._outbox: list[tuple[int, Packet]] = []
-        self._recovery: Recovery | None = Recovery(method)  # until the first round ends
+        self._recovery = Recovery(method)
+        self._awaited: list[int] = []  # workers that are not introduced, since their models may be needed
+        self._has_rounds = False
+        self._open_until = now + _OPEN_SECONDS if saved is None else -inf
+        self._health = Health(method, observer, self._members)
+        self._next_watch = now
         self._whole_model: Mapping[str, Message] | None = None
         self._crc: int | None = None
         self.has_model = False
+        self.invited = 0
+        """The number of workers that may have trained with an earlier server."""
         if saved is not None:
             self._begin(*saved)
 
@@ -87,8 +100,10 @@ class Server:
         member = self._members.get(worker)
         if member is None or member.hello.process != hello.process:
             member = Member(hello, is_fresh=hello.version < 0, made=0 if hello.version < 0 else None)
+            self._health.forget(worker)
         member.hello = hello
         member.is_welcome = False
+        member.is_sending = False
         self._members[worker] = member
         self._present[worker] = member
 
@@ -96,8 +111,7 @@ class Server:
         """Note that a worker's connection has ended."""
         self._present.pop(worker, None)
         self._outbox = [each for each in self._outbox if each[0] != worker]
-        if self._recovery is not None:
-            self._recovery.forget(worker)
+        self._recovery.forget(worker)
         if self.has_model:
             self._rule.leave(worker)
 
@@ -108,15 +122,18 @@ class Server:
 
     def announce(self, worker: int, header: Header) -> None:
         """Note the header of a packet whose tensors are still on their way."""
-        if isinstance(header, Upload) and self._recovery is not None:
+        if isinstance(header, Upload):
             self._recovery.is_expected(worker)
         elif isinstance(header, Update) and self._takes(worker, header):
+            self._present[worker].is_sending = True
+            self._expect_updates(worker, self._present[worker])
             self._rule.announce(worker, header)
 
     def receive(self, worker: int, arrival: Arrival) -> None:
         """Take a packet of a present worker, or raise `InvalidMessage`."""
         header = arrival.packet.header
         member = self._present[worker]
+        member.is_sending = False
         if isinstance(header, Upload):
             self._receive_model(worker, header, arrival.packet.tensors)
         elif not isinstance(header, Update | WantsModel | Farewell):
@@ -134,8 +151,12 @@ class Server:
         """Do all that is due, and return the packets to send."""
         if self._is_ready(now):
             for worker, member in sorted(self._present.items()):
-                if not member.is_welcome:
-                    self._introduce(worker, member)
+                if not member.is_welcome and worker not in self._awaited:
+                    self._introduce(worker, member, now)
+            if now >= self._next_watch and not self.record.is_over:
+                self._next_watch = now + _WATCH_SECONDS
+                for worker in self._health.find_stalled(self._present, self.record, now):
+                    self._rule.leave(worker)
             while not self.record.is_over and (round := self._rule.take_round(now)) is not None:
                 self._end_round(round)
             if not self.record.is_over:
@@ -156,6 +177,7 @@ class Server:
     def _begin(self, record: Record, state: Tree) -> None:
         """Continue from a model; all workers get a new welcome."""
         self.record = record
+        self._first_step = record.step
         self.model = OuterModel(self._method, state)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
         self._whole_model = None
@@ -174,26 +196,45 @@ class Server:
             member.received = None
 
     def _is_ready(self, now: float) -> bool:
-        """Return whether this server has the newest model; if not, ask for it."""
-        if self._recovery is None or (self.has_model and self.record.is_over):
+        """Return whether rounds may end; ask for a model that is newer than this server's."""
+        self._awaited = []
+        if self.has_model and self.record.is_over:
+            return True
+        ahead = [worker for worker, each in self._present.items() if self._is_ahead(each, now)]
+        if self._has_rounds and not ahead:
             return True
         hellos = {worker: each.hello for worker, each in self._present.items()}
-        if self._expects_workers(hellos, now):
+        if not self._has_rounds and self._expects_workers(hellos, now):
             return False
-        stored = None
-        if self.has_model:
-            stored = Upload(training=self.record.training, version=self.record.version, step=self.record.step)
-        sources = self._recovery.choose_sources(hellos, stored)
+        sources = self._recovery.choose_sources(hellos, ahead if self.has_model else None)
         if sources is None:
             self._observer.note_waiting("waiting for more workers with the run's model, since some may lie")
             return False
         if not sources:
             return self.has_model
         self._outbox += [(each, Packet(WantsModel())) for each in self._recovery.take_requests(sources, now)]
-        recovered = self._recovery.combine(sources, None if stored is None else (stored, self.model.tensors))
+        stored = None
+        if self.has_model:
+            own = Upload(training=self.record.training, **get_progress(self.record)._asdict())
+            stored = (own, self.model.tensors)
+        recovered = self._recovery.combine(sources, stored)
         if recovered is not None:
             self._adopt(recovered)
-        return recovered is not None
+            return self._is_ready(now)
+        # The others go on without a worker that hangs or validates. Its model counts if it is still newer then.
+        self._awaited = ahead
+        return self.has_model and any(map(self._recovery.is_silent, sources))
+
+    def _is_ahead(self, member: Member, now: float) -> bool:
+        """Return whether a worker claims to have a newer model of this run."""
+        hello = member.hello
+        if not self.has_model or member.was_welcome or hello.version < 0 or not self._may_be_this_run(hello, now):
+            return False
+        return get_progress(hello) > get_progress(self.record)
+
+    def _may_be_this_run(self, hello: Hello, now: float) -> bool:
+        """Return whether a worker is of this training, or perhaps of the one whose folder this server has lost."""
+        return hello.training == self.record.training or now < self._open_until
 
     def _expects_workers(self, hellos: Mapping[int, Hello], now: float) -> bool:
         """Return whether the run waits for its first workers, or for those that are looking for a restarted server."""
@@ -202,13 +243,15 @@ class Server:
             return is_new and any(each not in self._members for each in self.record.workers)
         if any(each.version >= 0 for each in hellos.values()):
             return is_new
+        if is_new and len(hellos) < self.invited:
+            return True
         missing = self._method.workers - len(hellos)
         if missing > 0 and hellos:
             self._observer.note_waiting(f"the run begins when {missing} more of its `workers` have joined")
         return missing > 0
 
     def _receive_model(self, worker: int, upload: Upload, tensors: Mapping[str, Message]) -> None:
-        if self._recovery is None or not self._recovery.is_expected(worker):
+        if not self._recovery.is_expected(worker):
             return
         model = read_model(tensors, self._method.templates)
         if not model[PARAMETERS].isfinite().all():
@@ -222,31 +265,54 @@ class Server:
         if self.has_model:
             self._observer.log(f"step {step}: the run continues with the model of {names}, which is newer")
             record = recovered.update_record(self.record)
-            state = {**self.model.get_state(), "model": recovered.tensors}
-            loss = f"the outer optimizer's state is that of step {self.record.step}"
+            state = {**self._give_up_model(record), "model": recovered.tensors}
         else:
             self._observer.log(f"the run begins with the model of {names}")
             pace = self._method.pace or Chooser(self._method).choose_first()
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
-            loss = f"that model has step {step}; the outer optimizer's state was lost, and is reset"
+        if step:
+            self._log_lost_state(has_outer_state="outer" in state)
         if recovered.upload.schedule is not None and len(recovered.workers) == 1:  # one of several may lie
             record.scripts.begin_schedule(recovered.workers[0], recovered.upload.schedule)
         record.step = min(step, self._method.steps or step)
-        if step and not isinstance(self._method.outer_optimizer, Sgd | None):
-            self._observer.log(Problem(loss))
-        for member in self._present.values():  # whose models this one stands for
-            member.hello = member.hello.model_copy(update={"version": min(member.hello.version, record.version)})
+        for worker in recovered.workers:  # whose models this one stands for
+            self._members[worker].was_welcome = True
+            self._recovery.forget(worker)
         record.workers = sorted({*record.workers, *self._present})
         self._begin(record, state)
-        self._recovery = Recovery(self._method)
         self._observer.note_model(record, self.model.get_state(), None)
+
+    def _give_up_model(self, newer: Record) -> Tree:
+        """Return the state that outlasts this server's model, and say which of its rounds the newer one lacks."""
+        is_same_run = (newer.training, newer.generation) == (self.record.training, self.record.generation)
+        if self.record.step > self._first_step or not is_same_run:
+            for member in self._members.values():
+                member.is_replaced |= member.was_welcome
+        if self.record.step > self._first_step:
+            text = f"the steps {self._first_step + 1} to {self.record.step} of this server were made without that model"
+            self._observer.log(Problem(f"{text}, and are dropped"))
+        return self.model.get_lasting_state() if is_same_run else {}
+
+    def _log_lost_state(self, has_outer_state: bool) -> None:
+        """Say what the previous server had besides the model."""
+        if not isinstance(self._method.downlink.codec, Identity):
+            self._observer.log("the part of the last rounds that the previous server's codec had left out is lost")
+        if isinstance(self._method.outer_optimizer, Sgd | None):
+            return
+        if has_outer_state:
+            self._observer.log(Problem(f"the outer optimizer's state is that of step {self.record.step}"))
+        else:
+            self._observer.log(Problem("the outer optimizer's state was lost, and is reset"))
 
     # Bringing workers up to date.
 
-    def _introduce(self, worker: int, member: Member) -> None:
+    def _introduce(self, worker: int, member: Member, now: float) -> None:
         """Send a worker that has connected the results that it lacks, or the whole model."""
         hello = member.hello
+        self._recovery.forget(worker)
+        if hello.version >= 0:
+            self._compare_ancestry(worker, member, now)
         if hello.version < 0:
             has_model = hello.checksum == self._checksum and hello.crc == self._compute_crc()
         elif hello.training != self.record.training:
@@ -254,22 +320,39 @@ class Server:
         else:
             entries = self._history.list_after(hello)
             for entry in entries or ():
-                self._outbox.append((worker, entry.address(worker, hello.process, bool(member.same_batch))))
+                self._outbox.append((worker, entry.address(worker, member)))
             has_model = entries is not None or (hello.version, hello.checksum) == (self.record.version, self._checksum)
-        self._welcome(worker, member, sends_model=not has_model)
+        self._welcome(worker, member, sends_model=member.is_replaced or not has_model)
+        member.heard = now
+        member.reached = 0
+        member.is_stalled = False
         # A newcomer downloads the model and makes its first steps, which the others should not wait for.
-        self._rule.join(worker, is_punctual=self._recovery is not None or hello.version >= 0)
+        self._rule.join(worker, is_punctual=not self._has_rounds or hello.version >= 0)
+
+    def _compare_ancestry(self, worker: int, member: Member, now: float) -> None:
+        """Decide whether a running worker has to give up its model, and say if it has steps that the run lacks."""
+        hello = member.hello
+        record = self.record
+        if not self._may_be_this_run(hello, now) or get_progress(hello) > get_progress(record):
+            return  # it decides itself whether it can follow
+        is_other = (hello.training, hello.generation) != (record.training, record.generation)
+        member.is_replaced |= is_other
+        has_more = hello.training != record.training or hello.step > self._first_step
+        if has_more and not member.was_welcome and hello.generation == record.generation:
+            text = f"has a model of step {hello.step}, which is dropped: the run has gone on without it"
+            self._observer.note_problem(worker, "lost", f"{text}, from step {self._first_step} to {record.step}")
 
     def _welcome(self, worker: int, member: Member, sends_model: bool) -> None:
         hello = member.hello
         scripts = self.record.scripts
         repeated = [scripts.is_repeated("generator", each, hello.process) for each in hello.generators]
         welcome = Welcome(
-            **dict(self._describe_state()) | {"same_batch": bool(member.same_batch)},
+            **dict(self._describe_state()) | member.describe_own_state(),
             training=self.record.training,
             taken=dict(member.taken) if member.is_fresh or member.received is not None else None,
             same_generator=any(repeated),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
+            replaces=member.is_replaced,
         )
         tensors: Mapping[str, Message] = {}
         if sends_model:
@@ -279,11 +362,14 @@ class Server:
         self._outbox.append((worker, Packet(welcome, tensors)))
         member.version = self.record.version
         member.is_welcome = True
+        member.was_welcome = True
+        member.is_replaced = False
         member.is_behind = False
 
     def _describe_state(self) -> State:
         record = self.record
         return State(
+            generation=record.generation,
             version=record.version,
             step=record.step,
             pace=record.pace,
@@ -304,14 +390,25 @@ class Server:
         """Return whether an update is for the present rounds; after a change of pace, its steps leave again."""
         return self._present[worker].is_welcome and not self.record.is_over and update.pace == self.record.pace.number
 
+    def _expect_updates(self, worker: int, member: Member) -> None:
+        """Let a worker that was left behind take part again."""
+        if member.is_stalled and member.is_welcome:
+            member.is_stalled = False
+            self._rule.join(worker, is_punctual=False)
+            self._observer.note_recovery(worker)
+
     def _receive_update(self, worker: int, member: Member, update: Update, arrival: Arrival) -> None:
+        self._expect_updates(worker, member)
+        if update.faults > member.faults:
+            member.faults = update.faults
+            if member.is_fresh or member.received is not None:  # otherwise the previous server has said so
+                self._observer.note_problem(worker, "fault", "had NaN or infinite weights, and has reloaded the model")
         if self._takes(worker, update):
             contributions = self._read_contributions(worker, member, update, arrival.packet.tensors)
             self._rule.add(worker, update, contributions, arrival.time, arrival.seconds)
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
-        member.received = update.sequence
-        member.has_ended = update.has_ended
+        member.note_update(update, arrival.time)
         # A worker whose loop has ended reads all results, but confirms none.
         member.version = max(member.version, self.record.version if update.has_ended else update.version)
         if member.same_batch is None and update.first_batch:
@@ -339,21 +436,27 @@ class Server:
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}
-            problem = self.model.find_problem(change, extras)
-            if problem is not None:
-                self._observer.note_violation(worker, f"an update that can't be used: {problem}")
-            contributions[fragment] = Contribution(process, update, None if problem or is_too_old else change, extras)
+            contributions[fragment] = Contribution(process, update, None, extras, {})
+            if is_too_old or update.faults < member.faults:
+                continue
+            try:
+                largest = self.model.measure(change, extras)
+            except Unusable as error:
+                self._health.count_fault(worker, str(error))
+            else:
+                contributions[fragment] = Contribution(process, update, change, extras, largest)
         return contributions
 
     def _end_round(self, round: Round) -> None:
         """Update the model, let the observer store it, and send the result."""
         record = self.record
         previous = self._describe_state()
+        round = self._health.screen(round, self.model.tensors, record.pace)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
         self._whole_model = None
         self._crc = None
-        self._recovery = None
+        self._has_rounds = True
         record.version += 1
         record.step = round.step
         record.is_over = round.is_last
@@ -394,7 +497,9 @@ class Server:
     def _measure_rate(self, measured: Mapping[int, Sequence[Tensor]], counted: Collection[Contribution]) -> None:
         """Tell the control of the learning rate of a round."""
         for fragment, each in measured.items():
-            self._control.add(fragment, each, median(own.update.rate for own in counted))
+            # The first changes of newcomers are short. Were they taken as usual, the next ones would seem to explode.
+            are_new = 2 * median(own.update.made for own in counted) < min(self.record.step, self.record.pace.cycle)
+            self._control.add(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
 
     def _adapt_rate(self) -> None:
         """Set the pace's factors of the learning rate."""
@@ -407,15 +512,18 @@ class Server:
         self._history.add(entry)
         has_new_pace = not entry.result.pace.has_same_rounds(entry.previous.pace)
         for worker, member in sorted(self._present.items()):
+            if not member.is_welcome:
+                continue
             # Results would pile up for a worker that hangs. It gets the whole model when it is heard from again.
             member.is_behind |= not self._history.reaches(member.version)
             if not member.is_behind:
-                self._outbox.append((worker, entry.address(worker, member.hello.process, bool(member.same_batch))))
+                self._outbox.append((worker, entry.address(worker, member)))
             elif self.record.is_over or (has_new_pace and member.has_ended):
                 self._welcome(worker, member, sends_model=True)
 
     def _note_missing_workers(self) -> None:
         needed = self._method.needed_updates
-        if len(self._present) < needed:
-            text = f"waiting for workers; a round needs {needed}, and has {len(self._present)}"
+        count = sum(not each.is_stalled for each in self._present.values())
+        if count < needed:
+            text = f"waiting for workers; a round needs {needed}, and has {count}"
             self._observer.note_waiting(f"step {self.record.step}: {text}")

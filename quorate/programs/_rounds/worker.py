@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._rounds.averager import Link, ServerAverager
-from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.messages import Pace, Report
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.replica import OwnModel
 
@@ -28,6 +28,7 @@ class PacedWorker:
         worker: This worker's number.
         initial: The flat parts of its model, in host memory, which are donated.
         describe: Returns the fields `samples`, `rate`, `first_batch` and `schedule` of an update, where known.
+        take_report: See `ServerAverager`.
     """
 
     _pace: Pace
@@ -41,11 +42,12 @@ class PacedWorker:
         model: OwnModel,
         initial: dict[str, Tensor],
         describe: Callable[[], Mapping[str, Any]] = dict,
+        take_report: Callable[[bool], Report | None] = lambda has_ended: None,
     ) -> None:
         self._method = method
         self._link = link
         self._describe_script = describe
-        self.averager = ServerAverager(method, link, worker, model, initial, self._describe)
+        self.averager = ServerAverager(method, link, worker, model, initial, self._describe, take_report)
         self.step = 0
         """The global step: the number of steps that the run has done, with those that this worker has skipped."""
         self._made = 0
@@ -81,12 +83,27 @@ class PacedWorker:
         averager = self.averager
         if averager.state.is_last or averager.called.is_final or self.step == self._method.steps:
             await self._end(is_done=True)
+            self._follow_replacement()
         self._step_began = self._link.now()
 
     async def finish(self) -> None:
         """Send the last steps, and wait for the last model; long before the run's end, only for the next one."""
         total = self._method.steps
-        await self._end(total is None or total - self.step <= max(self._pace.cycle, _LAST_SHARE * total))
+        while True:
+            await self._end(total is None or total - self.step <= max(self._pace.cycle, _LAST_SHARE * total))
+            if not self._follow_replacement():
+                return
+
+    def _follow_replacement(self) -> bool:
+        """Continue at the step of a model by which the server has replaced this worker's; return whether it has."""
+        if not self.averager.is_replaced:
+            return False
+        self.averager.is_replaced = False
+        self._is_done = False
+        self.step = self.averager.state.step
+        self._counted = (self._made, self.step)
+        self._begin_pace()
+        return True
 
     async def _end(self, is_done: bool) -> None:
         if not self.is_over:
@@ -133,6 +150,7 @@ class PacedWorker:
 
     def _find_next_round(self) -> int | None:
         """Catch up with the server's step and pace, and return the step of the next round that is due, if any."""
+        self._follow_replacement()
         state = self.averager.state
         self.step = max(self.step, state.step, self.averager.called.step)
         self.step = min(self.step, self._method.steps or self.step)

@@ -179,7 +179,9 @@ def _data_folder(facts: Mapping[str, Any], given: Path | None) -> Path | None:
 
 
 def _require_model(run: Path, facts: Mapping[str, Any]) -> None:
-    """Raise if a finished run has its model in another folder."""
+    """Raise if a run has no recipe from which to build its model, or has finished with that in another folder."""
+    if facts["recipe"] is None:
+        run_folder.read_run_recipe(run)
     if facts["status"] != "finished":
         return
     run_folder.recorded_result(run)

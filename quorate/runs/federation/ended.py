@@ -23,19 +23,19 @@ _STATES = {"finished": "over", "stopped": "stopped", "failed": "failed"}
 
 
 def status(where: Path) -> Status | None:
-    """Return the last status of a run, without its clients; None if its server has not ended, or was killed."""
+    """Return the last status of a run; None if its server has not ended, or was killed."""
     facts = run_folder.read(where)
     if facts["status"] not in _STATES:
         return None
+    if facts["recipe"] is None:
+        from quorate.runs.own_loop._federation.recorded import read_recorded
+
+        return read_recorded(where).describe(where, facts)
     result = facts["result"] or {}
     last = (read_lines(where / "metrics.jsonl") or [{}])[-1]
-    if facts["recipe"] is None:
-        done = last.get("round", 0)
-        total = result.get("rounds")
-    else:
-        recipe = run_folder.read_run_recipe(where)
-        done = result.get("steps", last.get("step", 0))
-        total = recipe.program.keywords.get("rounds", recipe.steps)
+    recipe = run_folder.read_run_recipe(where)
+    done = result.get("steps", last.get("step", 0))
+    total = recipe.program.keywords.get("rounds", recipe.steps)
     return Status(
         str(where.resolve()),
         _STATES[facts["status"]],

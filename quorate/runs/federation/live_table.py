@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -17,7 +17,7 @@ from quorate.core.units import size
 from quorate.runs.progress import ProgressLines, Write, write_line
 
 if TYPE_CHECKING:
-    from quorate.engines.grpc.control_plane import Status  # needs gRPC
+    from quorate.engines.grpc.control_plane import ClientStatus, Status  # needs gRPC
     from quorate.runs.recorder import Progress
 
 _ROWS = 8  # evaluations that are shown
@@ -71,12 +71,24 @@ def run_table(status: Status) -> Table:
     table.add_row("run", _sanitize_text(f"{status.run}, {_STATES.get(status.state, status.state)}"))
     if status.error:
         table.add_row("reason", _sanitize_text(status.error))
-    table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
-    if states:
+    training = status.training
+    if training is None:
+        table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
+    else:
+        table.add_row("steps", f"{training.step} of {training.steps or '?'} done, in {status.round} rounds")
+    if states and training is not None:
+        table.add_row("workers", f"{busy} training, {len(states)} in total")
+    elif states:
         table.add_row("clients", f"{busy} busy, {connected} connected, {len(states)} in total")
     if status.excluded:
         table.add_row("excluded", ", ".join(f"client {number}" for number in status.excluded))
-    table.add_row("accuracy", "-" if status.accuracy is None else f"{status.accuracy:.4f}")
+    if training is None:
+        table.add_row("accuracy", "-" if status.accuracy is None else f"{status.accuracy:.4f}")
+    else:
+        _, speed, waiting = training.format_columns()
+        values = ", ".join(f"{name} {value:.4g}" for name, value in training.values.items())
+        table.add_row("logged", _sanitize_text(values or "nothing; call `quorate.log(loss=loss)` in the loop"))
+        table.add_row("speed", f"{speed} steps a second, {waiting} of the time waiting")
     if states:
         exchanged = f", {size(status.bytes_from_peers)} between clients" if status.bytes_from_peers else ""
         table.add_row("traffic", f"{size(status.bytes_up)} up, {size(status.bytes_down)} down{exchanged}")
@@ -104,6 +116,30 @@ def clients_table(status: Status, limit: int = _CLIENTS) -> Table:
     return table
 
 
+def _sort_workers(clients: Iterable[ClientStatus]) -> list[ClientStatus]:
+    """Return the workers of own loops: stalled ones first, then those that train."""
+    return sorted(clients, key=lambda each: (each.state != "stalled", _state_sort_key(each.state), each.number))
+
+
+def _label_worker(client: ClientStatus) -> str:
+    return "training" if client.state in _BUSY else _LABELS.get(client.state, client.state)
+
+
+def _build_workers_table(status: Status) -> Table:
+    """Build a table of the workers that run their own loops."""
+    table = Table(box=None, pad_edge=False)
+    for name in ("worker", "state", "steps", "loss", "steps/s", "waiting", "up", "down"):
+        table.add_column(name, justify="left" if name in ("worker", "state") else "right", overflow="fold")
+    for client in _sort_workers(status.clients)[:_CLIENTS]:
+        training = client.training
+        measured = ("-",) * 4 if training is None else (str(training.step), *training.format_columns())
+        texts = map(_sanitize_text, (client.name, _label_worker(client)))
+        table.add_row(*texts, *measured, size(client.bytes_up), size(client.bytes_down))
+    if len(status.clients) > _CLIENTS:
+        table.add_row(f"and {len(status.clients) - _CLIENTS} more")
+    return table
+
+
 def _state_sort_key(state: str) -> int:
     """Return the position of a client state in the table: busy, idle, away, then all others."""
     return 0 if state in _BUSY else 1 if state in _IDLE else 2 if state == "away" else 3
@@ -115,7 +151,7 @@ def status_tables(status: Status) -> RenderableType:
     reasons = [_sanitize_text(f"client {client.number} `{client.name}`: {client.problem}") for client in failed]
     tables: list[RenderableType] = [run_table(status)]
     if status.clients:
-        tables += ["", clients_table(status)]
+        tables += ["", clients_table(status) if status.training is None else _build_workers_table(status)]
     return Group(*tables, *([Text(), *reasons] if reasons else []))
 
 

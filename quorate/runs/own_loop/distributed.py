@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial, wraps
 from numbers import Real
-from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 import torch
@@ -102,10 +101,11 @@ def distributed(
             of an existing process group, or else 300.
         accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
             `DistributedLoop.checkpoint`, or within `DistributedLoop.common` if not all processes call them.
-        federation: The path of an invitation from `quorate federation invite`. This script, with all processes of its
-            process group, is then one worker, which connects only to the federation's server, and may join or leave
-            at any time. The program must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then
-            compressed by default, and `timeout` also limits the wait for a server.
+        federation: The path of an invitation or a shared secret from `quorate federation invite`, or "env:NAME" for
+            an environment variable with its text. This script, with all processes of its process group, is then one
+            worker, which connects only to the federation's server, and may join or leave at any time. The program
+            must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then compressed by default, and
+            `timeout` also limits the wait for a server.
         scheduler: The loop's learning rate scheduler, or a list of them, which a worker in a federation keeps at the
             run's place. None searches for those of `torch.optim.lr_scheduler`.
         sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
@@ -143,27 +143,30 @@ def distributed(
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     objects = ScriptObjects(scheduler, sampler, scaler)
-    if federation is not None:
-        from quorate.runs.own_loop._federation.loop import FederatedLoop
+    if federation is None and not is_distributed():
+        yield None
+        return
+    with ExitStack() as stack:
+        loop: Loop
+        if federation is None:
+            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
+        else:
+            from quorate.runs.own_loop._federation.loop import FederatedLoop
 
-        with ExitStack() as stack:
             group = None
             if _count_processes() > 1:
                 synchronous = LoopSettings("synchronous_sgd", None, {})
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
-            worker = FederatedLoop(model, optimizer, chosen, Path(federation), group, timeout or _TIMEOUT, objects)
-            stack.enter_context(worker)
-            if accelerator is not None:
-                stack.enter_context(_wrap_saving(accelerator, worker))
-            yield worker
-        return
-    if not is_distributed():
-        yield None
-        return
-    with _run_in_group(model, optimizer, chosen, device, timeout) as loop, ExitStack() as stack:
+            loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects)
+            stack.enter_context(loop)
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
-        yield loop
+        try:
+            yield loop
+        except SystemExit as error:
+            if type(error) is SystemExit and not error.code:  # the script ends as planned, as if by `break`
+                stack.close()
+            raise
 
 
 def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:

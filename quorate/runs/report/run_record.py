@@ -158,6 +158,8 @@ def load(folder: Path) -> RunRecord:
             "a run folder is printed at the end of `quorate run`",
         )
     facts = _require_object(_read_json(folder / "run.json"), folder / "run.json")
+    if facts.get("engine") == "federation" and facts.get("recipe", "") is None:
+        raise QuorateError(f"`{folder}` has no recipe, so it has only a report of its own", "quorate report RUN")
     recipe, metrics, trace = (folder / name for name in ("recipe.toml", "metrics.jsonl", "trace.json"))
     points, diverged = _read_metrics(metrics) if metrics.is_file() else ((), False)
     outcome = facts.pop("result", None)

@@ -166,8 +166,12 @@ class Follower:
         is_client = "rank" in facts and facts["engine"] != "processes"
         if is_client or facts.get("rank") or facts["status"] == self._sent.status == "finished":
             return False
-        settings = parse_toml((self._folder / "recipe.toml").read_text(encoding="utf-8"))
-        parameters = flatten_settings(settings | {key: facts[key] for key in ("recipe", "engine", "workers")})
+        if facts["recipe"] is not None:
+            settings = parse_toml((self._folder / "recipe.toml").read_text(encoding="utf-8"))
+            settings |= {key: facts[key] for key in ("recipe", "workers")}
+        elif (settings := facts.get("settings")) is None:  # the first worker brings them
+            return False
+        parameters = flatten_settings(settings | {"engine": facts["engine"]})
         found = tracker.start(TrackedRun(self._folder.name, self._folder, parameters, self._group, self._sent.id))
         self._engine, self._answered = facts["engine"], time.monotonic()
         found = None if found is None else str(found)

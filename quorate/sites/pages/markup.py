@@ -86,11 +86,12 @@ def key(text: str) -> str:
     return hashlib.sha256(text.encode("utf-8", "replace")).hexdigest()[:12]
 
 
-def chart(points: Sequence[tuple[float, float]], name: str) -> Markup:
+def chart(points: Sequence[tuple[float, float]], name: str, unit: str = "round") -> Markup:
     """Render a metric over rounds as an SVG line chart.
 
     Args:
         points: (round, value) pairs.
+        unit: the word for a round.
     """
     values, last = [value for _, value in points], points[-1][0]
     low, high = min(values), max(values)
@@ -106,9 +107,10 @@ def chart(points: Sequence[tuple[float, float]], name: str) -> Markup:
 
     return render_template(
         "chart.html",
-        placed=[(_LEFT + at / last * (_WIDTH - _LEFT - 6), y_coordinate(value)) for at, value in points],
+        placed=[(_LEFT + at / (last or 1) * (_WIDTH - _LEFT - 6), y_coordinate(value)) for at, value in points],
         marks=[(y_coordinate(value), format_value(value)) for value in ({low, high} if span else {low})],
         name=name,
+        unit=unit,
         ends=[(points[place][0], format_value(values[place])) for place in (0, -1)],
         last=last,
         width=_WIDTH,

@@ -26,6 +26,33 @@ for attempt in range(2):
     torch.distributed.barrier()
 torch.distributed.destroy_process_group()
 """
+PAUSES = """
+import os, signal, subprocess, time
+import torch
+import quorate
+
+model = torch.nn.Linear(64, 64)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+with quorate.distributed(model, optimizer, "streaming_sgd", codec="int2", timeout=10):
+    for step in range(20):
+        optimizer.zero_grad()
+        model(torch.randn(4, 64)).square().mean().backward()
+        optimizer.step()
+        if step == 5:  # a validation on both ranks
+            time.sleep(12)
+        if step == 12 and os.environ["RANK"] == "1":
+            subprocess.Popen(["sh", "-c", f"sleep 7; kill -CONT {os.getpid()}"])
+            signal.raise_signal(signal.SIGSTOP)
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.integration
+def test_a_loop_survives_a_long_idle_time_and_a_pause_within_its_timeout(tmp_path):
+    (tmp_path / "train.py").write_text(PAUSES)
+    torchrun = ("torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+    status, _, err = output_of(tmp_path / "train.py", module=torchrun, OMP_NUM_THREADS=1)
+    assert status == 0, err
 
 
 @pytest.mark.processes

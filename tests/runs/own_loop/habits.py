@@ -23,6 +23,9 @@ TRAIN, HELD_OUT = _DATA[:-1], _DATA[-1]
 class Host:
     """Runs a script in plain PyTorch, or within `enclose(model, optimizers, **objects)`, and records what it does."""
 
+    reads_steps = False
+    """Whether the script reads `loop.steps`, as for its log."""
+
     def __init__(self, enclose=None, pause=lambda: None):
         self._enclose = enclose or (lambda *_, **__: nullcontext())
         self.pause = pause
@@ -40,7 +43,7 @@ class Host:
         self.final = copy.deepcopy(model.state_dict())
 
     def _note_rates(self, number, optimizer):
-        step = getattr(self.loop, "_step", self._made[number])  # a script that reads `steps` is treated differently
+        step = getattr(self.loop, "steps" if self.reads_steps else "_step", self._made[number])
         self._made[number] += 1
         if self.loop is None or not self.loop.is_over:
             self.rates[step, number] = [group["lr"] for group in optimizer.param_groups]
@@ -116,6 +119,22 @@ def decay_on_a_plateau(host):
     model, optimizer = create()
     scheduler = lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=1, threshold=0.9)
     return run_epochs(host, model, [optimizer], after_epoch=lambda _: scheduler.step(host.metric), scheduler=scheduler)
+
+
+def decay_by_hand_in_each_epoch(host):
+    model, optimizer = create()
+
+    def decay(_):
+        for group in optimizer.param_groups:
+            group["lr"] *= 0.6
+
+    return run_epochs(host, model, [optimizer], after_epoch=decay)
+
+
+def call_the_scheduler_twice_in_each_step(host):
+    model, optimizer = create()
+    scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
+    return run_epochs(host, model, [optimizer], lambda _: (scheduler.step(), scheduler.step()), scheduler=scheduler)
 
 
 def chain_two_schedulers(host):
@@ -284,9 +303,15 @@ def swap_in_other_weights_to_save(host):
     return {name: each / 2 for name, each in saved.items()}
 
 
-EACH_STEP = (chain_two_schedulers, warm_up_and_then_anneal, run_one_cycle, step_two_optimizers)
+EACH_STEP = (
+    chain_two_schedulers,
+    warm_up_and_then_anneal,
+    run_one_cycle,
+    step_two_optimizers,
+    call_the_scheduler_twice_in_each_step,
+)
 EACH_EPOCH = (decay_in_each_epoch, decay_on_a_plateau)
-BY_HAND = (count_and_set_the_rate_by_hand, tell_the_scheduler_the_epoch)
+BY_HAND = (count_and_set_the_rate_by_hand, tell_the_scheduler_the_epoch, decay_by_hand_in_each_epoch)
 FOREIGN = (use_another_library, call_the_scheduler_before_each_step)
 OTHERS = (reload_the_best_module, alternate_two_networks, anneal_in_each_rollout, swap_in_other_weights_to_save)
 ALL = (*EACH_STEP, *EACH_EPOCH, *BY_HAND, *FOREIGN, *OTHERS, skip_steps_that_overflow)

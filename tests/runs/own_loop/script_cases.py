@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import warnings
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -115,6 +115,8 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
 
     with expect_on_rank_zero():
         train(lambda model, _: habits.Host().validate(model), (4, 8))
+        train(save_both, (5, 9))
+    with expect_on_rank_zero("last save came before the last average"):
         train(save_both, (5, 10))
     with expect_on_rank_zero("the script validates this worker's own model"):
         train(lambda model, _: habits.Host().validate(model))
@@ -134,6 +136,16 @@ def case_a_script_is_told_once_that_it_uses_its_own_model(folder):
                 model.eval()
                 with loop.common():
                     habits.save(model)
+
+
+def case_an_exit_with_the_status_0_ends_the_loop_with_the_average(folder):
+    rank = join()
+    model, optimizer = habits.create()
+    with suppress(SystemExit), quorate.distributed(model, optimizer, "local_sgd", period=4):
+        habits.Host().train(model, habits.TRAIN[rank], optimizer)
+        mean = gather(model[0].weight.detach()).mean(0)
+        raise SystemExit(0)
+    torch.testing.assert_close(model[0].weight, mean)
 
 
 def case_the_loop_ends_with_the_average_that_the_script_has_seen_last(folder):

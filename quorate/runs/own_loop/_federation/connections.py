@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import grpc
@@ -22,14 +22,18 @@ from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
 from quorate.network.background import describe
 from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
+from quorate.network.identity._shared_secrets import find_secret
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Header, Hello, Packet
+from quorate.runs.own_loop._federation.enrolment import Enroller
+from quorate.runs.own_loop._federation.measures import describe_training
 from quorate.runs.own_loop._federation.setup import Setup
 from quorate.runs.own_loop._federation.wire import (
     CONFIGURATION,
     TIMEOUTS,
     Admitted,
     Alive,
+    Enrolment,
     Head,
     Joining,
     PacketReader,
@@ -41,13 +45,23 @@ from quorate.runs.own_loop._federation.wire import (
 _MOST_ENTRIES = 1 << 31  # of a model
 _MOST_EVENTS = 256  # of a connection that wait to be handled; further ones stay in the network
 _TICK = 0.5  # seconds between two checks for silent workers
-_SAME_SETUP = "use the same model and arguments on all workers; for a new run, start the server with another --out"
+_SAME_SETUP = (
+    "use the same model and arguments on all workers; for a new run, start the server with another --out, and for more"
+    " steps, with --steps"
+)
+_REPLICAS = "for replicas, create a shared secret: quorate federation invite FOLDER NAME --members 20"
+_CONTEST_SECONDS = 300.0
 _NO_RECIPES = "this server serves scripts that call `quorate.distributed`, and has no recipe"
 
 
 @dataclass
 class Peer:
-    """What the server knows of an invitation, whichever process uses it; see `ClientStatus`."""
+    """What the server knows of an invitation, whichever process uses it; see `ClientStatus`.
+
+    Args:
+        columns: The latest of its measurements; see `Measures`.
+        evicted: When one of its processes was last disconnected for another one.
+    """
 
     number: int
     name: str
@@ -59,6 +73,18 @@ class Peer:
     violations: int = 0
     problem: str = ""
     is_refused: bool = False
+    is_stalled: bool = False
+    steps: int = 0
+    columns: dict[str, float] = field(default_factory=dict)
+    evicted: float = -math.inf
+
+
+@dataclass
+class Traffic:
+    """The bytes from and to all workers."""
+
+    up: int = 0
+    down: int = 0
 
 
 @dataclass(eq=False)
@@ -73,6 +99,7 @@ class Connection:
     peer: Peer
     setup: Setup
     reader: PacketReader
+    process: int
     packets: asyncio.Queue[Packet] = field(default_factory=asyncio.Queue)
     events: int = 0
     closed: asyncio.Future[Rejected | None] = field(default_factory=asyncio.Future)
@@ -104,6 +131,8 @@ class Connections:
         self.peers: dict[int, Peer] = {}
         self.events: deque[Event] = deque()
         self.changed = asyncio.Event()
+        self.traffic = Traffic()
+        self._enroller = Enroller(identity, self._list_contacts, log)
 
     @property
     def is_empty(self) -> bool:
@@ -161,12 +190,17 @@ class Connections:
             peer = self._find_peer(number)
             seen = None if peer.last_seen is None else now - peer.last_seen
             traffic = (peer.rounds, peer.bytes_up, peer.bytes_down, peer.violations)
-            found.append(ClientStatus(number, peer.name, self._describe_state(peer), seen, *traffic, peer.problem))
+            status = ClientStatus(number, peer.name, self._describe_state(peer), seen, *traffic, peer.problem)
+            if seen is not None:
+                status = replace(status, training=describe_training(peer.columns, peer.steps))
+            found.append(status)
         return tuple(found)
 
     def _describe_state(self, peer: Peer) -> str:
         if self._is_excluded(peer):
             return "shut out"
+        if peer.connection is not None and peer.is_stalled:
+            return "stalled"
         if peer.connection is not None:
             return "asked" if peer.connection.reader.header is None else "sending"
         if peer.is_refused:
@@ -199,6 +233,8 @@ class Connections:
         try:
             number, _ = self._identity.authenticate_client(pem)
         except AccessDenied as error:
+            if find_secret(self._identity.registry, pem) is not None:
+                return await self._enrol(pem, context)
             self._log(Problem(f"a connection was rejected: {error.problem}"))
             return await _refuse_stranger(context, error.problem)
         except (QuorateError, OSError) as error:  # the file may be repaired, so the worker tries again
@@ -214,10 +250,25 @@ class Connections:
             if problem is not None:
                 self._note_refusal(peer, problem)
                 return Rejected(why=problem[:500], hint=_SAME_SETUP, is_final=True)
+            if _is_contested(peer, joining.hello):
+                return Rejected(why=f"another process is training with this invitation; {_REPLICAS}", is_final=False)
             return await self._stay_connected(peer, joining.hello, context)
         except MalformedMessage as error:
             self.count_violation(peer, error.problem)
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=self._is_excluded(peer))
+
+    async def _enrol(self, pem: bytes, context: Any) -> MessageHeader:
+        try:
+            if (await _read_first(context, protocol.Hello)).configuration != CONFIGURATION:
+                return protocol.Refusal(why=_NO_RECIPES, final=True)
+            return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
+        except MalformedMessage as error:
+            return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
+
+    def _list_contacts(self) -> dict[int, float]:
+        now = time.monotonic()
+        peers = self.peers.values()
+        return {each.number: now if each.connection else each.last_seen for each in peers if each.last_seen is not None}
 
     def _note_refusal(self, peer: Peer, why: str) -> None:
         why = "".join(sign if sign.isprintable() else " " for sign in why[:500])
@@ -248,16 +299,18 @@ class Connections:
     async def _stay_connected(self, peer: Peer, hello: Hello, context: Any) -> Rejected | None:
         assert self.setup is not None
         if peer.connection is not None:
-            peer.connection.close(
-                Rejected(why="another process has connected with the same certificate", is_final=True)
-            )
-        connection = Connection(peer, self.setup, PacketReader(self.setup.count_bytes()))
+            why = "another process has connected with the same certificate"
+            if peer.connection.process != hello.process:
+                peer.evicted = time.monotonic()
+            peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
+        connection = Connection(peer, self.setup, PacketReader(self.setup.count_bytes()), hello.process)
         peer.connection = connection
         peer.last_seen = time.monotonic()
         peer.problem = ""
         peer.is_refused = False
+        peer.is_stalled = False
         self._add_event(connection, hello)
-        writer = _Writer(context, connection)
+        writer = _Writer(context, connection, self.traffic)
         writing = asyncio.create_task(writer.run(Admitted(federation=self._identity.federation)))
         reading = asyncio.create_task(self._read_packets(context, connection))
         try:
@@ -278,6 +331,7 @@ class Connections:
         while (data := await context.read()) is not grpc.aio.EOF:
             peer.last_seen = time.monotonic()
             peer.bytes_up += len(data)
+            self.traffic.up += len(data)
             message, content = unframe(data, (Head, Piece, Alive))
             if isinstance(message, Alive):
                 continue
@@ -297,8 +351,9 @@ class Connections:
 class _Writer:
     """Writes a connection's packets, and can stop between two frames."""
 
-    def __init__(self, context: Any, connection: Connection) -> None:
+    def __init__(self, context: Any, connection: Connection, traffic: Traffic) -> None:
         self._context = context
+        self._traffic = traffic
         self._connection = connection
         self._lock = asyncio.Lock()
 
@@ -318,6 +373,14 @@ class _Writer:
         async with self._lock:
             await self._context.write(data)
         self._connection.peer.bytes_down += len(data)
+        self._traffic.down += len(data)
+
+
+def _is_contested(peer: Peer, hello: Hello) -> bool:
+    """Return whether replicas take turns in evicting each other. A first eviction may be that of a dead process."""
+    if peer.connection is None or peer.connection.process == hello.process or peer.is_stalled:
+        return False
+    return time.monotonic() < peer.evicted + _CONTEST_SECONDS
 
 
 async def _read_first(context: Any, kind: type[Any]) -> Any:

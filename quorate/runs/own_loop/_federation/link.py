@@ -3,29 +3,35 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Any
 
 import grpc
 
 from quorate.core.errors import RunError
+from quorate.core.terminal import escape_line
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
 from quorate.network._relayed_stream import open_relayed_stream
 from quorate.network.channels import _choose_window, channel_options
 from quorate.network.frames import MessageHeader, frame
+from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, State, Upload, Welcome
+from quorate.runs.own_loop._federation.invitation import Invitation
 from quorate.runs.own_loop._federation.setup import Setup
 from quorate.runs.own_loop._federation.wire import (
     CONFIGURATION,
     TIMEOUTS,
     Admitted,
+    Enrolled,
+    Enrolment,
     Head,
     Joining,
     PacketReader,
@@ -35,6 +41,7 @@ from quorate.runs.own_loop._federation.wire import (
 )
 
 _POLL = 0.05  # seconds between two checks whether the loop has ended
+_IDLE = 5.0  # seconds between two calls of `on_idle`
 _FAREWELL = 10.0  # seconds for the server to learn that this worker has the last model
 
 
@@ -44,12 +51,22 @@ class GrpcLink(ReconnectingClient[None]):
     Args:
         hello: This worker's state at its start.
         timeout: The seconds without a server after which to give up.
+        on_idle: Called now and then while the training thread waits, in that thread.
     """
 
     def __init__(
-        self, identity: ClientIdentity, setup: Setup, hello: Hello, timeout: float, log: Callable[[str], None]
+        self,
+        invitation: Invitation,
+        setup: Setup,
+        hello: Hello,
+        timeout: float,
+        log: Callable[[str], None],
+        on_idle: Callable[[], None] = lambda: None,
     ) -> None:
-        super().__init__(identity, TIMEOUTS, log)
+        super().__init__(invitation.identity, TIMEOUTS, log)
+        self._needs_identity = invitation.is_shared
+        self._on_idle = on_idle
+        self._idle_seconds = min(_IDLE, timeout / 4)
         self.log = log
         self._setup = setup
         self._hello = hello  # as of the last packet that has arrived
@@ -72,6 +89,21 @@ class GrpcLink(ReconnectingClient[None]):
         """Return the time in seconds."""
         return time.monotonic()
 
+    def wait_for_identity(self) -> ClientIdentity:
+        """Return this worker's identity, for which a shared secret needs the server."""
+        self._wait(lambda: not self._needs_identity)
+        if self._needs_identity and self._error is not None:
+            raise self._error
+        return self._identity
+
+    def _wait(self, condition: Callable[[], object]) -> None:
+        """Block until a condition holds, or the connection has ended."""
+        while True:
+            with self._changed:
+                if self._changed.wait_for(lambda: condition() or self._error, self._idle_seconds):
+                    return
+            self._on_idle()
+
     def send(self, packet: Packet) -> None:
         """Start to send a packet, on the connection whose `Welcome` the training thread has handled last."""
         self._has_last_model |= isinstance(packet.header, Farewell)
@@ -82,6 +114,8 @@ class GrpcLink(ReconnectingClient[None]):
 
     async def receive(self, timeout: float | None) -> Arrival | None:
         """Block for the next packet, or `timeout` seconds; raise the error that has ended the connection."""
+        if timeout is None:
+            self._wait(lambda: self._arrivals)
         with self._changed:
             self._changed.wait_for(lambda: self._arrivals or self._error, timeout)
             if not self._arrivals:
@@ -122,11 +156,34 @@ class GrpcLink(ReconnectingClient[None]):
             self._error = error
             self._changed.notify_all()
 
-    async def _connect(self, address: str) -> None:
+    @asynccontextmanager
+    async def _open_stream(self, address: str, request: MessageHeader) -> AsyncIterator[Any]:
         options = [*channel_options(self._settings), *_choose_window(address)]
         with open_relayed_stream(self._identity, address, options, f"/{protocol.SERVICE}/{protocol.METHOD}") as call:
             await call.write(frame(protocol.Hello(protocol=protocol.PROTOCOL, configuration=CONFIGURATION, facts={})))
-            await call.write(frame(Joining(setup=self._setup.model_dump(mode="json"), hello=self._hello)))
+            await call.write(frame(request))
+            yield call
+
+    async def _enrol(self, address: str) -> None:
+        """Exchange the shared secret for an identity, whose key never leaves this process."""
+        pair = x509.request()
+        request = Enrolment(request=pair.certificate.decode(), host=socket.gethostname()[:255])
+        async with self._open_stream(address, request) as call:
+            own, _ = await self._read(call, (Enrolled,))
+        assert isinstance(own, Enrolled)
+        secret = self._identity
+        with self._changed:
+            self._identity = ClientIdentity(
+                pair.key, own.certificate.encode(), secret.ca, own.name, own.number, secret.addresses, secret.federation
+            )
+            self._needs_identity = False
+            self._changed.notify_all()
+
+    async def _connect(self, address: str) -> None:
+        if self._needs_identity:
+            await self._enrol(address)
+        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=self._hello)
+        async with self._open_stream(address, joining) as call:
             admitted, _ = await self._read(call, (Admitted,))
             assert isinstance(admitted, Admitted)
             self._was_admitted = True
@@ -160,7 +217,8 @@ class GrpcLink(ReconnectingClient[None]):
         """Return the server's next message, or raise if it ends the stream."""
         message, content = await read_message(call, (*expected, Rejected, protocol.Refusal))
         if isinstance(message, Rejected) and message.is_final:
-            raise RunError(f"the server refuses `{self._identity.name}`: {message.why}", message.hint or None)
+            why = escape_line(message.why)
+            raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)
         if isinstance(message, protocol.Refusal) and message.final:
             raise RunError(
                 f"the server refuses `{self._identity.name}`; it runs quorate 0.5, or serves a recipe ({message.why})",
@@ -168,7 +226,7 @@ class GrpcLink(ReconnectingClient[None]):
                 " it continues a run of 0.5",
             )
         if isinstance(message, Rejected | protocol.Refusal):
-            raise ServerUnreachable(message.why)
+            raise ServerUnreachable(escape_line(message.why))
         return message, content
 
     def _was_welcomed(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 import warnings
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -12,7 +13,7 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.log import print_event
@@ -31,24 +32,36 @@ from quorate.engines.own_loop.same_batches import FirstBatch
 from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.own_loop.wrappers import unwrap_model, unwrap_optimizers
 from quorate.engines.processes.coroutines import drive
-from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Hello, State
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.runs.own_loop._federation import draws
+from quorate.runs.own_loop._federation.invitation import Invitation, read_invitation
 from quorate.runs.own_loop._federation.link import GrpcLink
 from quorate.runs.own_loop._federation.model_parts import ModelParts
+from quorate.runs.own_loop._federation.reports import Reports
 from quorate.runs.own_loop._federation.schedules import Schedules
 from quorate.runs.own_loop._federation.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
 from quorate.runs.own_loop._federation.setup import Settings
 from quorate.runs.own_loop._federation.storage import to_worker
 from quorate.runs.own_loop._federation.team import Team
+from quorate.runs.own_loop._log import RECEIVERS
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's
+
+
+def _make_hello(model: Mapping[str, Tensor], seeds: list[draws.Seed]) -> Hello:
+    return Hello(
+        process=secrets.randbits(52),
+        checksum=messages.compute_checksum(model[PARAMETERS]),
+        crc=messages.compute_crc(model),
+        generators=draws.describe_generators(),
+        samplers=draws.describe_samplers(seeds),
+    )
 
 
 class FederatedLoop(Loop):
@@ -66,7 +79,7 @@ class FederatedLoop(Loop):
         model: nn.Module,
         optimizer: Any,
         settings: Settings,
-        invitation: Path,
+        invitation: str | os.PathLike[str],
         group: DistributedLoop | None,
         timeout: float,
         objects: ScriptObjects,
@@ -87,6 +100,7 @@ class FederatedLoop(Loop):
         self._updates = 0  # of all optimizers
         self._is_over = False
         self._news = 0  # how often the first process has had a new state or model for the others
+        self._reloads = 0
         self._first_batch_checksum = 0
         self._samples = 0
         self._before_load: int | None = None
@@ -99,13 +113,8 @@ class FederatedLoop(Loop):
         self._uses = OwnModelUses(self._differs_from_server, self._warn)
         self._boosts = [Boost(each) for each in self._optimizers]
         self._writes = ShortenedWrites(lambda: self._parts.trained, lambda: self._state.pace.stretch)
-        identity = ClientIdentity.load(invitation)
-        list_schedulers = partial(objects.list_schedulers, self._optimizers)
-        self._schedules = Schedules(
-            self._optimizers, list_schedulers, to_worker(identity.number), len(self.shares), self._warn
-        )
         with ExitStack() as stack:
-            self._join(identity, timeout, stack)
+            self._join(read_invitation(invitation, print_event), timeout, stack)
             self._add_hooks(stack)
             self._cleanup = stack.pop_all()
 
@@ -151,24 +160,32 @@ class FederatedLoop(Loop):
         self._interrupts = False
         return self._has_new_seeds
 
-    def _join(self, identity: ClientIdentity, timeout: float, stack: ExitStack) -> None:
+    def _join(self, invitation: Invitation, timeout: float, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
+        identity = invitation.identity
         if len(set(self._team.gather(identity.name))) > 1:
             raise QuorateError(
                 "the processes of one process group are one worker, but have different invitations",
                 "start each worker by itself, with `python` or `torchrun --standalone`",
             )
-        repeats = None
         seeds = draws.list_seeds(self._objects.list_samplers())
         if self._team.is_first:
-            self._worker = self._connect(identity, seeds, timeout, stack)
-            self._run(self._worker.begin())
-            welcome = self._worker.averager.welcome
-            repeats = (welcome.same_generator, welcome.same_samplers)
+            model = self._parts.read()
+            link = GrpcLink(
+                invitation, self._parts.setup, _make_hello(model, seeds), timeout, print_event, self._team.keep_waiting
+            )
+            stack.callback(link.close)
+            identity = link.wait_for_identity()
+        (number,) = self._team.wait_for_numbers([identity.number])
+        list_schedulers = partial(self._objects.list_schedulers, self._optimizers)
+        self._schedules = Schedules(self._optimizers, list_schedulers, to_worker(number), len(self.shares), self._warn)
+        repeats = None
+        if self._team.is_first:
+            repeats = self._begin_rounds(link, to_worker(number), model, stack)
         self._end = ScriptEnd(self._team, self._now, stack)
-        same_generator, same_samplers = self._team.gather(repeats)[0]
         self._follow_worker()
-        rand = Rand(self._settings.seed).fold("worker", identity.number, self._step)
+        same_generator, same_samplers = self._team.gather(repeats)[0]
+        rand = Rand(self._settings.seed).fold("worker", number, self._step)
         self._has_new_seeds = bool(same_generator or same_samplers)
         if same_generator:
             draws.reseed_generators(rand)
@@ -186,22 +203,20 @@ class FederatedLoop(Loop):
                 " run, start the server with another --out, and use one `with` for all epochs"
             )
 
-    def _connect(
-        self, identity: ClientIdentity, seeds: list[draws.Seed], timeout: float, stack: ExitStack
-    ) -> PacedWorker:
-        model = self._parts.read()
-        hello = Hello(
-            process=secrets.randbits(52),
-            checksum=messages.compute_checksum(model[PARAMETERS]),
-            crc=messages.compute_crc(model),
-            generators=draws.describe_generators(),
-            samplers=draws.describe_samplers(seeds),
-        )
-        link = GrpcLink(identity, self._parts.setup, hello, timeout, print_event)
-        stack.callback(link.close)
+    def _begin_rounds(
+        self, link: GrpcLink, worker: int, model: dict[str, Tensor], stack: ExitStack
+    ) -> tuple[bool, bool]:
+        """Wait for the run's model; return whether another process has had the same generators, and samplers."""
         self._now = link.now
+        self._reports = Reports(link.now, self._settings.steps, self._warn)
+        RECEIVERS.append(self._reports.add)
+        stack.callback(RECEIVERS.remove, self._reports.add)
         method = self._parts.setup.make_method()
-        return PacedWorker(method, link, to_worker(identity.number), self._parts, model, self._describe)
+        self._worker = PacedWorker(method, link, worker, self._parts, model, self._describe, self._reports.take)
+        self._run(self._worker.begin())
+        self._reports.begin()
+        welcome = self._worker.averager.welcome
+        return welcome.same_generator, welcome.same_samplers
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Run a call of the worker; if the server has an older or another run, save the model that it would replace."""
@@ -212,7 +227,7 @@ class FederatedLoop(Loop):
         except OtherRun as error:
             averager = self._worker.averager
             path = Path(f"quorate-{averager.training:x}-step-{averager.state.step}.safetensors").resolve()
-            write_tensors(path, self._parts.setup.split_by_name(averager.common))
+            write_tensors(path, self._parts.setup.make_state_dict(averager.common))
             hint = "start the server with the run's own folder; if that is lost, begin a new run from the weights in"
             raise RunError(error.problem, f"{hint} {path}") from None
 
@@ -241,6 +256,7 @@ class FederatedLoop(Loop):
         """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
         before = getattr(self, "_state", None)
         news = self._news
+        reloads = self._reloads
         places: list[slice] = []
         if self._worker is not None:
             averager = self._worker.averager
@@ -249,7 +265,11 @@ class FederatedLoop(Loop):
             self._step = self._worker.step
             self._state = averager.state
             self._is_over = self._worker.is_over
-        self._step, news = self._team.follow_numbers([self._step, news])
+            reloads = averager.reloads
+        self._step, news, reloads = self._team.wait_for_numbers([self._step, news, reloads])
+        if reloads != self._reloads:
+            self._reloads = reloads
+            self._parts.reset_optimizers()
         if news != self._news and self._team.loop is not None:
             self._share_news(places)
         self._news = news
@@ -365,7 +385,9 @@ class FederatedLoop(Loop):
         if self.is_over:
             return
         if self._worker is not None:
+            self._reports.begin_exchange()
             self._run(self._worker.after_step())
+            self._reports.end_exchange()
             self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
         self._follow_worker()
 
@@ -527,4 +549,6 @@ class FederatedLoop(Loop):
                 self._interrupt("`next()`")
             if kind is None or has_ended:
                 self._finish()
+            elif kind is KeyboardInterrupt:
+                self._uses.report_interruption()
         return has_ended

@@ -17,6 +17,7 @@ from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
+from quorate.runs.own_loop._federation.naming import describe_naming
 from quorate.runs.own_loop._federation.setup import Settings, Setup
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
@@ -44,13 +45,14 @@ class ModelParts:
             dtype="float64" if any(each.dtype == torch.float64 for each in self.trained.values()) else "float32",
             parameters=tuple((name, tuple(each.shape)) for name, each in self.trained.items()),
             statistics=tuple((name, tuple(each.shape)) for name, each in statistics.items()),
-            buffer_bytes=sum(each.nbytes for each in buffers),
+            buffer_bytes=sum(each.nbytes for each in buffers.values()),
             frozen=self.compute_frozen_checksum(),
             is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
             lookahead=min(each.lookahead for each in tolerances),
             adaptive_rate=all(each.adaptive_rate for each in tolerances),
             has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),
             rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
+            naming=describe_naming(model, self.trained | statistics, buffers),
         )
         self._templates = self.setup.make_templates()
         self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
@@ -62,17 +64,17 @@ class ModelParts:
         trainable = (each for group in groups for each in group["params"] if each.requires_grad)
         return _name_parameters(self._model, trainable)
 
-    def _find_buffers(self) -> tuple[dict[str, Tensor], list[Tensor]]:
-        """Return the running statistics by name, and the other buffers of the `state_dict`."""
+    def _find_buffers(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the running statistics and the other buffers of the `state_dict`, by name."""
         statistics = {}
-        others = []
+        others = {}
         for prefix, module in self._model.named_modules():
             for name, buffer in module.named_buffers(prefix, recurse=False):
                 key = name.rpartition(".")[2]
                 if is_statistic(key, buffer) or key == "num_batches_tracked":
                     statistics[name.replace("_orig_mod.", "")] = buffer
                 elif Slot(module, key).is_resizable and buffer.layout == torch.strided:
-                    others.append(buffer)
+                    others[name.replace("_orig_mod.", "")] = buffer
         return statistics, others
 
     def compute_frozen_checksum(self) -> int:
@@ -85,7 +87,7 @@ class ModelParts:
         positions = sorted({piece.position for place in places for piece in self.parameters.find_pieces(place)})
         statistics, buffers = self._find_buffers()
         parameters = [self.parameters.parameters[each] for each in positions]
-        return [each.data for each in (*parameters, *statistics.values(), *buffers)]
+        return [each.data for each in (*parameters, *statistics.values(), *buffers.values())]
 
     def read(self) -> dict[str, Tensor]:
         """Return a flat copy of each part in host memory."""
@@ -98,7 +100,8 @@ class ModelParts:
 
     def read_extras(self) -> dict[str, Tensor]:
         """Return flat copies of the running statistics and the other buffers, or raise if the model has changed."""
-        statistics, buffers = self._find_buffers()
+        statistics, others = self._find_buffers()
+        buffers = list(others.values())
         new = [name for name, each in self._find_trained().items() if self.trained.get(name) is not each]
         if new:
             raise QuorateError(
@@ -116,7 +119,8 @@ class ModelParts:
 
     def write_extras(self, extras: Mapping[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
-        statistics, buffers = self._find_buffers()
+        statistics, others = self._find_buffers()
+        buffers = list(others.values())
         if STATISTICS in extras:
             for buffer, piece in _pair(statistics, extras[STATISTICS]):
                 buffer.copy_(piece if buffer.is_floating_point() else piece.round())
@@ -126,6 +130,16 @@ class ModelParts:
             values = piece.clone().view(buffer.dtype).view(buffer.shape).to(buffer.device)
             if not torch.equal(buffer, values):  # a constant may be an expanded tensor, which can't be written
                 buffer.data.copy_(values)
+
+    def reset_optimizers(self) -> None:
+        """Drop the optimizers' states, which may hold the numbers of a fault."""
+        for optimizer in self._optimizers:
+            if not isinstance(optimizer, torch.optim.Adagrad):
+                optimizer.state.clear()
+                continue
+            for state in optimizer.state.values():  # which only its constructor creates
+                for each in state.values():
+                    each.zero_()
 
     def round_values(self, place: slice, values: Tensor) -> Tensor:
         """Return values (n,) for a slice of the parameters, rounded as the model would hold them."""

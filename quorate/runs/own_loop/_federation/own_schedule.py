@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from quorate.engines.own_loop._shared_rates import read_rates
 from quorate.programs._rounds.messages import MOST_CALLS, Schedule
-from quorate.runs.own_loop._federation.schedulers import Schedulers, find_position
+from quorate.runs.own_loop._federation.schedulers import Schedulers, can_be_called, find_position
 
 
 class Record(NamedTuple):
@@ -40,8 +40,12 @@ class OwnSchedule:
         self._optimizers = optimizers
         self._schedulers = Schedulers(schedulers)
         self.has_schedulers = bool(schedulers)
+        self.can_be_called = all(map(can_be_called, schedulers))
+        """Whether calls without arguments take the schedulers to any later place."""
         self.has_counted = False
         """Whether a scheduler has counted the last step."""
+        self.has_moved_back = False
+        """Whether the script has set a scheduler to an earlier place after the last step."""
         self.calls_per_step = [0] * len(schedulers)
         """For each scheduler, how often the script calls it in each step; 0 if it does so less often."""
         self.last = self._read(0, made, [0] * len(schedulers))
@@ -68,7 +72,8 @@ class OwnSchedule:
         numbers = self.last.numbers.items()
         increments = {name: each - int(before.numbers.get(name, each)) for name, each in numbers if type(each) is int}
         self.has_counted = max(increments.values(), default=0) > 0
-        is_set = (self.last.rates != before.rates and not self.has_counted) or min(new, default=0) < 0
+        self.has_moved_back = min(new, default=0) < 0
+        is_set = (self.last.rates != before.rates and not self.has_counted) or self.has_moved_back
         if not is_first:
             self._count_calls(new)
             self._step_counters = dict(increments.items() & self._last_increments.items())
@@ -121,6 +126,15 @@ class OwnSchedule:
             reached = find_position(common.numbers, number) / theirs + since if theirs else 0
             counts.append(round(reached * self.calls_per_step[number]) - position)
         self._schedulers.call(counts)
+        self._note_move()
+
+    def reach_position(self, common: Schedule) -> None:
+        """Call the schedulers as often as the run's have been called, whose other numbers don't apply."""
+        since = self.last.step - common.step
+        for number, calls in enumerate(common.calls[: len(self.calls_per_step)]):
+            self.calls_per_step[number] = int(calls)
+        pairs = enumerate(zip(self._positions, self.calls_per_step, strict=True))
+        self._schedulers.call([find_position(common.numbers, at) + since * calls - own for at, (own, calls) in pairs])
         self._note_move()
 
     def _list_groups(self) -> list[dict[str, Any]]:

@@ -11,15 +11,18 @@ from functools import partial
 from pathlib import Path
 
 from quorate.core.errors import Stopped
+from quorate.core.log import Problem
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Farewell, Hello, InvalidMessage
-from quorate.programs._rounds.record import Record, Summary
+from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Update
+from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
-from quorate.runs.own_loop._federation.connections import Connection, Connections, Event
+from quorate.runs import run_folder
+from quorate.runs.own_loop._federation.connections import Connection, Connections, Event, Peer
+from quorate.runs.own_loop._federation.earlier_models import EarlierModels
 from quorate.runs.own_loop._federation.setup import Setup
-from quorate.runs.own_loop._federation.storage import RoundLog, Saved, StateWriter, load_run, to_worker
+from quorate.runs.own_loop._federation.storage import STORE, RoundLog, Saved, StateWriter, load_run, to_worker
 from quorate.runs.own_loop._federation.wire import TIMEOUTS, Rejected
 
 _LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
@@ -36,6 +39,7 @@ class Rounds:
         self.saved = load_run(store)
         """The newest state, whether it is on the disk or not."""
         self.connections = Connections(identity, self.saved and self.saved.setup, log)
+        self._invited = sum(each.state != "revoked" for each in identity.registry.clients)
         self._started = time.monotonic()
         self._clock_start: float | None = None  # at which the run's clock would have begun without any downtime
         self._server: Server | None = None
@@ -44,14 +48,17 @@ class Rounds:
         self._left: dict[int, float] = {}
         self._names: dict[int, str] = {}
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
-        self._writer = StateWriter(store)
+        self._writer = StateWriter(store, EarlierModels(where / STORE))
+        self._where = where
         self._round_log = RoundLog(where, log)
+        self.measures = self._round_log.measures
         self._reminder = ("", 0.0)
         self._handling: asyncio.Future[None] | None = None
         self._is_intact = True  # a round that fails may have changed a part of the model
         self._is_small = False
         if self.saved is not None:
             self._start_server(self.saved.setup, (self.saved.record, self.saved.state))
+            self.measures.begin(self.saved.record.step, self.saved.seconds)
             log(f"the run has done {self.saved.record.version} rounds and {self.saved.record.step} steps")
 
     async def train(self) -> None:
@@ -60,9 +67,18 @@ class Rounds:
             await self._take_turn()
 
     async def deliver_last_model(self) -> None:
-        """Send all workers the last model; one that has been away for `reconnect_grace` seconds is given up."""
+        """Send all workers the last model; one that is away, or takes no bytes, is given up after `reconnect_grace`."""
+        sent = self.connections.traffic.down
+        last_sent = time.monotonic()
         while not self.connections.is_empty or self.connections.events or self._expects_worker():
             await self._take_turn()
+            if self.connections.traffic.down != sent:
+                sent = self.connections.traffic.down
+                last_sent = time.monotonic()
+            elif time.monotonic() > last_sent + TIMEOUTS.reconnect_grace and not self._expects_worker():
+                for worker in self._joined:  # its link has the model, which the script takes if it wakes up
+                    self.log(Problem(f"`{self.name(worker)}` has not confirmed the last model; its script may hang"))
+                return
 
     async def close(self) -> None:
         """Wait for the thread, and store the newest state."""
@@ -122,6 +138,7 @@ class Rounds:
         self._is_small = setup.count_bytes() < _SMALL
         self._method = setup.make_method()
         self._server = Server(self._method, self, self._started, secrets.randbits(52) + 1, saved)
+        self._server.invited = self._invited
 
     def _handle(self, events: Sequence[Event], now: float) -> None:
         for connection, content in events:
@@ -162,15 +179,21 @@ class Rounds:
         elif not isinstance(content, Arrival):
             self._server.announce(worker, content)  # type: ignore[arg-type]
         else:
+            self._note_report(connection.peer, content.packet.header)
             try:
                 self._server.receive(worker, content)
             except InvalidMessage as error:
-                self.note_violation(worker, error.problem)
+                self._actions.append(partial(self.connections.count_violation, connection.peer, error.problem))
                 self._leave(worker)
                 rejected = Rejected(why=f"it has sent {error.problem}"[:500], is_final=False)
                 self._actions.append(partial(connection.close, rejected))
             if isinstance(content.packet.header, Farewell):
                 self._actions.append(connection.close)
+
+    def _note_report(self, peer: Peer, header: Header) -> None:
+        if isinstance(header, Update) and header.report is not None:
+            latest = self.measures.add(peer.name, header.report, (peer.bytes_up, peer.bytes_down))
+            peer.columns = peer.columns | latest
 
     def _add_event(self, event: str, worker: int) -> None:
         step = 0 if self.saved is None else self.saved.record.step
@@ -188,9 +211,21 @@ class Rounds:
             self._reminder = (text, time.monotonic())
             self.log(text)
 
-    def note_violation(self, worker: int, problem: str) -> None:
-        """Count a violation of the worker's invitation."""
-        self._actions.append(partial(self.connections.count_violation, self._joined[worker].peer, problem))
+    def note_problem(self, worker: int, kind: ProblemKind, text: str) -> None:
+        """Log and record a problem of a worker's process; its invitation stays valid."""
+        step = 0 if self.saved is None else self.saved.record.step
+        self._round_log.add_problem(step, kind, self.name(worker), text)
+        if worker in self._joined:
+            peer = self._joined[worker].peer
+            peer.problem = f"at step {step}, it {text}"[:500]
+            peer.is_stalled = kind == "stalled"
+
+    def note_recovery(self, worker: int) -> None:
+        """Log that a worker is no longer stalled."""
+        peer = self._joined[worker].peer
+        peer.problem = ""
+        peer.is_stalled = False
+        self.log(f"`{peer.name}` makes steps again")
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""
@@ -199,13 +234,22 @@ class Rounds:
             self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
         if self.saved is None:
             self.log(f"its settings: {self._setup.settings.describe()}")
+            settings = self._setup.settings.model_dump(mode="json", exclude={"has_default_codec"}, exclude_none=True)
+            self._actions.append(partial(run_folder.update, self._where, {"settings": settings}))
         self.saved = Saved(self._setup, record, state, time.monotonic() - self._clock_start)
+        if summary is None:
+            self._writer.expect_other_model()
+            self.measures.begin(record.step, self.saved.seconds)
         if record.is_over:
             self._writer.store(self.saved)
         else:
             self._writer.store_if_due(self.saved, self._method.streams)
+            self._writer.keep_if_due(self.saved)
         if summary is not None:
             for worker in summary.steps.keys() & self._joined.keys():
                 self._joined[worker].peer.rounds += 1
+                self._joined[worker].peer.steps += summary.steps[worker]
             steps = {self.name(worker): count for worker, count in summary.steps.items()}
-            self._round_log.add(self.saved, steps, [self.name(each) for each in summary.late], self._method.streams)
+            late = [self.name(each) for each in summary.late]
+            traffic = self.connections.traffic
+            self._round_log.add(self.saved, steps, late, self._method.streams, (traffic.up, traffic.down))

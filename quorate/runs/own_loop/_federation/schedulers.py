@@ -21,9 +21,14 @@ def _walk(name: str, scheduler: Any) -> Iterator[tuple[str, dict[str, Any]]]:
             yield from _walk(f"{name}.{number}", inner)
 
 
+def can_be_called(scheduler: Any) -> bool:
+    """Return whether a scheduler's `step` needs no arguments, so that Quorate can make its calls."""
+    return isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau)
+
+
 def _get_position(scheduler: Any) -> int:
     """Return how often a scheduler has been called; always 0 for one that only the script can call."""
-    if not isinstance(scheduler, LRScheduler) or isinstance(scheduler, ReduceLROnPlateau):
+    if not can_be_called(scheduler):
         return 0
     return next((int(each["last_epoch"]) for _, each in _walk("", scheduler) if "last_epoch" in each), 0)
 
@@ -76,7 +81,7 @@ class Schedulers:
     def call(self, counts: Sequence[float]) -> None:
         """Call each scheduler a number of times, but not beyond its end."""
         for scheduler, count in zip(self._schedulers, counts, strict=True):
-            if count >= 1 and isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
+            if count >= 1 and can_be_called(scheduler):
                 with warnings.catch_warnings(action="ignore"):  # about calls before `optimizer.step()`
                     for _ in range(int(min(count, _count_calls_left(scheduler)))):
                         scheduler.step()

@@ -3,13 +3,15 @@
 Each update says where the script is in its schedule, and each result has the schedule of one worker, the source. A
 worker whose schedulers were elsewhere at that step takes over their numbers and the rates, so it can become the source
 later. Rates that a script sets by hand can't be taken over: they follow its own counter. The script that has come
-furthest is then the source, and the other workers replace their rates within each step.
+furthest is then the source, and the other workers replace their rates within each step. A script that reads the run's
+step is taken to compute its rates from that, until they contradict the run's.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
 from typing import Any
 
 from torch.optim import Optimizer
@@ -23,6 +25,8 @@ _NEAR = 0.9  # the share of the steps from which a script counts as being at the
 _FEW_STEPS = 16
 _OBSERVED = 2  # steps after which it is known whether a scheduler is called in each
 _FIRST_TOLERANCE = 0.25
+_TOLERANCE = 0.01
+_CONTRADICTIONS = 2  # in a row; a single one may lie at a peak of the schedule
 _REMEMBERED = 4096  # steps, if no result tells that they are no longer needed
 _REMEDY = "compute the rate from `loop.steps`, or by a scheduler that counts its own calls, given as `scheduler=`"
 
@@ -66,20 +70,26 @@ class Schedules:
         self._first_step = 0
         self._followed: Schedule | None = None
         self._compared: tuple[Sequence[float], Sequence[float]] | None = None  # the script's rates and the run's
-        self._is_undecided = False  # whether it waits to see how often the script calls its schedulers
+        self._is_undecided = False  # whether it waits to see what the script does after a step
+        self._has_gone_back = False  # to an earlier model, whose schedule the script has not got yet
         self._is_by_hand = False
         self._uses_runs_step = False
+        self._contradictions = 0
+        self._doubted: Schedule | None = None  # the run's schedule, if the script's first rates were far from it
         self._has_warned = False
         self.own = OwnSchedule(optimizers, list_schedulers(), self.loaded_steps)
 
     def describe(self) -> Schedule:
         """Return the schedule before the script's last step."""
+        if self._doubted is not None:  # this worker may be the only one, and must not replace the run's rates yet
+            return self._doubted
         last = self.own.last
         return Schedule(
             step=last.step,
             made=last.made,
             origin=self._first_step - self.loaded_steps,
             is_by_hand=self._is_by_hand,
+            is_computed=self._uses_runs_step,
             rates=last.rates,
             numbers=dict(last.numbers),
             processes=self._processes,
@@ -100,10 +110,16 @@ class Schedules:
                 self.own = OwnSchedule(self._optimizers, found, self.loaded_steps)
             if common is not None and common.is_by_hand and self._has_loaded and not self.loaded_steps:
                 self._guess_loaded_steps(common)
+        if made and step <= self.own.last.step:
+            self._has_gone_back = True
+            self._records.clear()
+            self._followed = None
         is_set = self.own.observe(step, self.loaded_steps + made, is_first=not made)
         if is_set and self.script_reads_steps:
             self._uses_runs_step = True
-            is_set = not made and self._begins_elsewhere(step, common)
+            is_set = self.own.has_moved_back and not self._has_gone_back  # as the run's step never does
+        is_set |= self._begins_elsewhere(made, common)
+        self._is_undecided |= is_set and not self._is_by_hand  # it must compare again
         self._is_by_hand |= is_set or (common is not None and common.is_by_hand)
         self.own.make_up_skipped_steps()
         self._records.append(self.own.last)
@@ -118,11 +134,31 @@ class Schedules:
         if are_equal(read_rates(self._optimizers), common.rates, _FIRST_TOLERANCE):
             self.loaded_steps = common.made + self._first_step - common.step
 
-    def _begins_elsewhere(self, step: int, common: Schedule | None) -> bool:
-        """Return whether a latecomer's first rate is far from the run's, so that it is not computed from its step."""
-        if common is None or not common.step == step - 1 > _FEW_STEPS:
+    def _begins_elsewhere(self, made: int, common: Schedule | None) -> bool:
+        """Return whether a latecomer's first rates are far from the run's, so that they are not computed from its step.
+
+        The second step decides, since a script may set them only after each step.
+        """
+        known, self._doubted = self._doubted if made else common, None
+        own = self.own.last
+        if known is None or not known.is_computed or known.is_outdated:
             return False
-        return not are_equal(self.own.last.rates, common.rates, _FIRST_TOLERANCE)
+        if not _FEW_STEPS < known.step >= own.step - 1 - 2 * made:
+            return False
+        if are_equal(own.rates, known.rates, _FIRST_TOLERANCE):
+            return False
+        if not made:
+            self._doubted = known
+        return bool(made)
+
+    def _contradicts(self, common: Schedule) -> bool:
+        """Return whether the run's rates lie outside those that the script has computed for the steps around them."""
+        around = list(islice(self._records, 1 if self._records[0].step == common.step else 2))
+        if not self._first_step < around[0].step <= common.step <= around[-1].step:
+            return False
+        own = zip(*(each.rates for each in around), strict=True)
+        pairs = zip(common.rates, own, strict=False)
+        return any(not (1 - _TOLERANCE) * min(near) <= rate <= (1 + _TOLERANCE) * max(near) for rate, near in pairs)
 
     def _follow(self, common: Schedule) -> None:
         """Compare the run's schedule with the script's at that step."""
@@ -134,25 +170,36 @@ class Schedules:
         then = self._records[0]
         is_same_step = then.step == common.step
         is_elsewhere = _differ(then.numbers, common.numbers)
-        if not common.step:  # the source has described its start, and a script may call its scheduler before a step
+        has_gone_back, self._has_gone_back = self._has_gone_back, False
+        if not common.step and not has_gone_back:
+            # The source has described its start, and a script may call its scheduler before a step.
             is_elsewhere &= _differ(self.own.first_numbers, common.numbers)
         is_elsewhere |= any(common.calls) and not is_same_step
         # A replacement has the number of the source that it replaces.
-        is_source = self._worker in common.sources and not (is_first and self.own.last.step)
+        is_source = self._worker in common.sources and not (is_first and self.own.last.step) and not has_gone_back
         self._compared = None
+        if self._uses_runs_step and not self._is_by_hand:
+            self._contradictions = self._contradictions + 1 if self._contradicts(common) else 0
+            self._is_by_hand = self._contradictions >= _CONTRADICTIONS
         if self._is_by_hand and common.step and then.made < _NEAR * common.made:
             self._compared = ((), common.rates)
         elif is_elsewhere and self.own.has_schedulers and not is_source and not self._is_by_hand:
-            self._move_schedulers(common, then)
-        elif common.step and (is_same_step or not self._uses_runs_step):  # before step 0, the script had set no rate
+            self._move_schedulers(common, then, has_gone_back)
+        elif (self._contradictions or self._doubted) and not self._is_by_hand:
+            self._compared = ((), common.rates)
+            self._is_undecided = self._doubted is not None
+        elif common.step and (self._is_by_hand or not self._uses_runs_step):  # before step 0, no rate was set
             self._compared = (then.rates, common.rates)
 
-    def _move_schedulers(self, common: Schedule, then: Record) -> None:
+    def _move_schedulers(self, common: Schedule, then: Record, has_gone_back: bool) -> None:
         """Reach the run's place. In a worker of another size, Accelerate calls a scheduler more or less often."""
         may_differ = common.processes != self._processes and any(common.calls)
         if may_differ and self.own.last.made - self.loaded_steps < _OBSERVED:
             self._compared = ((), common.rates)
             self._is_undecided = True
+        elif common.is_outdated and not (may_differ or has_gone_back) and self.own.can_be_called:
+            self.has_taken_over = True
+            self.own.reach_position(common)
         elif may_differ and list(common.calls) != self.own.calls_per_step:
             self.own.catch_up(common)
         else:

@@ -17,6 +17,8 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest, suggestion
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
+from quorate.core.terminal import escape_line
+from quorate.core.trees import Tree, leaf
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
@@ -32,6 +34,7 @@ from quorate.programs._rounds.method import (
     count_needed_updates,
     make_pace,
 )
+from quorate.runs.own_loop._federation.naming import Naming
 from quorate.runs.own_loop.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.runs.recipe import builders
 from quorate.training.outer_optimizers import OuterOptimizer
@@ -40,6 +43,7 @@ _Positive = Annotated[int, Field(ge=1, lt=1 << 53, strict=True)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
+_OF_METHOD = {"steps", "workers", "overlap", "merge", "keep", "weighting", "outlier_ratio"}
 _OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
@@ -65,6 +69,7 @@ class Settings(BaseModel):
     outer_optimizer: _Table = "momentum"
     aggregator: _Table = "mean"
     pre_aggregator: _Table | list[_Table] = []
+    outlier_ratio: Annotated[float, Field(gt=1, allow_inf_nan=False)] | None = 10.0
     seed: Count = 0
     has_default_codec: bool = False
 
@@ -183,6 +188,7 @@ class Setup(BaseModel):
         lookahead: For "auto", the setting of `streaming_sgd` that suits the optimizers; likewise `adaptive_rate`.
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
+        naming: What else the model's `state_dict` has; it is not compared.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -198,6 +204,7 @@ class Setup(BaseModel):
     adaptive_rate: bool = False
     has_fixed_length: bool = False
     rate_changes: tuple[Count, ...] = ()
+    naming: Naming = Naming()
 
     def make_method(self) -> Method:
         """Return the rule for the rounds, with its components."""
@@ -220,7 +227,8 @@ class Setup(BaseModel):
             adaptive_rate=self.adaptive_rate,
             has_fixed_length=self.has_fixed_length,
             may_coarsen=settings.has_default_codec and not is_robust(settings.build_aggregator(1)),
-            **settings.model_dump(include={"steps", "workers", "overlap", "merge", "keep", "weighting"}),
+            reloads=True,
+            **settings.model_dump(include=_OF_METHOD),
         )
 
     def count_bytes(self) -> int:
@@ -238,10 +246,12 @@ class Setup(BaseModel):
         templates = {part: one.expand(self.make_layout(part).numel) for part in ("parameters", "statistics")}
         return templates | {"buffers": one.to(torch.uint8).expand(self.buffer_bytes)}
 
-    def split_by_name(self, model: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        """Return the trained parameters and the running statistics of a flat model, as in a `state_dict`."""
-        parameters = self.make_layout().views(model["parameters"])
-        return {**parameters, **self.make_layout("statistics").views(model["statistics"])}
+    def make_state_dict(self, model: Tree) -> dict[str, Tensor]:
+        """Return the tensors of a flat model by the names that they have in the script."""
+        tensors: dict[str, Tensor] = {}
+        for part in ("parameters", "statistics"):
+            tensors |= self.make_layout(part).views(leaf(model, part))
+        return self.naming.complete(tensors, leaf(model, "buffers"))
 
     def describe_difference(self, other: Setup) -> str | None:
         """Return how a worker's setup differs from this one, which is the run's; None if it does not."""
@@ -268,4 +278,4 @@ class Setup(BaseModel):
 def _describe(tensor: tuple[str, tuple[int, ...]] | None) -> str:
     if tensor is None:
         return "no further tensor"
-    return f"`{tensor[0]}` of shape {list(tensor[1])}"
+    return f"`{escape_line(tensor[0][:200])}` of shape {list(tensor[1])}"

@@ -8,6 +8,7 @@ kept the record's fields beside the setup, and had the states of one fragment wi
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
@@ -19,18 +20,24 @@ from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.files import to_json
-from quorate.core.jsonl import append_line
+from quorate.core.jsonl import append_line, read_tail
+from quorate.core.log import Problem
 from quorate.core.trees import Tree, branch, map_tree
-from quorate.engines.grpc.server_storage import ServerStore
+from quorate.engines.grpc.server_storage import ServerStore, newest_commit
 from quorate.programs._rounds.messages import Pace, Schedule
 from quorate.programs._rounds.record import Record
 from quorate.programs._rounds.scripts import Scripts
+from quorate.runs.own_loop._federation.earlier_models import EarlierModels
+from quorate.runs.own_loop._federation.measures import Measures
 from quorate.runs.own_loop._federation.setup import Setup
 
+STORE = "federation"
+"""The subfolder of a run with the server's state."""
 _FORMAT = 2
 _STREAM_SECONDS = 10.0  # between two stored states
 _OUTER_SECONDS = 1.0  # the same with an outer optimizer, whose state no worker has
 _DISK_SHARE = 0.05  # of the time, at most
+_NAMED_WORKERS = 8  # in a line of the log
 _LINE_SECONDS = 2.0  # between two lines about the rounds of a stream
 
 
@@ -46,25 +53,38 @@ class Saved(NamedTuple):
 def load_run(store: ServerStore) -> Saved | None:
     """Return the last stored state; None if there is none."""
     saved = store.checkpoint()
-    if saved is None:
-        return None
-    facts = saved.facts
+    return None if saved is None else _read_commit(saved.round, saved.state, saved.facts)
+
+
+def read_run(folder: Path) -> Saved | None:
+    """Like `load_run`, for a store that a server may be using."""
+    saved = newest_commit(folder)
+    return None if saved is None else _read_commit(saved.step, saved.shared, saved.facts[0])
+
+
+def commit(store: ServerStore, saved: Saved) -> None:
+    """Store a state in a folder whose server is not running."""
+    store.commit(saved.record.version, saved.state, (), _describe(saved))
+    store.flush()
+
+
+def _read_commit(version: int, state: Tree, facts: Mapping[str, Any]) -> Saved:
     if facts.get("format", 1) > _FORMAT:
         raise RunError("this run was stored by a later version of quorate", "install that version")
     setup = Setup.model_validate(facts["setup"])
     setup.settings.require_valid()
     if "format" in facts:
-        return Saved(setup, Record.model_validate(facts["record"]), saved.state, facts["seconds"])
+        return Saved(setup, Record.model_validate(facts["record"]), state, facts["seconds"])
     record = Record(
         training=facts["training"],
-        version=saved.round,
+        version=version,
         step=facts["step"],
         pace=Pace(period=setup.settings.period, fragments=1),
         is_over=facts["is_over"],
         workers=[to_worker(each) for each in facts["workers"]],
         scripts=Scripts(schedule=_read_pace(facts["pace"]), checksums=facts["checksums"]),
     )
-    state = {**saved.state, **{name: {"0": branch(saved.state, name)} for name in ("outer", "downlink")}}
+    state = {**state, **{name: {"0": branch(state, name)} for name in ("outer", "downlink")}}
     return Saved(setup, record, state, facts["seconds"])
 
 
@@ -85,8 +105,9 @@ def to_worker(client: int) -> int:
 class StateWriter:
     """Stores the server's state in a thread; all calls must come from one thread at a time."""
 
-    def __init__(self, store: ServerStore) -> None:
+    def __init__(self, store: ServerStore, earlier: EarlierModels | None = None) -> None:
         self._store = store
+        self._earlier = earlier
         self._pool = ThreadPoolExecutor(1, "state")
         self._writing: Future[None] | None = None
         self._due = 0.0
@@ -103,6 +124,20 @@ class StateWriter:
             return
         state = map_tree(Tensor.clone, saved.state)  # the next rounds don't wait for the disk
         self._writing = self._pool.submit(self._write, saved.record.version, state, _describe(saved), _STREAM_SECONDS)
+
+    def expect_other_model(self) -> None:
+        """Store the next state at once, whatever its version is."""
+        self.flush()
+        self._version = None
+        self._due = 0.0
+
+    def keep_if_due(self, saved: Saved) -> None:
+        """Add a state's model to the earlier ones in the background, if it is time for another one."""
+        record = saved.record
+        if self._earlier is not None and self._earlier.is_due(record.step, saved.seconds, saved.setup.settings.steps):
+            self.flush()
+            model = map_tree(Tensor.clone, branch(saved.state, "model"))
+            self._writing = self._pool.submit(self._earlier.add, record.model_copy(deep=True), model)
 
     def store(self, saved: Saved) -> None:
         """Store a state now, unless it is on the disk already."""
@@ -142,9 +177,13 @@ class RoundLog:
         self._steps: Counter[str] = Counter()
         self._late: set[str] = set()
         self._written = 0.0
+        self.measures = Measures()
+        self._earlier_traffic = _read_traffic(where / "metrics.jsonl")
 
-    def add(self, saved: Saved, steps: Mapping[str, int], late: list[str], streams: bool) -> None:
-        """Note a round, with the steps of each worker in it, and the workers that were late."""
+    def add(
+        self, saved: Saved, steps: Mapping[str, int], late: list[str], streams: bool, traffic: tuple[int, int] = (0, 0)
+    ) -> None:
+        """Note a round, with the steps of each worker in it, those that were late, and this server's bytes so far."""
         record = saved.record
         self._steps.update(steps)
         self._late.update(late)
@@ -155,8 +194,17 @@ class RoundLog:
         line |= {"worker_steps": dict(self._steps), "period": record.pace.cycle}  # type: ignore[dict-item]
         if record.pace.adaptive_rate:
             line["rate_factor"] = round(record.pace.boost, 3)
+        line["workers"] = len(record.workers)
+        if saved.setup.settings.steps is not None:
+            line["total_steps"] = saved.setup.settings.steps
+        total = (traffic[0] + self._earlier_traffic[0], traffic[1] + self._earlier_traffic[1])
+        line |= self.measures.take_columns(record.step, saved.seconds, total, record.is_over)
         append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)
         parts = [f"{count} step{'s' * (count != 1)} of `{name}`" for name, count in self._steps.items()]
+        if len(parts) > _NAMED_WORKERS:
+            parts = [f"{self._steps.total()} steps of {len(parts)} workers"]
+        if "loss" in line:
+            parts.insert(0, f"loss {line['loss']:.4g}")
         parts += [f"`{name}` is late" for name in sorted(self._late)]
         self._log(f"round {record.version}, step {record.step}: {', '.join(parts)}")
         self._steps.clear()
@@ -166,3 +214,15 @@ class RoundLog:
         """Note that a worker has "joined" or "left"."""
         append_line(self._where / "events.jsonl", to_json({"step": step, event: name}), drop_torn=True)
         self._log(f"step {step}: `{name}` has {event}; workers now: {present}")
+
+    def add_problem(self, step: int, kind: str, name: str, text: str) -> None:
+        """Note a worker's problem, which `text` describes after its name."""
+        event = {"step": step, kind: name, "text": f"`{name}` {text}"}
+        append_line(self._where / "events.jsonl", to_json(event), drop_torn=True)
+        self._log(Problem(f"step {step}: `{name}` {text}"))
+
+
+def _read_traffic(metrics: Path) -> tuple[int, int]:
+    """Return the bytes of the run's earlier servers."""
+    last = (read_tail(metrics, sys.maxsize) or [{}])[-1]
+    return last.get("bytes_up", 0), last.get("bytes_down", 0)

@@ -9,6 +9,9 @@ from torch import Tensor
 
 from quorate.engines.own_loop.training_loop import DistributedLoop
 
+_NUMBERS = 3
+_WAITING = -1
+
 
 class Team:
     """Lets the other processes follow the first one; all must make the same calls.
@@ -28,6 +31,17 @@ class Team:
     def follow_numbers(self, numbers: list[int]) -> list[int]:
         """Return the numbers of the first process; this is quicker than `gather`."""
         return numbers if self.loop is None else self.loop._model.everyone.gather_numbers(numbers)[0]
+
+    def wait_for_numbers(self, numbers: list[int]) -> list[int]:
+        """Like `follow_numbers`, for up to three that are not negative, however long the first process waits."""
+        while True:
+            found = self.follow_numbers((numbers + [0] * _NUMBERS)[:_NUMBERS])
+            if found[0] != _WAITING:
+                return found[: len(numbers)]
+
+    def keep_waiting(self) -> None:
+        """Tell the processes in `wait_for_numbers` that the first one is alive, before their call times out."""
+        self.follow_numbers([_WAITING] * _NUMBERS)
 
     def follow_tensors(self, tensors: Sequence[Tensor]) -> None:
         """Overwrite tensors of the model with those of the first process."""

@@ -19,7 +19,7 @@ from pydantic import Field, ValidationError
 from torch import Tensor
 
 from quorate.core.settings import FederationSettings
-from quorate.network.frames import MalformedMessage, MessageHeader, Spec, frame
+from quorate.network.frames import Count, MalformedMessage, MessageHeader, Spec, frame
 from quorate.network.serialization import Blob, byte_ranges, deserialize
 from quorate.programs._rounds.messages import HEADERS, Arrival, Header, Hello, Packet, dump_header
 
@@ -37,6 +37,23 @@ class Joining(MessageHeader):
     kind = "joining"
     setup: dict[str, Any]
     hello: Hello
+
+
+class Enrolment(MessageHeader):
+    """In place of `Joining`, from a process that has a shared secret: its certificate signing request."""
+
+    kind = "enrol"
+    request: Annotated[str, Field(max_length=4096)]
+    host: Annotated[str, Field(max_length=255)]
+
+
+class Enrolled(MessageHeader):
+    """The identity with which that process connects from now on."""
+
+    kind = "enrolled"
+    number: Count
+    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,40}$")]
+    certificate: Annotated[str, Field(max_length=1 << 14)]
 
 
 class Admitted(MessageHeader):

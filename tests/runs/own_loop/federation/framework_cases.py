@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from statistics import fmean
 
 import lightning
 import pytest
@@ -80,6 +81,16 @@ def case_both_equal_diloco_by_hand(folder):
         settings = {"count": 10, "period": 4, "overlap": 0, "codec": "identity", "workers": 2}
         workers = [net.join(train, at, fit=fit, **settings) for at, fit in enumerate((fit_lightning, fit_trainer))]
         require_same([each.result()[0] for each in workers], train_by_hand(2, 10, 4, step_of=step_of))
+        net.server.wait()
+        for worker in range(2):
+            model, optimizer = create()
+            losses = []
+            for step in range(4):
+                losses.append(compute_loss(model, make_batch(worker, step)).item())
+                step_of(model, optimizer, worker, step)
+            # Lightning learns the loss of a step after its round has begun.
+            expected = fmean(losses[: 3 + worker])
+            assert net.rounds()[0][f"worker/w{worker}/loss"] == pytest.approx(expected, rel=1e-5)
 
 
 def case_a_newcomer_draws_other_data_and_ends_with_the_run(folder):

@@ -59,10 +59,14 @@ class Machine:
     def log(self):
         return "".join(path.read_text() for path in self.folder.glob("log"))
 
-    def wait(self):
-        self._process.join(90)
+    def wait(self, seconds=90):
+        self._process.join(seconds)
         assert self._process.exitcode is not None, self.log
         return self.log
+
+    @property
+    def has_ended(self):
+        return self._process.exitcode is not None
 
     def result(self):
         self.wait()
@@ -77,17 +81,24 @@ class Machine:
 class Federation:
     """A running server; each worker is invited when it first starts."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, *options):
         self.folder = folder
         self.run = folder / "run"
         self._machines = []
         folder.mkdir(parents=True)
         provisioning.init(folder / "net", "test", ["127.0.0.1"], port=find_port(), control_port=find_port())
         object.__setattr__(wire.TIMEOUTS, "reconnect_grace", 2.0)
-        self.serve()
+        self.serve(*options)
 
-    def serve(self):
-        self.server = self.command("federation", "serve", "--identity", self.folder / "net", "--out", self.run)
+    def serve(self, *options):
+        words = ("federation", "serve", "--identity", self.folder / "net", "--out", self.run)
+        self.server = self.command(*words, *options)
+
+    def create_secret(self, members):
+        """Return the file of a secret with the name `fleet`."""
+        path = self.folder / "fleet.json"
+        self.command("federation", "invite", self.folder / "net", "fleet", "--members", members, "--out", path).wait()
+        return path
 
     def command(self, *words):
         def call():

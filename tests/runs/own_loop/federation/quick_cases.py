@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import socket
 import time
 
 import psutil
@@ -117,6 +118,7 @@ def case_a_worker_may_fork_and_its_connection_has_a_process_that_ends_with_it(fo
     def fork_often(number, **settings):
         model, optimizer = create()
         statuses = set()
+        socket.setdefaulttimeout(0.001)  # which must not apply to the connection
         with quorate.distributed(model, optimizer, "local_sgd", period=1, **settings):
             for step in range(40):  # with gRPC in this process, one fork of six would abort
                 take_step(model, optimizer, make_batch(number, step))
@@ -132,7 +134,7 @@ def case_a_worker_may_fork_and_its_connection_has_a_process_that_ends_with_it(fo
     with Federation(folder) as net:
         worker = net.join(fork_often, 0, steps=40)
         assert worker.result() == ({0}, 0)
-        assert "the process that holds the connection has ended" in worker.log
+        assert worker.log.count("the process that holds the connection has ended") == 1
         assert net.rounds()[-1]["step"] == 40
 
 

@@ -221,3 +221,11 @@ def test_a_liars_times_change_no_cycle(world, claim):
     )
     world.run()
     assert 4 <= world.rounds[-2].pace.cycle <= 8
+
+
+def test_an_outage_of_the_server_is_not_taken_for_a_slow_link(world):
+    for number in range(2):
+        world.start(count_up, number, program="auto", count=60, steps=60, workers=2)
+    world.at(0.35, lambda: world.crash(8.0))
+    world.run()
+    assert {each.pace.period for each in world.rounds} == {1}

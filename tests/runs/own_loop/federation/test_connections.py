@@ -23,7 +23,7 @@ from quorate.programs._rounds.outer_model import OuterModel
 from quorate.runs.own_loop._federation import connections, rounds, storage, wire
 from quorate.runs.own_loop._federation.model_parts import ModelParts
 from quorate.runs.own_loop._federation.rounds import Rounds
-from quorate.runs.own_loop._federation.server import _describe_status
+from quorate.runs.own_loop._federation.server import _create_folder, _describe_status
 from quorate.runs.own_loop._federation.setup import Settings
 from quorate.runs.own_loop._federation.storage import load_run
 from tests.runs.own_loop.federation.scripts import create_plain
@@ -106,6 +106,8 @@ class Lab:
 @pytest.fixture
 def run(tmp_path):
     """Return a function that calls a coroutine with a `Lab`, stops the server, and returns the stored run."""
+
+    _create_folder(tmp_path)
 
     async def serve(function):
         with closing(ServerStore(tmp_path / "federation")) as store:

@@ -278,7 +278,7 @@ def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twi
     world.at(draws.uniform(0, 8), draws.choice(world.machines).kill)
     world.at(min(7.9, draws.uniform(0, 9)), partial(world.crash, draws.choice([0.1, 2.0]), draws.random() < 0.8))
     world.run(raises=False)
-    assert not world.violations
+    assert not world.list_faults()
     survivors = [each for each in world.machines if not each.is_killed]
     # A worker that was away when the server went back to an older model refuses to follow.
     assert all(each.error is None or "the server's folder holds" in str(each.error) for each in survivors)
@@ -303,13 +303,14 @@ def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypa
     require_same([*run(crashes=True), *run(crashes=False)])
 
 
-def test_a_worker_saves_its_model_instead_of_following_another_run(world, tmp_path, monkeypatch):
+def test_a_worker_saves_its_model_instead_of_following_a_stored_other_run(world, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     settings = {"count": 100, "steps": 100, "period": 4}
     first = world.start(train, 0, **settings)
-    world.at(5.0, lambda: first.cut(8.0))
+    world.at(5.0, lambda: first.cut(9.0))
     world.at(5.1, lambda: world.crash(1.0, keeps_folder=False))
     world.start(train, 1, at=11.0, **settings)
+    world.at(12.0, lambda: world.crash(0.1))
     world.run(raises=False)
     assert isinstance(first.error, RunError)
     assert "holds another run" in first.error.problem
@@ -423,7 +424,7 @@ def test_an_update_with_nan_is_left_out_and_reported(world, codec):
         world.start(count_up, number, program="streaming_sgd", count=12, steps=12, workers=2, codec=codec)
     world.machines[1].tamper = spoil
     assert world.run()[0][0].isfinite().all()
-    assert world.violations == [(1, "an update that can't be used: it holds NaN or huge values")]
+    assert world.list_faults() == [1]
 
 
 def test_a_very_late_outer_gradient_is_not_used(world, applied):
@@ -486,15 +487,21 @@ def test_a_server_without_its_folder_waits_for_the_worker_with_the_newest_model(
     assert made - 2 <= columns[1] <= made
 
 
-def test_a_worker_refuses_a_server_that_has_trained_on_from_an_older_state(monkeypatch, tmp_path):
-    monkeypatch.chdir(tmp_path)
+@pytest.mark.parametrize("keeps_folder", [True, False])
+@pytest.mark.parametrize(("away", "hangs", "wins"), [(9.0, 0, True), (18.0, 0, False), (1.5, 70, True)])
+@pytest.mark.parametrize("program", PROGRAMS)
+def test_the_newest_progress_wins_whoever_connects_first(monkeypatch, sums, program, away, hangs, wins, keeps_folder):
     world = World(monkeypatch, store_every=1000)
-    first = world.start(train, 0, count=100, steps=100, period=4)
-    world.at(5.0, lambda: (first.cut(9.0), world.crash(1.0)))
-    world.start(train, 1, at=7.0, count=100, steps=100, period=4)
-    world.run(raises=False)
-    assert "holds an older state of this run" in first.error.problem
-    assert any(tmp_path.glob("*-step-48.safetensors"))
+    settings = {"count": 400, "steps": 200, **PROGRAMS[program]}
+    old = world.start(count_up, 0, seconds=lambda step: hangs if hangs and step == 49 else 0.1, **settings)
+    world.at(4.95, lambda: (old.cut(away), world.crash(1.0, keeps_folder)))
+    new = world.start(count_up, 1, at=7.0, seconds=0.21, **settings)
+    (columns, made), (same, _) = world.run()
+    assert torch.equal(columns, same)
+    assert made - int(columns[0]) in (range(3) if wins else range(49, 65))  # it trains on until a round is overdue
+    assert any("are dropped" in line for line in world.lines) == wins
+    assert any(kind == "lost" for _, kind, _ in world.problems) != wins
+    assert any("replaces this worker's model" in line for line in new.lines) == wins
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -532,7 +539,7 @@ def test_huge_values_are_left_out(world, name):
         world.start(train, number, program="local_sgd", period=4, workers=2, codec="identity")
     world.machines[1].tamper = spoil
     assert all(each.abs().max() < 100 for each in world.run()[0].values())
-    assert [worker for worker, _ in world.violations] == [1]
+    assert world.list_faults() == [1]
 
 
 def test_a_residual_does_not_count_twice_when_a_restarted_server_drops_an_update(monkeypatch):

@@ -83,7 +83,18 @@ def test_a_latecomer_reaches_the_very_step_of_another_librarys_scheduler(world, 
 
 
 @pytest.mark.parametrize("habit", habits.BY_HAND)
-def test_a_rate_that_is_set_by_hand_stays_when_no_script_has_come_as_far(world, habit):
+def test_a_script_that_only_logs_the_runs_step_has_the_runs_rates(world, monkeypatch, habit):
+    monkeypatch.setattr(habits.Host, "reads_steps", True)
+    for number, (at, seconds) in enumerate([(0, 0.25), (0, 0.1), (2.5, 0.1)]):
+        world.start(run_habit, number, at=at, habit=habit, seconds=seconds, period=4)
+    for host, _ in world.run():
+        require_rates(host, habit, lag=9, first=36)
+
+
+@pytest.mark.parametrize("reads_steps", [False, True])
+@pytest.mark.parametrize("habit", habits.BY_HAND)
+def test_a_rate_that_is_set_by_hand_stays_when_no_script_has_come_as_far(world, monkeypatch, habit, reads_steps):
+    monkeypatch.setattr(habits.Host, "reads_steps", reads_steps)
     world.at(2.45, world.start(run_habit, 0, habit=habit).kill)
     world.start(run_habit, 0, at=3.0, habit=habit)
     with pytest.warns(QuorateWarning, match="no worker's has kept up with the run"):
@@ -191,6 +202,18 @@ def test_workers_of_different_sizes_call_the_schedulers_of_accelerate_at_their_o
 
     rates, _ = train(own, 30, train(theirs, 0, None)[1])
     assert rates == pytest.approx([0.05 * (1 - step / 100) for step in (29, 29, *range(32, 60))])
+
+
+def test_a_scheduler_is_called_as_often_for_a_skipped_step_as_for_any_other():
+    _, optimizer = habits.create()
+    scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
+    schedules = Schedules([optimizer], lambda: [scheduler], 1, 1, pytest.fail)
+    for made, step in enumerate((0, 1, 2, 3, 9, 10)):
+        schedules.begin_step(step, made, None)
+        assert scheduler.last_epoch == 2 * step
+        optimizer.step()
+        scheduler.step()
+        scheduler.step()
 
 
 def test_a_script_that_resumes_sgd_from_its_own_checkpoint_keeps_its_rates():

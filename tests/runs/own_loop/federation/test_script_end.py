@@ -8,6 +8,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
+from quorate.runs.own_loop._federation.script_end import _Allowance, _Verdict
 from tests.runs.own_loop import habits
 
 pytestmark = pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
@@ -109,3 +110,24 @@ def test_without_a_with_a_script_that_cant_reach_its_end_fails_and_says_why(worl
 
     world.start(script, 0)
     world.run()
+
+
+def test_a_script_that_exits_as_planned_ends_the_run_and_an_interrupted_one_is_told_what_it_has(world, capsys):
+    def script(machine, error, **settings):
+        def stop(_):
+            raise error
+
+        with pytest.raises(type(error)):
+            train(machine, 10 + 9 * (machine.number == 0), 0.1, stop, **settings)
+
+    world.start(script, 0, error=SystemExit(0))
+    world.start(script, 1, error=KeyboardInterrupt())
+    world.run()
+    assert world.stored[0].is_over
+    assert capsys.readouterr().err.count("interrupted: the model is this worker's own") == 1
+
+
+@pytest.mark.parametrize(("loaded", "verdict"), [(0, _Verdict.HURRY), (80, _Verdict.GO_ON)])
+def test_the_steps_of_a_loaded_checkpoint_are_not_left_to_do(loaded, verdict):
+    allowance = _Allowance(0.0)
+    assert [allowance.judge(float(made), made, loaded, 100, None) for made in range(10)][-1] == verdict

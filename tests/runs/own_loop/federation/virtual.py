@@ -21,6 +21,7 @@ from quorate.engines.own_loop import _search
 from quorate.programs._rounds.messages import Arrival, Farewell, State, Upload, Welcome
 from quorate.programs._rounds.server import Server
 from quorate.runs.own_loop._federation import draws, loop
+from quorate.runs.own_loop._federation.invitation import Invitation
 from quorate.runs.own_loop._federation.storage import to_worker
 
 
@@ -121,6 +122,9 @@ class Machine:
     def now(self):
         return self.world.now
 
+    def wait_for_identity(self):
+        return SimpleNamespace(name=f"w{self.number}", number=self.number)
+
     def send(self, packet):
         if self.connection is not None and (self._welcomed is self.connection or isinstance(packet.header, Upload)):
             worker = to_worker(self.number)
@@ -164,15 +168,14 @@ class World:
         self.schedulers = []
         self.lines = []
         self.log = self.note_waiting = self.lines.append
-        self.violations = []
+        self.problems = []
         self.rounds = []
         self._store_every = store_every
         self._events = []
         self._order = itertools.count()
         self._joined = {}
         self._wake = 0.0
-        identity = SimpleNamespace(load=lambda path: SimpleNamespace(name=f"w{path}", number=int(str(path))))
-        monkeypatch.setattr(loop, "ClientIdentity", identity)
+        monkeypatch.setattr(loop, "read_invitation", lambda *_: Invitation(self.current.wait_for_identity(), False))
         monkeypatch.setattr(loop, "GrpcLink", self._open_link)
         monkeypatch.setattr(loop, "print_event", lambda text: self.current.log(text))
         # Searching the heap of a test process would take most of the time, and the workers share their generators.
@@ -213,12 +216,14 @@ class World:
         """Kill the server, and start it again after some seconds."""
 
         def restart():
+            if self.is_down is not outage:  # a later one has begun
+                return
             self.is_down = False
             for each in self.machines:
                 each.connect()
 
         self.server = None
-        self.is_down = True
+        outage = self.is_down = object()
         self.stored = self.stored if keeps_folder else None
         for each in self.machines:
             each.disconnect()
@@ -269,8 +274,14 @@ class World:
     def name(self, worker):
         return f"w{worker - 1}"
 
-    def note_violation(self, worker, problem):
-        self.violations.append((worker - 1, problem))
+    def note_problem(self, worker, kind, text):
+        self.problems.append((worker - 1, kind, text))
+
+    def note_recovery(self, worker):
+        self.problems.append((worker - 1, "recovered", ""))
+
+    def list_faults(self):
+        return [worker for worker, kind, _ in self.problems if kind == "fault"]
 
     def note_model(self, record, state, summary):
         if summary is None or record.is_over or record.version % self._store_every == 0:

@@ -1,0 +1,86 @@
+"""What a worker tells the server besides its changes: its speed, its waiting time, and what its script has logged."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from math import inf, isfinite
+
+import torch
+from torch import Tensor
+
+from quorate.programs._rounds.messages import MOST_VALUES, Report
+
+_SECONDS = 1.0  # between two reports
+_FEWEST = 100  # reports of a run, if it has as many rounds
+
+
+class Reports:
+    """Sums up the time since the last report.
+
+    Args:
+        steps: The length of the run, if it is known.
+    """
+
+    def __init__(self, now: Callable[[], float], steps: int | None, warn: Callable[[str], None]) -> None:
+        self._now = now
+        self._most_steps = inf if steps is None else steps / _FEWEST
+        self._warn = warn
+        self._names: set[str] = set()
+        self._waiting_since: float | None = None
+        self.begin()
+
+    def begin(self) -> None:
+        """Drop the sums."""
+        self._began = self._now()
+        self._steps = 0
+        self._waited = 0.0
+        self._sums: dict[str, float | Tensor] = {}
+        self._counts: Counter[str] = Counter()
+
+    def add(self, values: Mapping[str, float | Tensor]) -> None:
+        """Note what the script logs."""
+        for name, value in values.items():
+            if name not in self._names and len(self._names) == MOST_VALUES:
+                self._warn(f"the script logs over {MOST_VALUES} names; the server gets only the first ones")
+                continue
+            self._names.add(name)
+            self._counts[name] += 1
+            total = self._sums.get(name, 0.0)
+            if not isinstance(value, Tensor):
+                self._sums[name] = total + float(value)
+            elif isinstance(total, Tensor):
+                self._sums[name] = total + value.detach().reshape(()).to(total)
+            else:
+                self._sums[name] = total + value.detach().reshape(()).to(torch.float32)
+
+    def begin_exchange(self) -> None:
+        """Note that a step has ended, and the time is not the script's any more."""
+        self._steps += 1
+        self._waiting_since = self._now()
+
+    def end_exchange(self) -> None:
+        """Note that the script goes on."""
+        self._count_waiting()
+        self._waiting_since = None
+
+    def _count_waiting(self) -> None:
+        if self._waiting_since is not None:
+            now = self._now()
+            self._waited += now - self._waiting_since
+            self._waiting_since = now
+
+    def take(self, has_ended: bool) -> Report | None:
+        """Return the report for an update; None if it is too early for another one."""
+        seconds = self._now() - self._began
+        is_due = has_ended or seconds >= _SECONDS or self._steps >= self._most_steps
+        if not is_due or not (self._steps or (has_ended and self._sums)):
+            return None
+        self._count_waiting()
+        means = {name: float(total) / self._counts[name] for name, total in self._sums.items()}
+        for name in [name for name, each in means.items() if not isfinite(each)]:
+            self._warn(f"the script has logged a `{name}` that is not finite, which the server does not show")
+            del means[name]
+        report = Report(steps=self._steps, seconds=seconds, waited=min(seconds, self._waited), values=means)
+        self.begin()
+        return report

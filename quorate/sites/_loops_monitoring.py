@@ -1,0 +1,45 @@
+"""The Prometheus metrics and the health check of a federation whose workers run their own loops."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from operator import attrgetter
+
+from quorate.engines.grpc.control_plane import ClientStatus, Status
+from quorate.runs.federation.live_table import _BUSY
+from quorate.sites.monitoring import Metric, Watched
+
+_MEASURES = {
+    "steps": ("training.step", "The steps that are done"),
+    "loss": ("training.loss", "The latest loss that a script has logged"),
+    "steps_per_second": ("training.steps_per_second", "The latest steps in a second"),
+    "waiting_share": ("training.waiting_share", "The latest share of the time that is spent on the exchange"),
+    "bytes_up": ("bytes_up", "The bytes that the server has received"),
+    "bytes_down": ("bytes_down", "The bytes that the server has sent"),
+}
+
+
+def watch_loops(query: Callable[[], Status]) -> Watched:
+    """Return the metrics of a running server, which is unhealthy while all its connected workers hang."""
+
+    def list_metrics() -> Iterator[Metric]:
+        status = query()
+        assert status.training is not None
+        workers = {each.name: each for each in status.clients if each.training is not None}
+        for name, (path, about) in _MEASURES.items():
+            yield Metric(name, f"{about}, for the run.", "", _read({"": status}, path))
+            yield Metric(f"worker_{name}", f"{about}, for each worker.", "worker", _read(workers, path))
+        yield Metric("logged", "The latest means of what the scripts have logged.", "name", status.training.values)
+        training = {name: float(each.state in _BUSY) for name, each in workers.items()}
+        yield Metric("worker_training", "Whether a worker is connected and makes steps.", "worker", training)
+
+    def find_problem() -> str:
+        states = {each.state for each in query().clients}
+        return "no connected worker makes steps" if "stalled" in states and states.isdisjoint(_BUSY) else ""
+
+    return Watched(list_metrics, find_problem)
+
+
+def _read(statuses: Mapping[str, Status | ClientStatus], path: str) -> dict[str, float]:
+    values = {name: attrgetter(path)(each) for name, each in statuses.items()}
+    return {name: each for name, each in values.items() if each is not None}
