@@ -3,7 +3,7 @@ from __future__ import annotations
 import torch
 
 from quorate.core import device_time
-from quorate.core.device_time import finish, mark, seconds_between
+from quorate.core.device_time import Stopwatch, finish, mark, seconds_between
 
 
 class Stream:
@@ -29,6 +29,9 @@ def test_a_gpus_time_is_that_of_its_own_work(monkeypatch):
         def synchronize(self):
             stream.done = max(stream.done, self.at)
 
+        def query(self):
+            return stream.done >= self.at
+
         def elapsed_time(self, end):
             assert stream.done >= end.at, "CUDA refuses events that the GPU has not reached"
             return end.at - self.at
@@ -42,6 +45,13 @@ def test_a_gpus_time_is_that_of_its_own_work(monkeypatch):
     stream.given += 5
     finish(gpu)
     assert stream.done == 35
+    stopwatch = Stopwatch()
+    for _ in range(2):
+        stream.given += 400
+        with stopwatch.measure(gpu), stopwatch.measure(gpu):
+            stream.given += 10
+    assert stream.done == 35
+    assert stopwatch.read() == 0.02
 
 
 def test_cpu_timing_uses_perf_counter(monkeypatch):

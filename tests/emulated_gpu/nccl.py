@@ -34,6 +34,8 @@ _backends: dict[Any, str] = {}
 """The backend that was requested for each group."""
 _devices: dict[Any, torch.device] = {}
 """The GPU on which each group has made its communicator."""
+_launched: list[Any] = []
+"""The collectives that may still be running."""
 
 _init_process_group = dist.init_process_group
 _destroy_process_group = dist.destroy_process_group
@@ -48,6 +50,7 @@ class _Work(dist.Work):
     def __init__(self, work: Any) -> None:
         super().__init__()
         self._work = work
+        _launched[:] = [each for each in _launched if not each.is_completed()] + [work]
 
     def is_completed(self) -> bool:
         if self._work.is_completed():
@@ -83,6 +86,12 @@ class _Backend:
     def abort(self) -> None:
         _devices.pop(self, None)
         self._gloo.abort()
+
+
+def synchronize(device: Any = None) -> None:
+    """Wait for all streams of a GPU, and so for NCCL's kernels."""
+    while _launched:
+        _launched.pop().wait()
 
 
 def _get_backend(group: Any = None) -> str:

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from quorate.core.prng import Rand
-from tests.emulated_gpu import memory
+from tests.emulated_gpu import memory, nccl
 from tests.emulated_gpu.memory import THREAD, CudaGenerator, get_gpu
 
 CALLS: list[str] = []
@@ -128,7 +128,7 @@ def install(patch: pytest.MonkeyPatch) -> None:
         "_exchange_device": _exchange_device,
         "_maybe_exchange_device": _exchange_device,
         "get_device_properties": _get_properties,
-        "synchronize": _do_nothing,
+        "synchronize": nccl.synchronize,
         "current_stream": _Stream,
         "default_stream": _Stream,
         "stream": nullcontext,

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate import distributed
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.processes.same_on_all import require_same
 from tests.gpu import plain
@@ -153,6 +153,34 @@ def case_several_buckets_give_what_plain_pytorch_gives(folder):
             expected = train_plainly(program, get_size(), 1, make_wide_model, make_sgd)
             assert (flatten(model) - expected).norm() < tolerance * (expected - start).norm(), (program, settings)
         assert_same_on_all(flatten(model))
+
+
+def case_a_script_may_wait_for_its_gpu_though_another_rank_skips_a_layer_or_a_pass(folder):
+    rank = join_nccl()
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(1024, 1024) for _ in range(6))).cuda()
+    optimizer = make_sgd(model)
+    with distributed(model, optimizer):
+        for step in range(6):
+            optimizer.zero_grad()
+            if (step, rank) != (5, 1):
+                used = model[:-1] if (step, rank) == (3, 1) else model
+                used(torch.ones(1, 1024).cuda()).square().mean().backward()
+            torch.cuda.synchronize()
+            if step == 3:
+                dist.barrier()
+            optimizer.step()
+    assert_same_on_all(flatten(model))
+
+
+def case_a_step_in_a_cuda_graph_is_refused(folder):
+    join_nccl()
+    model = make_model().cuda()
+    optimizer = make_optimizer(model)
+    with distributed(model, optimizer, "local_sgd"), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
+        with pytest.raises(QuorateError, match="would train each worker alone"):
+            optimizer.step()
 
 
 def case_streaming_gives_what_it_gives_on_cpus(folder):

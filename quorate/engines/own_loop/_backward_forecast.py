@@ -23,6 +23,8 @@ class BackwardForecast:
         self._expected = [0] * len(parameters)
         self._arrivals = [0] * len(parameters)  # of each parameter's last gradient, counted in gradients
         self._clock = 0
+        self._passes = 0
+        self._expected_passes = 0
         self._equal_steps = 0  # in a row, with the same number of backward passes
         self._needed_steps = 2
 
@@ -30,6 +32,11 @@ class BackwardForecast:
     def is_reliable(self) -> bool:
         """Whether enough steps in a row have had the same number of backward passes."""
         return self._equal_steps >= self._needed_steps
+
+    def end_pass(self) -> bool:
+        """Note the end of a backward pass, or of one within it; return whether the last step had no further one."""
+        self._passes += 1
+        return self._passes == self._expected_passes
 
     def count(self, position: int) -> None:
         """Note that a backward pass has added to a parameter's gradient."""
@@ -72,6 +79,8 @@ class BackwardForecast:
             self._equal_steps = 0
         if was_wrong:
             self._needed_steps *= 4
+        self._expected_passes = self._passes
+        self._passes = 0
         self._gradients.clear()
         self._counts = [0] * len(self._counts)
         self._arrivals = [0] * len(self._counts)

@@ -4,7 +4,9 @@ Which backward pass ends a step is only predicted. So buckets are first sent on 
 gradients and the codec's state as they are. When the loop reads a gradient, the ranks vote whether all those copies are
 still valid. If so, the results replace the gradients. Otherwise, all ranks drop the results and exchange again.
 
-A rank may send on trial while the others do something else, so the buckets have process groups of their own.
+A rank may send on trial while the others do something else, so the buckets have process groups of their own. On a GPU,
+a script may wait for all streams, and so for its buckets. Each rank therefore sends all of them before it waits for a
+vote, and if possible at the end of its backward pass, as DDP does.
 """
 
 from __future__ import annotations
@@ -149,6 +151,15 @@ class GradientExchange:
             with torch.no_grad(), skip_value_checks(True):
                 queue.send_while(lambda number: queue.sent < most and self._is_complete(number))
 
+    def end_backward(self) -> None:
+        """On a GPU, send the buckets that a step's last backward pass has left, such as those of unused layers."""
+        if self._trial is None or self._gradients.template.is_cpu:
+            return
+        attempt, queue = self._trial
+        if self._forecast.end_pass() and self._forecast.is_reliable and not attempt.is_outdated:
+            with torch.no_grad(), skip_value_checks(True):
+                queue.send_while(lambda number: not self._get_layout(number).buffers)
+
     def _is_complete(self, number: int) -> bool:
         return not self._get_layout(number).buffers and self._forecast.are_complete(self._members[number])
 
@@ -215,8 +226,9 @@ class GradientExchange:
             attempt.state is actual.state and attempt.at == actual.at and attempt.weights == actual.weights
         )
         are_same = all(self._gradients.get_gradient(position) is each for position, each in attempt.copied.items())
+        most = self._buckets.window if self._gradients.template.is_cpu else len(self._buckets)
         with skip_value_checks(True):
-            queue.send_while(lambda _: queue.sent < self._buckets.window)  # so that the link works during the vote
+            queue.send_while(lambda _: queue.sent < most)  # so that the link works during the vote
         vote = self._vote(attempt.is_outdated or not is_as_announced or not are_same, has_overflow, queue.sent)
         self._forecast.end_step(was_wrong=vote.has_objection and not vote.has_overflow)
         if vote.has_objection or vote.has_overflow:

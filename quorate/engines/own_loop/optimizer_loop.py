@@ -29,6 +29,7 @@ from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.own_loop._boost import Boost
+from quorate.engines.own_loop._cuda_graphs import refuse_capture
 from quorate.engines.own_loop._gradient_exchange import GradientExchange
 from quorate.engines.own_loop._gradients_view import GradientsView, Marks, Placeholders
 from quorate.engines.own_loop._model_views import ParametersView
@@ -320,13 +321,14 @@ class OptimizerLoop:
         if backward_pass not in (self._backward_pass, -1):
             self._backward_pass = backward_pass
             if not self.traits.steps_locally and not is_sharded(parameter):
-                call_after_backward(torch.compiler.disable(self._add_placeholders))
+                call_after_backward(torch.compiler.disable(self._end_backward))
 
-    def _add_placeholders(self) -> None:
+    def _end_backward(self) -> None:
         """Give all parameters a marked gradient, also those that this worker has not used."""
         for parameter in self._parameters:
             self._placeholders.add(parameter)
             self._marks.mark(parameter.grad)
+        self._sender.end_backward()
 
     @torch.no_grad()
     def exchange(self, is_scaled: bool = False) -> None:
@@ -445,6 +447,7 @@ class OptimizerLoop:
 
     def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
         """Exchange the gradients; compute them first if the loop has given a closure."""
+        refuse_capture(self._process.device)
         closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
         if closure is not None:
             with torch.enable_grad():

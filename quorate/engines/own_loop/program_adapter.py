@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import sys
-import time
-from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -14,7 +13,7 @@ from torch import Tensor
 
 from quorate.core._flat_views import FlatView
 from quorate.core._precision import widen
-from quorate.core.device_time import finish
+from quorate.core.device_time import Stopwatch, finish
 from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand
@@ -200,8 +199,7 @@ class LoopTraining:
         """The objects of all optimizers of the loop, which share the link."""
         self.is_uneven = False
         """Whether some workers have run out of inputs within `join()`."""
-        self._seconds = 0.0
-        self._entered: float | None = None
+        self._stopwatch = Stopwatch()
         self.shares: Sequence[int] | None = None
         """How much of a batch each worker should get, relative to the others; None: all the same."""
         self.smallest_batch = UNLIMITED
@@ -215,25 +213,14 @@ class LoopTraining:
         self.stretch = 1.0
         self.adapts_rate = False
 
-    @contextmanager
-    def time_program(self) -> Iterator[None]:
-        """Count the time of this context as the program's; such contexts may be nested."""
-        if self._entered is not None:
-            yield
-            return
-        self._entered = time.perf_counter()
-        try:
-            yield
-        finally:
-            self._seconds = self.program_seconds
-            self._entered = None
+    def time_program(self) -> AbstractContextManager[None]:
+        """Return a context whose time counts as the program's; such contexts may be nested."""
+        return self._stopwatch.measure(self._initial.device)
 
     @property
     def program_seconds(self) -> float:
         """The time that the loop has spent in the program so far: encoding, communicating and waiting."""
-        if self._entered is None:
-            return self._seconds
-        return self._seconds + time.perf_counter() - self._entered
+        return self._stopwatch.read()
 
     def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]], is_mean: bool = False) -> None:
         """Let the loop average the workers by this function, until it computes the next gradient.

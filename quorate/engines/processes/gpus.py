@@ -81,7 +81,10 @@ def claim_gpu(device: torch.device, rank: int, store: Store) -> None:
 
 def use_own_timeouts() -> None:
     """Make NCCL errors raise where this process waits, instead of killing it; call this before NCCL starts."""
-    os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    is_default_of_torchrun = "TORCHELASTIC_RUN_ID" in os.environ and os.environ.get(name) == "1"
+    if name not in os.environ or is_default_of_torchrun:
+        os.environ[name] = "0"
 
 
 class GpuCollective:

@@ -14,6 +14,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
+from quorate.exchange.encoding.kernels import Fused
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,12 @@ class Int2(UniformQuantizer):
         """Return the error bound (b + 3) / (b + 15), for blocks of b entries."""
         length = min(self.block, d)
         return (length + 3) / (length + 15)  # reached if all other entries are a quarter of the largest
+
+    def fused_kernels(self) -> Fused:
+        """Return the fused GPU kernels."""
+        from quorate.exchange.encoding.kernels.packed import Packed
+
+        return Packed(bits=2, reach=0.5)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return half of each block's largest absolute value."""

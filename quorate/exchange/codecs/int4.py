@@ -19,6 +19,7 @@ from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import Segments
+from quorate.exchange.encoding.kernels import Fused
 
 
 @dataclass(frozen=True)
@@ -42,6 +43,12 @@ class Int4(UniformQuantizer):
         """Return the error bound e / (1 + e), where e is half a step squared, for all of a block but its largest."""
         error = max(0, min(self.block, d) - 1) / (4 * 7**2)
         return error / (1 + error)
+
+    def fused_kernels(self) -> Fused:
+        """Return the fused GPU kernels."""
+        from quorate.exchange.encoding.kernels.packed import Packed
+
+        return Packed(bits=4, reach=1.0)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return each block's largest absolute value."""

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+import os
 from types import SimpleNamespace
 
 import pytest
@@ -103,3 +104,11 @@ def test_gloo_beside_nccl_listens_on_the_route_to_rank_0(monkeypatch, found, giv
     monkeypatch.setattr(_gloo_interface, "interface_towards", lambda address: found)
     _gloo_interface.choose_interface_beside_nccl(2)
     assert variables.get("GLOO_SOCKET_IFNAME") == used
+
+
+@pytest.mark.parametrize(("launcher", "given", "used"), [(True, "1", "0"), (True, "3", "3"), (False, "1", "1")])
+def test_the_watchdog_is_turned_off_unless_the_user_has_asked_for_it(monkeypatch, launcher, given, used):
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    monkeypatch.setattr(os, "environ", {name: given} | ({"TORCHELASTIC_RUN_ID": "a"} if launcher else {}))
+    gpus.use_own_timeouts()
+    assert os.environ[name] == used

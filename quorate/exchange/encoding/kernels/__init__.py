@@ -8,6 +8,7 @@ the bit. They have been tested in Triton's interpreter and compiled for GPUs, bu
 
 from __future__ import annotations
 
+import warnings
 from functools import cache
 from importlib.util import find_spec
 from typing import Protocol
@@ -15,10 +16,13 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
+from quorate.core.errors import QuorateWarning
+
 LONGEST = 1 << 14
 """The largest number of entries of a block, which is held in registers."""
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
+_MOST_ENTRIES = (1 << 31) - (1 << 16)  # Triton passes a length as int32, to which a kernel adds a tile
 _OLDEST = (8, 0)  # compute capability that Triton needs
 
 
@@ -45,10 +49,21 @@ def usable(x: Tensor, block: int = 1) -> bool:
 
 def supports_tensor(x: Tensor, block: int = 1) -> bool:
     """Return whether the kernels support the shape and dtype of x and the block size, whatever the device."""
-    return x.dtype in _DTYPES and x.is_contiguous() and block <= LONGEST and len(x) > 0
+    return x.dtype in _DTYPES and x.is_contiguous() and block <= LONGEST and 0 < len(x) <= _MOST_ENTRIES
 
 
 @cache
 def _has_triton(device: torch.device) -> bool:
-    """Return whether Triton is installed and supports a CUDA device's compute capability."""
-    return find_spec("triton") is not None and torch.cuda.get_device_capability(device) >= _OLDEST
+    """Return whether Triton is installed, and can build and launch a kernel on a CUDA device."""
+    if find_spec("triton") is None or torch.cuda.get_device_capability(device) < _OLDEST:
+        return False
+    try:
+        from quorate.exchange.encoding.kernels.take import take
+
+        take(torch.zeros(1, device=device), torch.zeros(1, dtype=torch.int64, device=device))
+    except Exception as error:  # its first launch needs a C compiler, Python's headers, and the driver's library
+        why = " ".join(str(error).split())[:200]
+        text = f"Triton can't build kernels ({why}), so codecs use slower operators; it needs gcc and Python's headers"
+        warnings.warn(text, QuorateWarning, stacklevel=2)
+        return False
+    return True

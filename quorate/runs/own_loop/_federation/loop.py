@@ -20,6 +20,7 @@ from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.core.tensor_files import write_tensors
 from quorate.engines.own_loop._boost import Boost
+from quorate.engines.own_loop._cuda_graphs import refuse_capture
 from quorate.engines.own_loop._hooks import LoadHook, hide_from_copies, replace_methods
 from quorate.engines.own_loop._loop import Loop
 from quorate.engines.own_loop._own_model_uses import OwnModelUses
@@ -316,6 +317,7 @@ class FederatedLoop(Loop):
 
     def _begin_update(self, number: int, *_: Any) -> None:
         """Give an optimizer the run's learning rates for its step, raised as far as the pace wants."""
+        refuse_capture(self._parts.parameters.device)
         if self._shows_average and not self.is_over:
             raise QuorateError("a step within `loop.averaged()` would be undone", "train outside this context")
         if number == 0 and self._step_ends.close():

@@ -16,6 +16,8 @@ from quorate.exchange.codecs.block_top_k import BlockTopK
 from quorate.exchange.codecs.dgc_sample import DgcSample
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.gaussian_k import GaussianK
+from quorate.exchange.codecs.int2 import Int2
+from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.one_bit import OneBit
 from quorate.exchange.codecs.redsync import Redsync
@@ -28,7 +30,7 @@ from tests.exchange.codecs.laws import at
 from tests.exchange.encoding.kernels.devices import DEVICE, INTERPRETED, drawn, use_kernels
 
 SPARSIFIERS = [TopK(0.01), SampledK(0.1), GaussianK(0.01), DgcSample(0.05, sample=0.5), Redsync(0.01), Threshold(2.0)]
-QUANTISERS = [Int8(), Int8(block=24), Sign(), Sign(block=8), OneBit(), OneBit(block=40)]
+QUANTISERS = [Int8(), Int8(block=24), Int4(), Int2(), Sign(), Sign(block=8), OneBit(), OneBit(block=40)]
 UPDATES = [drawn(5_000, seed) for seed in range(3)]
 
 
