@@ -89,3 +89,4 @@ def rewind(
 
     steering.rewind(run, step)
     write_output(f"the run is back at step {step}; `quorate resume {quote_path(run)}` continues from there")
+    write_output("restart the workers whose scripts count their own steps or epochs, since these would end too early")

@@ -64,8 +64,8 @@ class ShortenedWrites:
                 warnings.warn(
                     f"`{names[differs.tolist().index(True)]}` was changed outside the optimizer after step {step},"
                     f" which streaming takes for progress and scales to {1 / self._get_stretch():.0%};"
-                    ' use `load_state_dict` to continue from other weights, or "streaming_sgd" without `lookahead`'
-                    " and `adaptive_rate`",
+                    ' use "streaming_sgd" without `lookahead` and `adaptive_rate`, or, in a process group,'
+                    " `load_state_dict` to continue from other weights",
                     QuorateWarning,
                     stacklevel=2,
                 )

@@ -196,6 +196,11 @@ class ServerAverager:
                 return
             self._handle(arrival)
 
+    def drop_progress(self, missed: int) -> None:
+        """Continue from the common model after missing many steps; a codec's residual is as old as a late update."""
+        self._link.log(Problem(f"this worker has missed {missed} steps, so its unsent progress is too old to be used"))
+        self._discard_steps()
+
     @property
     def _is_ending(self) -> bool:
         return self.state.is_last or self.called.is_final
@@ -453,11 +458,15 @@ class ServerAverager:
         self._reload()
 
     def _reload(self) -> None:
+        """Continue from the common model, with a new state of the optimizer."""
+        self._discard_steps()
+        self.reloads += 1
+
+    def _discard_steps(self) -> None:
         """Give up all steps that no round has taken."""
         self._in_transit = {fragment: each._replace(is_void=True) for fragment, each in self._in_transit.items()}
         self._replica.forget_changes()
         self._load_common()
-        self.reloads += 1
 
     def _load_common(self) -> None:
         """Replace this worker's model by the common one."""

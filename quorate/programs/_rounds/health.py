@@ -41,8 +41,8 @@ class Health:
         self._members[worker].faults += 1
         self._observer.note_problem(worker, "fault", f"{why}; that update is left out, and it reloads the model")
 
-    def screen(self, round: Round, model: Mapping[str, Tensor], pace: Pace) -> Round:
-        """Return a round without the changes of faulty workers."""
+    def screen(self, round: Round, model: Mapping[str, Tensor], pace: Pace, is_continued: bool) -> Round:
+        """Return a round without the changes of faulty workers; `is_continued`: earlier servers have had rounds."""
         round = self._drop_changes(round, {})
         found: dict[int, str] = {}
         for part, outliers in self._outliers.items():
@@ -53,7 +53,8 @@ class Health:
             numbers = model[part] if part == STATISTICS else sample_parameters(model[part])
             largest = float(numbers.abs().max())
             floor = largest if part == STATISTICS else float(numbers.square().mean().sqrt())  # less can't ruin a model
-            guess = largest if round.step > 2 * pace.cycle else 0.0  # the first changes may dwarf the initial weights
+            # The first changes may dwarf the initial weights.
+            guess = largest if is_continued or round.step > 2 * pace.cycle else 0.0
             for worker, usual in outliers.find(sizes, floor, fragments, guess).items():
                 why = f"has changed {_WHAT[part]} by {sizes[worker].largest:.3g}, where {usual:.3g} is usual"
                 found.setdefault(worker, why)

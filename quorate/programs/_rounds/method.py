@@ -22,6 +22,7 @@ from quorate.programs._rounds.messages import MOST_FRAGMENTS, PARAMETERS, Pace
 from quorate.training.outer_optimizers import OuterOptimizer
 
 Weighting = Literal["samples", "equal"]
+_OLDEST_UPDATE = 4  # cycles; the others have made that progress since, and an outer optimizer would extrapolate it
 RULES: Mapping[str, Mapping[str, Any]] = {
     "auto": {},
     "streaming_sgd": {"fragments": 4, "interval": 1, "overlap": None, "lookahead": 0.0, "adaptive_rate": False},
@@ -113,6 +114,10 @@ class Method:
         if not self.streams:  # `streaming_sgd` sends its first fragment before the first step
             number -= 1
         return number % pace.fragments
+
+    def is_too_old(self, steps: int, pace: Pace) -> bool:
+        """Return whether progress is dropped that the run has left behind by some steps; a stream keeps all."""
+        return not self.streams and steps // pace.cycle > _OLDEST_UPDATE
 
     def make_context(self, version: int, sender: int) -> StepContext:
         """Return the context in which a machine encodes its change of a version of the model."""

@@ -46,7 +46,6 @@ from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recover
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.training.outer_optimizers.sgd import Sgd
 
-_OLDEST_UPDATE = 16  # cycles
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
 _WATCH_SECONDS = 1.0  # between two looks for stalled workers
@@ -428,9 +427,10 @@ class Server:
         names = {name for fragment, each in changes.items() for name in each.name_messages(fragment)}
         if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
-        cycles = (self.record.step - update.step) // self.record.pace.cycle
-        is_too_old = bool(changes) and cycles > _OLDEST_UPDATE and not self._method.streams
+        age = self.record.step - update.step
+        is_too_old = bool(changes) and self._method.is_too_old(age, self.record.pace)
         if is_too_old:
+            cycles = age // self.record.pace.cycle
             name = self._observer.name(worker)
             self._observer.log(Problem(f"the update of `{name}` is {cycles} rounds late, and is not used"))
         contributions = {}
@@ -451,7 +451,7 @@ class Server:
         """Update the model, let the observer store it, and send the result."""
         record = self.record
         previous = self._describe_state()
-        round = self._health.screen(round, self.model.tensors, record.pace)
+        round = self._health.screen(round, self.model.tensors, record.pace, self._first_step > 0)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
         self._whole_model = None

@@ -87,7 +87,7 @@ def _render(
 
 
 def _describe_event(event: Mapping[str, Any]) -> str:
-    for kind in ("joined", "left"):
+    for kind in ("joined", "left", "recovered"):
         if kind in event:
             return f"`{event[kind]}` has {kind}"
     return str(event.get("text", ""))

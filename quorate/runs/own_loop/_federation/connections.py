@@ -60,6 +60,7 @@ class Peer:
 
     Args:
         columns: The latest of its measurements; see `Measures`.
+        problem_round: Its rounds at its last fault.
         evicted: When one of its processes was last disconnected for another one.
     """
 
@@ -76,6 +77,7 @@ class Peer:
     is_stalled: bool = False
     steps: int = 0
     columns: dict[str, float] = field(default_factory=dict)
+    problem_round: int = 0
     evicted: float = -math.inf
 
 

@@ -62,10 +62,17 @@ class Measures:
         self._traffic: dict[str, tuple[int, int]] = {}
         self._last: tuple[int, float] | None = None  # the step and the time of the last line
         self._detailed = 0.0
+        self._first = (0, 0.0)
 
     def begin(self, step: int, seconds: float) -> None:
         """Measure the run's speed from a model on, which no round here has made."""
+        self._first = (step, seconds)
         self._last = (step, seconds)
+
+    def forecast_seconds(self, step: int, seconds: float, steps: int) -> float | None:
+        """Return the time until the run has done `steps`, at this server's mean speed; None before its first round."""
+        done = step - self._first[0]
+        return (seconds - self._first[1]) * (steps - step) / done if done > 0 else None
 
     def add(self, worker: str, report: Report, traffic: tuple[int, int]) -> dict[str, float]:
         """Note a report, given the bytes from and to its worker; return that worker's columns."""

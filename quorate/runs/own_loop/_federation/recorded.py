@@ -13,6 +13,7 @@ from quorate.runs.own_loop._federation.measures import describe_training, split_
 
 _POINTS = 1000  # of a curve, at most
 _WORKERS = 1000  # that are remembered
+_AVERAGED = {"steps_per_second", "waiting_share"}
 _STATES = {"finished": "over"}
 
 
@@ -26,6 +27,7 @@ class Recorded:
         self._workers: dict[str, dict[str, float]] = {}
         self._steps: Counter[str] = Counter()
         self._spacing = 0.0
+        self._sums: dict[str, tuple[float, float]] = {}  # of each column times its seconds, and of those
 
     def add(self, line: Mapping[str, Any]) -> None:
         """Take the next line; one of an earlier step replaces those that the run has gone back behind."""
@@ -34,6 +36,10 @@ class Recorded:
             return
         if run["step"] < self._latest.get("step", 0):
             self.curves = {name: [at for at in each if at[0] < run["step"]] for name, each in self.curves.items()}
+        seconds = max(0.0, run.get("clock_seconds", 0.0) - self._latest.get("clock_seconds", 0.0))
+        for name in run.keys() & _AVERAGED:
+            total, time = self._sums.get(name, (0.0, 0.0))
+            self._sums[name] = (total + seconds * run[name], time + seconds)
         self._latest |= run
         for name, value in run.items():
             self._add_point(self.curves.setdefault(name, []), (run["step"], value))
@@ -53,8 +59,8 @@ class Recorded:
             self._spacing = point[0] / len(curve)
 
     def describe(self, where: Path, facts: Mapping[str, Any]) -> Status:
-        """Return the status after the last line, given the run's `run.json`."""
-        latest = self._latest
+        """Return the status after the last line, with the run's mean speed and waiting, given its `run.json`."""
+        latest = self._latest | {name: total / time for name, (total, time) in self._sums.items() if time}
         clients = []
         for number, (name, own) in enumerate(sorted(self._workers.items())):
             traffic = (int(own.get("bytes_up", 0)), int(own.get("bytes_down", 0)))

@@ -27,6 +27,7 @@ from quorate.runs.own_loop._federation.wire import TIMEOUTS, Rejected
 
 _LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
 _REMIND_SECONDS = 60.0
+_HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
 
 
@@ -218,6 +219,7 @@ class Rounds:
         if worker in self._joined:
             peer = self._joined[worker].peer
             peer.problem = f"at step {step}, it {text}"[:500]
+            peer.problem_round = peer.rounds
             peer.is_stalled = kind == "stalled"
 
     def note_recovery(self, worker: int) -> None:
@@ -225,7 +227,7 @@ class Rounds:
         peer = self._joined[worker].peer
         peer.problem = ""
         peer.is_stalled = False
-        self.log(f"`{peer.name}` makes steps again")
+        self._add_event("recovered", worker)
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""
@@ -247,8 +249,11 @@ class Rounds:
             self._writer.keep_if_due(self.saved)
         if summary is not None:
             for worker in summary.steps.keys() & self._joined.keys():
-                self._joined[worker].peer.rounds += 1
-                self._joined[worker].peer.steps += summary.steps[worker]
+                peer = self._joined[worker].peer
+                peer.rounds += 1
+                peer.steps += summary.steps[worker]
+                if peer.rounds == peer.problem_round + _HEALTHY_ROUNDS:
+                    peer.problem = ""
             steps = {self.name(worker): count for worker, count in summary.steps.items()}
             late = [self.name(each) for each in summary.late]
             traffic = self.connections.traffic

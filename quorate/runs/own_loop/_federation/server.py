@@ -144,7 +144,7 @@ def _describe_status(rounds: Rounds, run: str) -> Status:
     seconds_left = None
     if steps is not None and record.step:
         total = record.version + math.ceil((steps - record.step) / record.pace.period)
-        seconds_left = seconds * (steps / record.step - 1)
+        seconds_left = rounds.measures.forecast_seconds(record.step, seconds, steps)
     if record.is_over:
         state = "over"
     training = describe_training(rounds.measures.latest, record.step, steps)

@@ -205,13 +205,14 @@ class RoundLog:
             parts = [f"{self._steps.total()} steps of {len(parts)} workers"]
         if "loss" in line:
             parts.insert(0, f"loss {line['loss']:.4g}")
-        parts += [f"`{name}` is late" for name in sorted(self._late)]
+        late = [f"`{name}` is late" for name in sorted(self._late)]
+        parts += late if len(late) <= _NAMED_WORKERS else [f"{len(late)} are late"]
         self._log(f"round {record.version}, step {record.step}: {', '.join(parts)}")
         self._steps.clear()
         self._late.clear()
 
     def add_event(self, step: int, event: str, name: str, present: int) -> None:
-        """Note that a worker has "joined" or "left"."""
+        """Note that a worker has "joined", "left", or "recovered" from hanging."""
         append_line(self._where / "events.jsonl", to_json({"step": step, event: name}), drop_torn=True)
         self._log(f"step {step}: `{name}` has {event}; workers now: {present}")
 

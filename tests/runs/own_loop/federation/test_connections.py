@@ -104,9 +104,9 @@ class Lab:
 
 
 @pytest.fixture
-def run(tmp_path):
+def run(tmp_path, monkeypatch):
     """Return a function that calls a coroutine with a `Lab`, stops the server, and returns the stored run."""
-
+    monkeypatch.setattr("quorate.programs._rounds.server.RETURN_SECONDS", 0.05)
     _create_folder(tmp_path)
 
     async def serve(function):

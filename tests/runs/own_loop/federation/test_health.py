@@ -46,6 +46,21 @@ def test_a_jump_of_one_weight_is_left_out_and_its_worker_goes_on(world, program,
     assert sum("reloads the run's model" in line for line in world.machines[0].lines) == 1
 
 
+def test_the_updates_that_a_worker_has_sent_before_it_knew_of_its_fault_are_no_further_faults(world):
+    def script(machine, **settings):
+        def before_step(model, step):
+            machine.sleep(0.1 if machine.number else 0.02)
+            if (step, machine.number) == (20, 0):
+                model.weight.data += 1e4
+
+        return histories.train(machine.number, before_step, steps=40, **settings)
+
+    for number in range(3):
+        world.start(script, number, program="streaming_sgd", fragments=4, overlap=4, workers=3)
+    assert world.run()[0].abs().max() < 10
+    assert world.list_faults() == [0]
+
+
 def test_without_a_ratio_no_finite_update_is_left_out(world):
     world.start(train_with_faults, 0, steps_of_faults=[40], outlier_ratio=None, **STREAM)
     assert histories.compute_loss(world.run()[0]) > 1e6

@@ -80,3 +80,14 @@ def test_a_curve_is_limited_keeps_its_ends_and_follows_a_return():
     assert (steps[0] < 20, steps[-1], 400 < len(steps) <= 1000) == (True, 5000, True)
     recorded.add({"step": 100, "loss": 9.0})
     assert max(recorded.curves["loss"]) == (100, 9.0)
+
+
+def test_the_time_left_follows_this_servers_speed_and_a_report_has_the_mean_one(tmp_path):
+    measures = Measures()
+    measures.begin(10, 500.0)
+    assert [measures.forecast_seconds(step, 505.0, 100) for step in (10, 20)] == [None, 40.0]
+    recorded = Recorded()
+    for step, seconds, speed in ((90, 9.0, 10.0), (91, 10.0, 1.0)):
+        recorded.add({"step": step, "clock_seconds": seconds, "steps_per_second": speed})
+    status = recorded.describe(tmp_path, {"status": "stopped", "result": None, "error": None})
+    assert status.training.steps_per_second == 9.1

@@ -164,7 +164,7 @@ def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, appli
     assert sum(1 in each.late for each in world.rounds) > 10
     assert count_models(hung) == 1
     assert sum(30 < getattr(each.header, "step", 0) < 130 for each in hung.received) < 10
-    assert applied[1] == pytest.approx(made)
+    assert applied[1] == pytest.approx(made - 6 * (program == "local_sgd"))  # which drops old progress
     assert columns[0] > 140  # alone, its steps have had their full length
 
 
@@ -433,7 +433,8 @@ def test_a_very_late_outer_gradient_is_not_used(world, applied):
     late = world.start(count_up, 1, latency=0.05, **settings)
     world.at(1.18, lambda: late.cut(5))
     _, (_, made) = world.run()
-    assert applied[1] == pytest.approx(made - 2)
+    assert applied[1] == pytest.approx(made - 4)
+    assert any("its unsent progress is too old" in line for line in late.lines)
     assert any("rounds late, and is not used" in line for line in world.lines)
 
 
@@ -498,7 +499,7 @@ def test_the_newest_progress_wins_whoever_connects_first(monkeypatch, sums, prog
     new = world.start(count_up, 1, at=7.0, seconds=0.21, **settings)
     (columns, made), (same, _) = world.run()
     assert torch.equal(columns, same)
-    assert made - int(columns[0]) in (range(3) if wins else range(49, 65))  # it trains on until a round is overdue
+    assert made - int(columns[0]) in (range(3) if wins else range(48, 65))  # it trains on until a round is overdue
     assert any("are dropped" in line for line in world.lines) == wins
     assert any(kind == "lost" for _, kind, _ in world.problems) != wins
     assert any("replaces this worker's model" in line for line in new.lines) == wins

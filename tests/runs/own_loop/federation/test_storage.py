@@ -7,13 +7,16 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from safetensors.torch import load_file
 
 import tests.released
 from quorate.core.errors import RunError
 from quorate.core.jsonl import read_lines
-from quorate.core.trees import flatten
+from quorate.core.trees import flatten, map_tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.runs.own_loop._federation import storage
+from quorate.runs.own_loop._federation.earlier_models import EarlierModels
+from quorate.runs.own_loop._federation.steering import export_model
 from quorate.runs.own_loop._federation.storage import RoundLog, StateWriter, load_run
 
 RELEASED = Path(tests.released.__file__).with_name("v0_5")
@@ -32,6 +35,15 @@ def clock(monkeypatch):
     clock = SimpleNamespace(now=100.0)
     monkeypatch.setattr(storage, "time", SimpleNamespace(monotonic=lambda: clock.now))
     return clock
+
+
+def test_an_export_has_the_model_of_the_step_that_is_asked_for(store, tmp_path):
+    saved = load_run(store)
+    zeros = map_tree(torch.zeros_like, saved.state["model"])
+    EarlierModels(tmp_path / "federation").add(advance(saved, -2).record, zeros)
+    for step, is_zero in ((4, True), (None, False)):
+        assert f"of step {step or 12}" in export_model(tmp_path, step, tmp_path / "out")[0]
+        assert any(each.any() for each in load_file(tmp_path / "out").values()) != is_zero
 
 
 def advance(saved, rounds):
