@@ -58,6 +58,7 @@ EXAMPLES = {
     "federation join": ["north.json recipe.toml --data north"],
     "federation status": ["trained --watch"],
     "federation stop": ["trained"],
+    "federation rewind": ["trained --step 400"],
     "federation submit": ["queue tumours.toml"],
     "federation queue": ["queue --wait"],
     "federation start": ["queue tumours"],

@@ -37,8 +37,8 @@ def test_a_server_asks_for_the_newest_models_that_liars_cannot_set(liars, stored
     hellos = {
         at: Hello(process=at, training=training, version=version) for at, (training, version) in enumerate(states)
     }
-    own = None if stored is None else Upload(training=1, version=stored)
-    assert make_recovery(liars).choose_sources(hellos, own) == sources
+    ahead = stored and [at for at, (training, version) in enumerate(states) if training == 1 and version > stored]
+    assert make_recovery(liars).choose_sources(hellos, ahead) == sources
 
 
 @pytest.mark.parametrize(("has_begun", "sources"), [(False, [1]), (True, [0])])
@@ -61,7 +61,7 @@ def test_a_recovered_model_is_the_median_with_the_stored_one_for_missing_workers
 
     recovery = make_recovery(1)
     hellos = {worker: Hello(process=worker, version=6) for worker in range(len(values))}
-    sources = recovery.choose_sources(hellos, make_model(5)[0])
+    sources = recovery.choose_sources(hellos, list(hellos))
     for worker, value in enumerate(values):
         assert recovery.combine(sources, make_model(5)) is None
         recovery.add(worker, *make_model(value))

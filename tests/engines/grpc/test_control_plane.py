@@ -152,6 +152,7 @@ def test_the_json_of_a_status_keeps_its_keys():
         "samples",
         "bytes_from_peers",
         "days_left",
+        "training",
     ]
     assert from_json(to_json(STATUS)) == STATUS
     with pytest.warns(DeprecationWarning, match="`ClientStatus.violations` now"):
