@@ -1,4 +1,4 @@
-"""The process of a `RelayedStream`: it holds one gRPC stream, and passes its messages through a socket.
+"""The process of a `RelayedStream`: it holds one gRPC stream, and passes its messages through a socket, its input.
 
 It runs as a script, and imports nothing of the package, so it starts quickly and needs little memory. The socket
 carries records, each after its length. The first one to this process describes the stream, as JSON, and the others are
@@ -12,7 +12,6 @@ import os
 import signal
 import socket
 import struct
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 
@@ -70,5 +69,5 @@ if __name__ == "__main__":
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     with suppress(EOFError, OSError):
-        _relay(socket.socket(fileno=int(sys.argv[-1])))
+        _relay(socket.socket(fileno=0))
     os._exit(0)

@@ -110,5 +110,5 @@ def open_relayed_stream(
 def _start_process(connection: socket.socket) -> subprocess.Popen[bytes]:
     environment = {"GRPC_VERBOSITY": "NONE", **os.environ}
     folder = str(Path(grpc.__file__).parents[1])  # a launcher may have added it to the path
-    command = [sys.executable, "-P", "-c", _START, folder, _relay_process.__file__, str(connection.fileno())]
-    return subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, pass_fds=[connection.fileno()])
+    command = [sys.executable, "-P", "-c", _START, folder, _relay_process.__file__]
+    return subprocess.Popen(command, env=environment, stdin=connection.fileno())

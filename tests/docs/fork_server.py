@@ -94,6 +94,8 @@ def _run(words: list[str], folder: str, env: dict[str, str]) -> None:
     os.environ.clear()
     os.environ.update({name: value for name, value in env.items() if name != "QUORATE_LAUNCHER"})  # not the parent
     name, *rest = words
+    if words[:2] == ["python", "-P"]:  # the process that holds a worker's connection, which imports little
+        os.execv(sys.executable, [sys.executable, *rest])
     python = Path(env["PAGE_COMMANDS"]) / "python"
     sys.executable = str(python)  # so that workers, too, start here
     if name == "quorate":

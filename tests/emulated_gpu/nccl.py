@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import wraps
 from types import SimpleNamespace
 from typing import Any
+from weakref import WeakSet
 
 import pytest
 import torch
@@ -34,7 +35,7 @@ _backends: dict[Any, str] = {}
 """The backend that was requested for each group."""
 _devices: dict[Any, torch.device] = {}
 """The GPU on which each group has made its communicator."""
-_launched: list[Any] = []
+_launched: WeakSet[Any] = WeakSet()
 """The collectives that may still be running."""
 
 _init_process_group = dist.init_process_group
@@ -50,7 +51,7 @@ class _Work(dist.Work):
     def __init__(self, work: Any) -> None:
         super().__init__()
         self._work = work
-        _launched[:] = [each for each in _launched if not each.is_completed()] + [work]
+        _launched.add(self)
 
     def is_completed(self) -> bool:
         if self._work.is_completed():

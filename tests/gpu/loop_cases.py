@@ -165,7 +165,7 @@ def case_a_script_may_wait_for_its_gpu_though_another_rank_skips_a_layer_or_a_pa
             optimizer.zero_grad()
             if (step, rank) != (5, 1):
                 used = model[:-1] if (step, rank) == (3, 1) else model
-                used(torch.ones(1, 1024).cuda()).square().mean().backward()
+                used(torch.full((1, 1024), 1.0 + rank).cuda()).square().mean().backward()
             torch.cuda.synchronize()
             if step == 3:
                 dist.barrier()
@@ -177,7 +177,7 @@ def case_a_step_in_a_cuda_graph_is_refused(folder):
     join_nccl()
     model = make_model().cuda()
     optimizer = make_optimizer(model)
-    with distributed(model, optimizer, "local_sgd"), pytest.MonkeyPatch.context() as patch:
+    with distributed(model, optimizer, "local_sgd", period=2), pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.cuda, "is_current_stream_capturing", lambda: True)
         with pytest.raises(QuorateError, match="would train each worker alone"):
             optimizer.step()

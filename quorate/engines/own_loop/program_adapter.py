@@ -13,7 +13,8 @@ from torch import Tensor
 
 from quorate.core._flat_views import FlatView
 from quorate.core._precision import widen
-from quorate.core.device_time import Stopwatch, finish
+from quorate.core._stopwatch import Stopwatch
+from quorate.core.device_time import finish
 from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand

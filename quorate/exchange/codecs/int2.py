@@ -48,7 +48,7 @@ class Int2(UniformQuantizer):
 
     def fused_kernels(self) -> Fused:
         """Return the fused GPU kernels."""
-        from quorate.exchange.encoding.kernels.packed import Packed
+        from quorate.exchange.encoding.kernels._packed import Packed
 
         return Packed(bits=2, reach=0.5)
 

@@ -46,7 +46,7 @@ class Int4(UniformQuantizer):
 
     def fused_kernels(self) -> Fused:
         """Return the fused GPU kernels."""
-        from quorate.exchange.encoding.kernels.packed import Packed
+        from quorate.exchange.encoding.kernels._packed import Packed
 
         return Packed(bits=4, reach=1.0)
 

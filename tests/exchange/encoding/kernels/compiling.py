@@ -16,7 +16,7 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from triton.runtime.jit import JITFunction
 
-from quorate.exchange.encoding.kernels import above, blocks, int8, packed, signs, sums, take
+from quorate.exchange.encoding.kernels import _packed, above, blocks, int8, signs, sums, take
 
 TYPES = {
     torch.float32: "*fp32",
@@ -77,7 +77,7 @@ def main() -> None:
     for block in (8, 4096):
         bits = 2 if block > 8 else 4
         quantizers = [(int8, 1, D), (signs, 1, D // 8 + 1), (signs, 2, D // 8 + 1)]
-        quantizers.append((packed.Packed(bits, 0.5), 1, D * bits // 8 + 1))
+        quantizers.append((_packed.Packed(bits, 0.5), 1, D * bits // 8 + 1))
         for module, width, codes in quantizers:
             head, numbers = torch.zeros(codes, dtype=torch.uint8), torch.zeros(D // block + 1, width)
             for flag in (False, True):

@@ -13,7 +13,7 @@ pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[tri
 
 KERNELS = {
     *(f"above.{name}" for name in ("_find", "_fetch", "_reread")),
-    *(f"{name}.{each}" for name in ("int8", "packed", "signs") for each in ("_encode", "_decode")),
+    *(f"{name}.{each}" for name in ("int8", "_packed", "signs") for each in ("_encode", "_decode")),
     "blocks._largest",
     "sums._reduce",
     "take._take",
@@ -46,6 +46,6 @@ def test_passes_over_updates_move_16_bytes_at_a_time_whatever_their_length(launc
 
 
 def test_quantisers_round_products_before_they_add_them(launches):
-    exact = [each for each in launches if each["kernel"].startswith(("int8", "packed", "signs"))]
+    exact = [each for each in launches if each["kernel"].startswith(("int8", "_packed", "signs"))]
     assert exact
     assert not any(each["fusion_allowed"] or each["fused"] for each in exact)

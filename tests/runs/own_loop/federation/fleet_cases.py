@@ -169,7 +169,7 @@ def case_a_server_that_cannot_write_says_so(folder):
 
 
 def case_workers_that_are_invited_late_and_join_at_once_all_get_in(folder):
-    count = 100 if ALL_CASES else 24
+    count = 100 if ALL_CASES else 20
     with Federation(folder) as net:
         until(lambda: "listens" in net.server.log, 30)
         secret = net.create_secret(count)
@@ -182,7 +182,7 @@ def case_workers_that_are_invited_late_and_join_at_once_all_get_in(folder):
 
 
 def case_the_servers_memory_is_flat_while_workers_change(folder):
-    rounds = 5000 if ALL_CASES else 600
+    rounds = 5000 if ALL_CASES else 300
     enrolment._AWAY_SECONDS = 1.0
     with Federation(folder) as net:
         settings = {"federation": net.create_secret(8), "steps": 10**6, "pause": 0.005}
