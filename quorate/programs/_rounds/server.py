@@ -46,6 +46,7 @@ from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recover
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.training.outer_optimizers.sgd import Sgd
 
+_STALE_STEPS = 64  # after which the others have probably made the progress of an update themselves
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
 _WATCH_SECONDS = 1.0  # between two looks for stalled workers
@@ -433,6 +434,9 @@ class Server:
             cycles = age // self.record.pace.cycle
             name = self._observer.name(worker)
             self._observer.log(Problem(f"the update of `{name}` is {cycles} rounds late, and is not used"))
+        elif changes and age > max(_STALE_STEPS, 4 * self.record.pace.cycle):
+            text = f"has sent progress that is {age} steps old; it counts fully, and may raise the loss"
+            self._observer.log(Problem(f"step {self.record.step}: `{self._observer.name(worker)}` {text}"))
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}

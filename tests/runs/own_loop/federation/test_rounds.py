@@ -165,6 +165,7 @@ def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, appli
     assert count_models(hung) == 1
     assert sum(30 < getattr(each.header, "step", 0) < 130 for each in hung.received) < 10
     assert applied[1] == pytest.approx(made - 6 * (program == "local_sgd"))  # which drops old progress
+    assert any("steps old; it counts fully" in line for line in world.lines) == (program == "streaming_sgd")
     assert columns[0] > 140  # alone, its steps have had their full length
 
 
