@@ -12,10 +12,9 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import EXACT, launch_shape, load_masked, on, store_masked
+from quorate.exchange.encoding.kernels._tiles import EXACT, ROUNDING, launch_shape, load_masked, on, store_masked
 
 _NUMBERS = torch.finfo(torch.float32)
-_ROUNDING = tl.constexpr(1.5 * 2**23)  # floats of this size are whole numbers: adding one rounds to even
 
 
 @dataclass(frozen=True)
@@ -79,7 +78,7 @@ def _encode(
     step = tl.div_rn(tl.max(tl.abs(piece), 1) * reach, edge)
     step = tl.minimum(tl.maximum(step, least), most)
     level = piece * tl.div_rn(tl.full((ROWS,), 1.0, tl.float32), step)[:, None]
-    level = (tl.minimum(tl.maximum(level, -edge), edge) + _ROUNDING) - _ROUNDING
+    level = (tl.minimum(tl.maximum(level, -edge), edge) + ROUNDING) - ROUNDING
     fields = tl.reshape(level.to(tl.int32) & ((1 << BITS) - 1), (ROWS, WIDTH * BITS // 8, 8 // BITS))
     packed = tl.sum(fields << (tl.arange(0, 8 // BITS) * BITS)[None, None, :], 2)
     byte = tl.arange(0, WIDTH * BITS // 8)[None, :]

@@ -9,6 +9,7 @@ from torch import Tensor
 
 TILE = 4096  # entries: 16 of each thread of 8 warps
 EXACT = {"enable_fp_fusion": False}  # a product is rounded before it is added, as in the definitions
+ROUNDING = tl.constexpr(1.5 * 2**23)  # floats of this size are whole numbers: adding one rounds to even
 
 
 @triton.jit

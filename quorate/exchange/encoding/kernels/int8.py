@@ -10,13 +10,12 @@ import triton
 import triton.language as tl
 from torch import Tensor
 
-from quorate.exchange.encoding.kernels._tiles import EXACT, launch_shape, load_masked, on, store_masked
+from quorate.exchange.encoding.kernels._tiles import EXACT, ROUNDING, launch_shape, load_masked, on, store_masked
 
 MOST = 127
 _NUMBERS = torch.finfo(torch.float32)
 _EDGE = MOST * (1 - 4 * _NUMBERS.eps)
 _LARGEST_STEP = _NUMBERS.max / MOST * (1 - _NUMBERS.eps)
-_ROUNDING = tl.constexpr(1.5 * 2**23)  # floats of this size are whole numbers: adding one rounds to even
 
 
 def encode(x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
@@ -63,7 +62,7 @@ def _encode(
     step = tl.div_rn(tl.max(tl.abs(piece), 1), edge)
     step = tl.minimum(tl.maximum(step, least), most)
     level = piece * tl.div_rn(tl.full((ROWS,), 1.0, tl.float32), step)[:, None]
-    level = (level + _ROUNDING) - _ROUNDING
+    level = (level + ROUNDING) - ROUNDING
     store_masked(codes, place, level.to(tl.int8), fits, d, whole)
     tl.store(steps + row, step, mask=row < blocks)
     if TAKE:
