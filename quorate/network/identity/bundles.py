@@ -220,7 +220,8 @@ def _parse_file(validate: Callable[[bytes], T], content: bytes, path: Path, kind
         field = ".".join(str(part) for part in first["loc"] if part not in _KINDS)
         raise DataError(
             f"`{path}` is not a valid {kind}: {field + ': ' if field else ''}{first['msg'][:120]}",
-            "request a new one: quorate federation invite FOLDER NAME --renew",
+            "copy the whole file again, or request a new one: quorate federation invite FOLDER NAME --renew;"
+            " for a shared secret, NEW_NAME --members N",
         ) from error
 
 

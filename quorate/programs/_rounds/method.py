@@ -23,6 +23,10 @@ from quorate.training.outer_optimizers import OuterOptimizer
 
 Weighting = Literal["samples", "equal"]
 _OLDEST_UPDATE = 4  # cycles; the others have made that progress since, and an outer optimizer would extrapolate it
+# A stream's cycle may be a few milliseconds long, and a distant worker always be many cycles late. Its progress does
+# harm only if it is from another phase of the run, with larger gradients or another learning rate.
+_OLDEST_STREAMED_STEPS = 64
+_OLDEST_STREAMED_SHARE = 0.125  # of the run's steps so far
 RULES: Mapping[str, Mapping[str, Any]] = {
     "auto": {},
     "streaming_sgd": {"fragments": 4, "interval": 1, "overlap": None, "lookahead": 0.0, "adaptive_rate": False},
@@ -115,9 +119,12 @@ class Method:
             number -= 1
         return number % pace.fragments
 
-    def is_too_old(self, steps: int, pace: Pace) -> bool:
-        """Return whether progress is dropped that the run has left behind by some steps; a stream keeps all."""
-        return not self.streams and steps // pace.cycle > _OLDEST_UPDATE
+    def is_too_old(self, made_at: int, step: int, pace: Pace) -> bool:
+        """Return whether progress that was made at one step of the run is dropped at a later one."""
+        age = step - made_at
+        if self.streams and age <= max(_OLDEST_STREAMED_STEPS, _OLDEST_STREAMED_SHARE * step):
+            return False
+        return age // pace.cycle > _OLDEST_UPDATE
 
     def make_context(self, version: int, sender: int) -> StepContext:
         """Return the context in which a machine encodes its change of a version of the model."""

@@ -46,7 +46,6 @@ from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recover
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.training.outer_optimizers.sgd import Sgd
 
-_STALE_STEPS = 64  # after which the others have probably made the progress of an update themselves
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
 _WATCH_SECONDS = 1.0  # between two looks for stalled workers
@@ -428,15 +427,12 @@ class Server:
         names = {name for fragment, each in changes.items() for name in each.name_messages(fragment)}
         if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
-        age = self.record.step - update.step
-        is_too_old = bool(changes) and self._method.is_too_old(age, self.record.pace)
+        record = self.record
+        is_too_old = bool(changes) and self._method.is_too_old(update.step, record.step, record.pace)
         if is_too_old:
-            cycles = age // self.record.pace.cycle
             name = self._observer.name(worker)
-            self._observer.log(Problem(f"the update of `{name}` is {cycles} rounds late, and is not used"))
-        elif changes and age > max(_STALE_STEPS, 4 * self.record.pace.cycle):
-            text = f"has sent progress that is {age} steps old; it counts fully, and may raise the loss"
-            self._observer.log(Problem(f"step {self.record.step}: `{self._observer.name(worker)}` {text}"))
+            age = record.step - update.step
+            self._observer.log(Problem(f"the update of `{name}` is {age} steps late, and is not used"))
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}

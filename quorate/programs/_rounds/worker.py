@@ -152,7 +152,7 @@ class PacedWorker:
         """Catch up with the server's step and pace, and return the step of the next round that is due, if any."""
         self._follow_replacement()
         state = self.averager.state
-        if self._method.is_too_old(state.step - self.step, state.pace) and not state.is_last:
+        if self._method.is_too_old(self.step, state.step, state.pace) and not state.is_last:
             self.averager.drop_progress(state.step - self.step)
         self.step = max(self.step, state.step, self.averager.called.step)
         self.step = min(self.step, self._method.steps or self.step)

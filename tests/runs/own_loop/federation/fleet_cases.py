@@ -138,12 +138,11 @@ def case_running_workers_go_back_with_their_server(folder):
         net.command("federation", "rewind", net.run, "--step", 0).wait()
         lines = len(net.rounds())
         net.server = net.command("resume", net.run)
-        until(lambda: len(net.rounds()) > lines, 30)
+        until(lambda: all("replaces this worker's model" in each.log for each in workers), 60)
         go.touch()
         require_same([each.result()[0] for each in workers])
         assert net.rounds()[lines]["step"] < 5
         for each in workers:
-            assert "by its own of step 0" in each.log
             rates = each.result()[1]
             assert rates == pytest.approx({step: 0.01 * (1 - step / 100) for step in rates})
 

@@ -64,8 +64,10 @@ class Fleet:
         else:
             if event.kind != "hang":
                 machine.cut(seconds)
+            if event.kind == "hang":  # for ever, or until the run is nearly over
+                seconds = 100 if event.length < 30 else SECONDS * max(1, histories.STEPS - event.time - 5)
             if event.kind != "cut":
-                self._pending[machine] = lambda _: machine.sleep(seconds if event.kind == "pause" else 100)
+                self._pending[machine] = lambda _: machine.sleep(seconds)
 
 
 def run_history(settings, events, seed):

@@ -164,9 +164,18 @@ def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, appli
     assert sum(1 in each.late for each in world.rounds) > 10
     assert count_models(hung) == 1
     assert sum(30 < getattr(each.header, "step", 0) < 130 for each in hung.received) < 10
-    assert applied[1] == pytest.approx(made - 6 * (program == "local_sgd"))  # which drops old progress
-    assert any("steps old; it counts fully" in line for line in world.lines) == (program == "streaming_sgd")
+    assert applied[1] == pytest.approx(made - (6 if program == "local_sgd" else 2.5))  # old progress is dropped
+    assert any("too old to be used" in line for line in hung.lines)
     assert columns[0] > 140  # alone, its steps have had their full length
+
+
+def test_a_stream_keeps_late_progress_of_the_same_phase_of_the_run(world, applied):
+    settings = {"count": 450, "steps": 450, "workers": 2, **PROGRAMS["streaming_sgd"]}
+    world.start(count_up, 0, **settings)
+    world.start(count_up, 1, seconds=lambda step: 4 if step == 380 else 0.1, **settings)
+    _, (_, made) = world.run()
+    assert made < 415
+    assert applied[1] == pytest.approx(made)
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -436,7 +445,7 @@ def test_a_very_late_outer_gradient_is_not_used(world, applied):
     _, (_, made) = world.run()
     assert applied[1] == pytest.approx(made - 4)
     assert any("its unsent progress is too old" in line for line in late.lines)
-    assert any("rounds late, and is not used" in line for line in world.lines)
+    assert any("steps late, and is not used" in line for line in world.lines)
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -458,7 +467,7 @@ def test_the_run_ends_without_a_worker_that_hangs_which_gets_the_last_model_late
     assert not world.server.lacks_last_model(1)
 
 
-def test_a_very_late_update_of_a_stream_counts_fully(world, applied):
+def test_a_late_update_of_a_stream_counts_fully(world, applied):
     settings = {"count": 100, "steps": 100, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
     late = world.start(count_up, 1, latency=0.05, **settings)
