@@ -48,12 +48,16 @@ class FlatView(Tensor):
             "leave out `works_in_place=True` in the program's `Traits`, so that it gets copies",
         )
 
-    def read(self, place: slice, out: Tensor) -> Tensor:
-        """Copy a slice into `out`, and return `out`."""
+    def read(self, place: slice, out: Tensor, views: dict[str, Any] | None = None) -> Tensor:
+        """Copy a slice into `out`, and return `out`; see `read_slice`."""
         raise NotImplementedError
 
-    def write(self, place: slice, values: Tensor) -> None:
+    def write(self, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> None:
         """Overwrite a slice."""
+        raise NotImplementedError
+
+    def add_to(self, place: slice, values: Tensor) -> None:
+        """Add values to a slice."""
         raise NotImplementedError
 
     def find_contiguous(self, place: slice) -> list[tuple[int, Tensor]]:
@@ -93,22 +97,34 @@ def materialize(vector: Tensor, device: torch.device | None = None) -> Tensor:
     return vector.to(device)
 
 
-def read_slice(vector: Tensor, place: slice, out: Tensor) -> Tensor:
-    """Copy a slice of a vector into `out`, and return `out`."""
+def read_slice(vector: Tensor, place: slice, out: Tensor, views: dict[str, Any] | None = None) -> Tensor:
+    """Copy a slice of a vector into `out`, and return `out`.
+
+    Args:
+        views: A cache for all calls with this slice and this `out`, which saves two operators for each parameter.
+    """
     if isinstance(vector, FlatView):
-        return vector.read(place, out)
+        return vector.read(place, out, views)
     return out.copy_(vector[place])
 
 
-def write_slice(vector: Tensor, place: slice, values: Tensor) -> Tensor:
-    """Overwrite a slice of a vector, and return the vector."""
+def write_slice(vector: Tensor, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> Tensor:
+    """Overwrite a slice of a vector, and return the vector; `views` is as in `read_slice`."""
     if isinstance(vector, FlatView):
-        vector.write(place, values)
+        vector.write(place, values, views)
         return vector
     target = vector[place]
     if target.device != values.device or target.data_ptr() != values.data_ptr():
         target.copy_(values)
     return vector
+
+
+def add_to_slice(vector: Tensor, place: slice, values: Tensor) -> None:
+    """Add values (n,) to a slice of a vector, which may be on another device."""
+    if isinstance(vector, FlatView):
+        vector.add_to(place, values)
+    else:
+        vector[place].add_(values.to(vector.device))
 
 
 def find_contiguous(vector: Tensor, place: slice) -> list[tuple[int, Tensor]]:

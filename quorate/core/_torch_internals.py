@@ -48,6 +48,7 @@ require_attributes(
     "_C._disabled_torch_function_impl",
     "_amp_foreach_non_finite_check_and_unscale_",
     "_foreach_copy_",
+    "_foreach_norm",
     "_foreach_zero_",
 )
 
@@ -88,6 +89,12 @@ def count_writes(tensor: Tensor) -> int:
 def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
     """Copy each source into its target; on a GPU, with few kernels."""
     torch._foreach_copy_(targets, sources)
+
+
+def sum_magnitudes_of_each(tensors: list[Tensor]) -> list[Tensor]:
+    """Return the sum of each tensor's absolute values, in at least float32; on a GPU, with few kernels."""
+    is_narrow = all(each.dtype in (torch.float32, torch.float16, torch.bfloat16) for each in tensors)
+    return list(torch._foreach_norm(tensors, 1, dtype=torch.float32 if is_narrow else None))
 
 
 def make_fake_mode() -> FakeTensorMode:

@@ -19,9 +19,14 @@ def mark(device: torch.device) -> Mark:
     return event
 
 
+def is_reached(timestamp: Mark) -> bool:
+    """Return whether a device has finished the work before a timestamp, without waiting for it."""
+    return isinstance(timestamp, float | int) or bool(timestamp.query())
+
+
 def seconds_between(start: Mark, end: Mark) -> float:
     """Return the seconds between two timestamps of one device, waiting until it has reached both."""
-    if isinstance(start, float) or isinstance(end, float):
+    if isinstance(start, float | int) or isinstance(end, float | int):
         return float(end) - float(start)  # type: ignore[arg-type]
     end.synchronize()
     return float(start.elapsed_time(end)) / 1000  # of milliseconds

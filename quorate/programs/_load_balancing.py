@@ -10,6 +10,7 @@ environments", SoCC 2020, section 3.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Literal
@@ -17,6 +18,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from quorate.core.device_time import Mark, is_reached, mark, seconds_between
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Weights
@@ -59,6 +61,10 @@ class LoadBalancer:
         self._seconds: list[float] = leaf(times, "seconds").tolist() if times else []
         self._total = training.samples if batch == "full" else batch * node.size
         self._sizes = self._compute_batch_sizes()
+        self._began: Mark = 0.0
+        self._queued: deque[tuple[Mark, Mark]] = deque()  # the steps that a GPU may not have computed yet
+        self._timed = 0
+        self._latest = 0.0
 
     def _compute_batch_sizes(self) -> list[int]:
         """Return each worker's batch size for the current speeds."""
@@ -81,10 +87,28 @@ class LoadBalancer:
         """How much each worker counts in an average, so that its expectation is that of equal batches."""
         return self._training.divided_weights(self._sizes) if self._active else self._training.weights
 
-    def add_step(self, seconds: float) -> None:
-        """Record how many seconds this worker took to compute a local step."""
+    def _mark(self) -> Mark:
+        """Return the present time; a loop only queues work on a GPU, so events tell when that is done."""
+        if self._training.in_loop and self._training.initial().is_cuda:
+            return mark(self._training.initial().device)
+        return self._node.now()
+
+    def begin_step(self) -> None:
+        """Note that this worker begins to compute a local step."""
         if self._active:
-            self._seconds.append(seconds)
+            self._began = self._mark()
+
+    def end_step(self) -> None:
+        """Record the time of that step. The host waits for a GPU only in the first steps, on which `auto` decides."""
+        if self._active:
+            self._queued.append((self._began, self._mark()))
+            self._timed += 1
+            self._collect_times(waits=self._timed <= _STEPS)
+
+    def _collect_times(self, waits: bool) -> None:
+        while self._queued and (waits or is_reached(self._queued[0][1])):
+            self._latest = seconds_between(*self._queued.popleft())
+            self._seconds.append(self._latest)
 
     def due(self) -> bool:
         """Count a synchronisation, and return whether the workers should compare their times after it."""
@@ -94,7 +118,7 @@ class LoadBalancer:
             del self._seconds[:-_RAREST]
             return False
         self._waits -= 1
-        return self._waits <= 0 and len(self._seconds) >= _STEPS
+        return self._waits <= 0 and len(self._seconds) + len(self._queued) >= _STEPS
 
     async def balance(self, done: int) -> None:
         """Compare the workers' step times, and split the samples anew if that makes steps clearly faster.
@@ -104,6 +128,7 @@ class LoadBalancer:
         Args:
             done: number of steps done.
         """
+        self._collect_times(waits=True)
         mine = torch.tensor([median(self._seconds)], dtype=torch.float64, device=self._training.initial().device)
         seconds = [float(each) for (each,) in await self._node.all_gather((mine,))]
         self._seconds, self._interval = [], min(2 * self._interval, _RAREST)
@@ -125,7 +150,10 @@ class LoadBalancer:
 
     def own_state(self) -> Mapping[str, Tree]:
         """Return this worker's state, to be committed."""
-        return {LOAD: {"seconds": torch.tensor(self._seconds, dtype=torch.float64)}} if self._active else {}
+        if not self._active:
+            return {}
+        seconds = self._seconds + [self._latest] * len(self._queued)  # all workers must have equally many
+        return {LOAD: {"seconds": torch.tensor(seconds, dtype=torch.float64)}}
 
 
 def _pack_state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) -> Tree:

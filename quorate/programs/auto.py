@@ -38,7 +38,7 @@ from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, 
 from quorate.programs._auto.choice import Choice, Chooser
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
 from quorate.programs._auto.loop_report import LoopReport
-from quorate.programs._auto.timings import Timings
+from quorate.programs._auto.timings import Timings, gather_gpu_seconds
 from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
@@ -106,6 +106,7 @@ async def auto(
     batch: int | Literal["full"] = 32,
     learning_rate: LearningRate = constant,
     as_loop: Annotated[bool, ADDED] = False,
+    offload: Annotated[bool, ADDED] = False,
 ) -> Tensor:
     """Train for a number of steps.
 
@@ -116,6 +117,7 @@ async def auto(
         learning_rate: factor of the optimizer's learning rate.
         as_loop: choose as in `quorate.distributed`, to forecast a script. A script's loop leaves no worker out, keeps
             its batches, computes no further gradient, and does not tell its length.
+        offload: keep the average of local steps in host memory, not on the GPU; rounds then cost more, and are rarer.
 
     Returns:
         The parameters (d,), bitwise equal on all workers.
@@ -129,7 +131,8 @@ async def auto(
     handover = HandoverNode(node, training, optimizer, total, done, shared, own)
     # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
     overlaps = not training.as_loop and not optimizer.has_momentum(training.layout)
-    chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer)
+    gpu = await gather_gpu_seconds(node, training, offload)
+    chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer, gpu)
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
         await handover.average_all()
@@ -144,7 +147,7 @@ async def auto(
             if report is not None:
                 report.add_choice(choice, handover.done, chooser.find_boost(choice))
             until = min(choice.way.until, steps)
-            await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until), until)
+            await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until, offload), until)
             if report is not None:
                 report.end_steps()
     except GeneratorExit:  # which is how a loop ends its program
@@ -164,6 +167,7 @@ async def _train(
     batch: int | Literal["full"],
     learning_rate: LearningRate,
     until: int,
+    offload: bool,
 ) -> None:
     """Train up to step `until` with the chosen strategy; only the workers that train call this."""
     node, way, size = chooser.node, choice.way, chooser.node.worker.size
@@ -192,7 +196,7 @@ async def _train(
         await synchronous_sgd(node, training, exchange, **settings)
     elif way.streams:
         node.hands_over = until < chooser.steps
-        await streaming_sgd(node, training, exchange, **asdict(way.stream), **settings)
+        await streaming_sgd(node, training, exchange, offload=offload, **asdict(way.stream), **settings)
     else:
         period = partial(every, tau=way.period)
-        await local_sgd(node, training, exchange, period=period, overlap=way.overlap, **settings)
+        await local_sgd(node, training, exchange, period=period, overlap=way.overlap, offload=offload, **settings)

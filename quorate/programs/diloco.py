@@ -235,14 +235,14 @@ async def diloco(
         if finish_rounds and overlap and training.in_loop:  # which may end after any step
             training.offer_average(partial(finish_now, step))  # type: ignore[attr-defined]
         factor = learning_rate(step, node.size)
-        began = node.now()
+        balancer.begin_step()
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         averager.local, optimizer_state = await node.compute(
             update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )
         del gradient  # it is as large as the model
-        balancer.add_step(node.now() - began)
+        balancer.end_step()
 
         averager.weights = balancer.weights
         if period.due({}, done):

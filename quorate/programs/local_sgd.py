@@ -184,6 +184,7 @@ async def local_sgd(
             break
         done = step + 1
         began = node.now()
+        balancer.begin_step()
         factor = learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
@@ -191,9 +192,8 @@ async def local_sgd(
             update.at(step), averager.local, gradient, optimizer_state, factor, donate=True
         )
         del gradient  # it is as large as the model
-        seconds = node.now() - began
-        timer.add_step(seconds)
-        balancer.add_step(seconds)
+        timer.add_step(node.now() - began)
+        balancer.end_step()
 
         await worker.merge_due(done)
         if done == steps or period.due(period_state, done):

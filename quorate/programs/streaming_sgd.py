@@ -206,7 +206,7 @@ async def streaming_sgd(
                 training.boost = averager.control.boost  # type: ignore[attr-defined]
                 training.adapts_rate = True  # type: ignore[attr-defined]
 
-        began = node.now()
+        balancer.begin_step()
         boost = averager.control.boost
         factor = boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
@@ -217,7 +217,7 @@ async def streaming_sgd(
             update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True
         )
         del gradient  # it is as large as the model
-        balancer.add_step(node.now() - began)
+        balancer.end_step()
 
         await worker.merge_due(done)
         if done == steps:

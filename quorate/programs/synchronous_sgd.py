@@ -89,9 +89,9 @@ async def synchronous_sgd(
         context = StepContext(step, node.rank, node.size, training.rand)
         if training.in_loop:  # whose backward pass can begin the exchange
             training.announce_exchange(exchange, codec_state, context)  # type: ignore[attr-defined]
-        began = node.now()
+        balancer.begin_step()
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
-        balancer.add_step(node.now() - began)
+        balancer.end_step()
         loss = whole.scale_loss(loss, samples, balancer.sizes)
 
         aggregate, codec_state = await exchange(node, gradient, codec_state, context, balancer.weights)

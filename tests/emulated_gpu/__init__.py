@@ -4,10 +4,14 @@ A tensor of an emulated GPU is a plain tensor whose storage is marked with a dev
 the mark on, also in backward passes, and refuses what CUDA refuses (`operators`). `tensors`, `runtime` and `nccl` stand
 in for the functions that name a device, for `torch.cuda`, and for NCCL.
 
-`torch.cuda.memory_allocated` and `max_memory_allocated` count bytes, and `record_host_reads` the waits for a GPU.
+Work is queued on `streams`, where it takes the time of its `costs`; a read or `synchronize` waits for the queue, and a
+copy to pinned memory holds NaN until the host has waited for it. `use_triton` adds Triton's kernels.
 
-It knows nothing of speed, of CUDA's kernels and their rounding and workspaces, of Triton and `torch.compile`, of races
-between streams, or of NCCL's buffers and watchdog. Its autocast is that of the CPU.
+`torch.cuda.memory_allocated` and `max_memory_allocated` count bytes, `record_host_reads` the reads of a GPU, and
+`record_work` all that the host asks of it.
+
+It knows nothing of CUDA's kernels and their rounding and workspaces, of `torch.compile`, of races between streams, or
+of NCCL's buffers and watchdog. Its autocast is that of the CPU.
 """
 
 from __future__ import annotations
@@ -26,9 +30,22 @@ from tests.copies import copying
 from tests.emulated_gpu import memory, nccl, operators, runtime, tensors
 from tests.emulated_gpu.host_reads import record_host_reads
 from tests.emulated_gpu.runtime import CALLS
+from tests.emulated_gpu.streams import SPEEDS, compute, record_work
 from tests.emulated_gpu.tensors import BACKWARD_PASSES
+from tests.emulated_gpu.triton_launches import install as use_triton
 
-__all__ = ["BACKWARD_PASSES", "CALLS", "DEVICE", "install", "record_host_reads", "workers_on_gpus"]
+__all__ = [
+    "BACKWARD_PASSES",
+    "CALLS",
+    "DEVICE",
+    "SPEEDS",
+    "compute",
+    "install",
+    "record_host_reads",
+    "record_work",
+    "use_triton",
+    "workers_on_gpus",
+]
 
 DEVICE = torch.device("cuda", 0)
 

@@ -31,25 +31,28 @@ def record_host_reads() -> Iterator[list[str]]:
         yield _recordings[-1]
 
 
-def note_read(name: str) -> None:
-    if not _recordings:
-        return
+def describe_caller() -> str:
     frame = sys._getframe()
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_LIBRARIES):
         frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def note_read(name: str) -> None:
     for reads in _recordings:
-        reads.append(f"{name} at {frame.f_code.co_filename}:{frame.f_lineno}")
+        reads.append(f"{name} at {describe_caller()}")
 
 
 def note_operator(name: str, args: Any, result: Any) -> None:
     """Record an operator that has run, if it has read from a GPU."""
-    if _recordings and args and isinstance(args[0], Tensor) and _is_read(name, args, result):
+    if _recordings and args and isinstance(args[0], Tensor) and is_read(name, args, result):
         note_read(name)
 
 
-def _is_read(name: str, args: Any, result: Any) -> bool:
+def is_read(name: str, args: Any, result: Any) -> bool:
     if name == "copy_":
-        return args[0].is_cpu and isinstance(args[1], Tensor) and args[1].is_cuda
+        is_queued = len(args) > 2 and args[2] and args[0].is_pinned()
+        return args[0].is_cpu and isinstance(args[1], Tensor) and args[1].is_cuda and not is_queued
     if not args[0].is_cuda:
         return False
     if name in ("_to_copy", "to"):

@@ -6,13 +6,14 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary
 
 import pytest
 import torch
 from torch import Tensor, UntypedStorage, nn
 
 CPU = torch.device("cpu")
+_PLAIN = (Tensor, nn.Parameter)
 GPUS: list[Gpu] = []
 """Empty unless the emulation is installed."""
 GENERATORS: WeakValueDictionary[int, torch.Generator] = WeakValueDictionary()
@@ -45,6 +46,8 @@ class Gpu:
         self.capacity = capacity
         self.allocated = 0
         self.peak = 0
+        self.default_stream: Any = None
+        self.streams: WeakSet[Any] = WeakSet()
 
 
 class _Allocation:
@@ -103,9 +106,12 @@ def placing_on(device: torch.device | None) -> Iterator[None]:
 def find_storage(tensor: Tensor) -> UntypedStorage | None:
     """Return the storage of a tensor's values; None if it has none, as on the device "meta"."""
     with torch._C.DisableTorchFunction():
+        is_plain = type(tensor) in _PLAIN and not torch._C._functorch.is_functorch_wrapped_tensor(tensor)
+        if is_plain and tensor.layout is torch.strided:
+            return None if tensor.is_meta else tensor.untyped_storage()
         while torch._C._functorch.is_functorch_wrapped_tensor(tensor):
             tensor = torch._C._functorch.get_unwrapped(tensor)
-        if type(tensor) not in (Tensor, nn.Parameter) and hasattr(tensor, "__tensor_flatten__"):
+        if type(tensor) not in _PLAIN and hasattr(tensor, "__tensor_flatten__"):
             return find_storage(getattr(tensor, tensor.__tensor_flatten__()[0][0]))
         if tensor.is_sparse:
             with torch._C._DisableTorchDispatch():

@@ -3,6 +3,8 @@
 A group that has only NCCL refuses CPU tensors. Its tensors are contiguous, on one GPU of each rank, and of a dtype that
 NCCL has. A collective with a lost rank never ends. Single messages between GPUs are refused, although NCCL has them,
 because their order could block both ranks.
+
+A collective begins when its stream and the previous call of its communicator have ended.
 """
 
 from __future__ import annotations
@@ -14,14 +16,15 @@ from contextlib import suppress
 from functools import wraps
 from types import SimpleNamespace
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from tests.emulated_gpu.memory import resolve
+from tests.emulated_gpu import streams
+from tests.emulated_gpu.memory import get_gpu, resolve
 from tests.emulated_gpu.operators import list_tensors
 
 _COLLECTIVES = (
@@ -37,6 +40,8 @@ _devices: dict[Any, torch.device] = {}
 """The GPU on which each group has made its communicator."""
 _launched: WeakSet[Any] = WeakSet()
 """The collectives that may still be running."""
+_last: dict[Any, tuple[Any, float]] = {}
+"""The last call of each group, and the time before which it can't end."""
 
 _init_process_group = dist.init_process_group
 _destroy_process_group = dist.destroy_process_group
@@ -48,13 +53,20 @@ _barrier = dist.barrier
 class _Work(dist.Work):
     """A collective of NCCL."""
 
-    def __init__(self, work: Any) -> None:
+    def __init__(self, work: Any, group: Any, tensors: list[Tensor]) -> None:
         super().__init__()
         self._work = work
+        self._previous, earliest = _last.get(group or dist.group.WORLD, (None, 0.0))
+        self.end = max(earliest, streams.get_current(tensors[0].device).end, time.perf_counter())
+        self.end += streams.SPEEDS.launch + max(each.nbytes for each in tensors) / streams.SPEEDS.network
+        _last[group or dist.group.WORLD] = (ref(work) if work is not None else None, self.end)
+        streams.count("launches", "NCCL")
         _launched.add(self)
 
     def is_completed(self) -> bool:
-        if self._work.is_completed():
+        previous = self._previous and self._previous()
+        is_due = time.perf_counter() >= self.end and (previous is None or previous.is_completed())
+        if is_due and self._work.is_completed():
             with suppress(RuntimeError):  # gloo's connections break when a rank is lost; on GPUs, nothing happens
                 self._work.wait()
                 return True
@@ -62,8 +74,11 @@ class _Work(dist.Work):
         return False
 
     def wait(self, *_: Any) -> bool:
+        """Let the current stream wait, and not the host; only the values must be there."""
+        stream = streams.get_current()
+        stream.end = max(stream.end, self.end)
         try:
-            return self._work.wait()
+            return self._work is None or self._work.wait()
         except RuntimeError as error:
             raise AssertionError("NCCL's `wait` returns at once: the host would hang on the result") from error
 
@@ -82,10 +97,11 @@ class _Backend:
     def alltoall_base(self, *args: Any) -> _Work:
         _require_usable(list_tensors(args), self)
         with torch._C._DisableTorchDispatch():
-            return _Work(self._gloo.alltoall_base(*args))
+            return _Work(self._gloo.alltoall_base(*args), self, list_tensors(args))
 
     def abort(self) -> None:
         _devices.pop(self, None)
+        _last.pop(self, None)
         self._gloo.abort()
 
 
@@ -93,6 +109,7 @@ def synchronize(device: Any = None) -> None:
     """Wait for all streams of a GPU, and so for NCCL's kernels."""
     while _launched:
         _launched.pop().wait()
+    streams.wait_until(max((each.end for each in get_gpu(device).streams), default=0.0), "synchronize")
 
 
 def _get_backend(group: Any = None) -> str:
@@ -117,6 +134,7 @@ def _destroy(group: Any = None) -> None:
     if group is None:
         _backends.clear()
         _devices.clear()
+        _last.clear()
     _destroy_process_group(group)
 
 
@@ -138,12 +156,12 @@ def _require_usable(tensors: list[Tensor], group: Any) -> None:
             raise ValueError("Tensors must be dense and contiguous")
 
 
-def _average(tensor: Tensor, group: Any, async_op: bool) -> _Work | None:
+def _average(tensor: Tensor, group: Any, async_op: bool) -> Any:
     """Average over a group; unlike gloo, NCCL does so for integers, too."""
     work = _all_reduce(tensor, group=group, async_op=True)
     work.wait()
     tensor.copy_(tensor / dist.get_world_size(group))
-    return _Work(work) if async_op else None
+    return work if async_op else None
 
 
 def _wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
@@ -165,9 +183,16 @@ def _wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
             _require_usable(tensors, group)
         with torch._C._DisableTorchDispatch():  # gloo's buffers are no memory of the GPU
             if uses_nccl and name == "all_reduce" and kwargs.get("op") is dist.ReduceOp.AVG:
-                return _average(tensors[0], group, kwargs.get("async_op", False))
-            work = call(*args, **kwargs)
-        return _Work(work) if uses_nccl and work is not None else work
+                work = _average(tensors[0], group, kwargs.get("async_op", False))
+            else:
+                work = call(*args, **kwargs)
+        if not uses_nccl:
+            return work
+        queued = _Work(work, group, tensors)
+        if work is None:
+            queued.wait()
+            return None
+        return queued
 
     return communicate
 

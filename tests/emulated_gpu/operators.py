@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import cache
+from math import inf
 from typing import Any
 
 import pytest
@@ -14,8 +16,8 @@ from torch._subclasses.fake_tensor import FakeTensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from quorate.tasks.models.frozen_weights import FrozenWeight
-from tests.emulated_gpu import memory
-from tests.emulated_gpu.host_reads import note_operator
+from tests.emulated_gpu import costs, memory, streams
+from tests.emulated_gpu.host_reads import is_read, note_operator
 from tests.emulated_gpu.memory import CPU, THREAD, find_gpu, find_storage, locate, place
 
 _UNCHECKED = {"is_set_to", "is_same_size", "_has_compatible_shallow_copy_type", "lift_fresh"}
@@ -96,7 +98,57 @@ def _run_foreach(func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> Any
     if name == "_foreach_copy_":
         for row in rows:
             note_operator("copy_", row, None)
+    _queue(name, args, kwargs, results)
     return results
+
+
+def _queue(name: str, args: Any, kwargs: dict[str, Any], result: Any) -> None:
+    """Give an operator that has run its place in the stream, and make the host wait if CUDA would."""
+    tensors = list_tensors((*args, *kwargs.values(), *([] if name.endswith("_") else [result])))
+    gpu = costs.find_any_gpu(tensors)
+    if gpu is None:
+        return
+    streams.count("operators", name)
+    if name in costs.ALLOCATIONS or (result is not None and args and result is args[0] and not name.endswith("_")):
+        return
+    pairs = {"copy_": [args[:2]], "_to_copy": [(result, *args[:1])], "to": [(result, *args[:1])]}.get(name, [])
+    if name == "_foreach_copy_":
+        pairs = list(zip(*args[:2], strict=True))
+        pairs = pairs if bool(find_gpu(pairs[0][0])) != bool(find_gpu(pairs[0][1])) else []
+    pairs = [pair for pair in pairs if isinstance(pair[1], Tensor) and sum(each.is_cpu for each in pair) == 1]
+    for target, source in pairs:
+        non_blocking = kwargs.get("non_blocking") or (name == "copy_" and len(args) > 2 and args[2])
+        on_host = target if target.is_cpu else source
+        is_queued = costs.queue_transfer(gpu, source, on_host, bool(non_blocking), name)
+        if is_queued and on_host is target and not costs.is_large([target]):
+            costs.hide_until_waited(target, gpu)
+    if not pairs:
+        costs.queue(name, gpu, args, tensors)
+        if args and isinstance(args[0], Tensor) and is_read(name, args, result):
+            streams.get_current(gpu).synchronize(name)
+
+
+def _only_time(func: Any, name: str, args: Any, kwargs: dict[str, Any], gpu: torch.device) -> Any:
+    """Queue a large operator without its arithmetic or any check."""
+    result = name == "equal" or costs.skip(func, args, kwargs)
+    for each in () if func._schema.is_mutable else list_tensors([result]):
+        place(each.untyped_storage(), THREAD.target or gpu)
+    if name == "copy_" and args[0].is_cpu:
+        args[0].zero_()
+    _queue(name, args, kwargs, result)
+    note_operator(name, args, result)
+    return result
+
+
+def _allocate_zeros(func: Any, name: str, args: Any, kwargs: dict[str, Any], device: torch.device) -> Tensor:
+    """Allocate a tensor that an operator which is only timed may leave as it is."""
+    result = func(*args, **kwargs)
+    if device == CPU or find_storage(result) is None:
+        return result
+    result = costs.make_zeros(result) if costs.is_large([result]) else result.zero_()
+    place(result.untyped_storage(), device)
+    _queue(name, args, kwargs, result)
+    return result
 
 
 @contextmanager
@@ -118,6 +170,7 @@ def _use_generator(device: torch.device, given: torch.Generator | None) -> Itera
             torch.set_rng_state(before)
 
 
+@cache
 def _is_composite(func: Any) -> bool:
     """Return whether an operator, like `to` or `reshape`, may copy. It arrives in inference mode or from a subclass."""
     return func.has_kernel_for_dispatch_key(torch._C.DispatchKey.CompositeImplicitAutograd)
@@ -128,7 +181,18 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if name in _UNCHECKED or func.namespace in ("c10d", "profiler"):
         return func(*args, **kwargs)
     if func.is_view and not _is_composite(func):
+        if streams.is_recording() and costs.find_any_gpu(list_tensors(args[:1])):
+            streams.count("operators", name)
         return func(*args, **kwargs)
+    if streams.SPEEDS.largest < inf and not _is_composite(func):
+        tensors = list_tensors(args)
+        if THREAD.target in (None, CPU) and tensors and not any(map(find_gpu, tensors)):
+            return func(*args, **kwargs)  # the host's own work keeps nearly its real speed
+        target = None if THREAD.target in (None, CPU) else THREAD.target
+        if name in costs.ALLOCATIONS:
+            return _allocate_zeros(func, name, args, kwargs, THREAD.target or costs.find_any_gpu(tensors) or CPU)
+        if costs.is_large(tensors) and (gpu := costs.find_any_gpu(tensors) or target):
+            return _only_time(func, name, args, kwargs, gpu)
     if name.startswith("_foreach_"):
         return _run_foreach(func, name, args, kwargs)
     device = _choose_device(name, args, kwargs)
@@ -143,6 +207,7 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if device != CPU:
         _mark_results(list_tensors([result]), list_tensors((*args, *kwargs.values())), device)
     note_operator(name, args, result)
+    _queue(name, args, kwargs, result)
     return result
 
 
@@ -202,5 +267,6 @@ def install(patch: pytest.MonkeyPatch) -> None:
         thread.run = run_in_mode
         start(thread)
 
-    patch.setattr(threading.Thread, "start", start_in_mode)
+    if streams.SPEEDS.largest == inf:  # otherwise the threads that work in host memory keep their real speed
+        patch.setattr(threading.Thread, "start", start_in_mode)
     patch.setattr(_Switch(), "is_on", True)

@@ -1,11 +1,9 @@
-"""Stand-ins for `torch.cuda` and for CUDA's autocast. All work is complete at once, so streams do nothing."""
+"""Stand-ins for `torch.cuda` and for CUDA's autocast."""
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,7 +11,7 @@ import pytest
 import torch
 
 from quorate.core.prng import Rand
-from tests.emulated_gpu import memory, nccl
+from tests.emulated_gpu import memory, nccl, streams
 from tests.emulated_gpu.memory import THREAD, CudaGenerator, get_gpu
 
 CALLS: list[str] = []
@@ -25,34 +23,6 @@ _init_autocast = torch.autocast.__init__
 
 def _do_nothing(*_: Any, **__: Any) -> None:
     pass
-
-
-class _Event:
-    """A point in a stream."""
-
-    __init__ = synchronize = wait = _do_nothing
-    _time = 0.0
-
-    def record(self, stream: Any = None) -> None:
-        self._time = time.perf_counter()
-
-    def query(self) -> bool:
-        return True
-
-    def elapsed_time(self, end: _Event) -> float:
-        return 1000 * (end._time - self._time)
-
-
-class _Stream:
-    __init__ = synchronize = wait_event = wait_stream = _do_nothing
-
-    def is_capturing(self) -> bool:
-        return False
-
-    def record_event(self, event: _Event | None = None) -> _Event:
-        event = event or _Event()
-        event.record()
-        return event
 
 
 def _set_device(device: Any) -> None:
@@ -129,9 +99,9 @@ def install(patch: pytest.MonkeyPatch) -> None:
         "_maybe_exchange_device": _exchange_device,
         "get_device_properties": _get_properties,
         "synchronize": nccl.synchronize,
-        "current_stream": _Stream,
-        "default_stream": _Stream,
-        "stream": nullcontext,
+        "current_stream": streams.get_current,
+        "default_stream": streams.get_default,
+        "stream": streams.use_stream,
         "get_rng_state": lambda device=None: get_gpu(device).generator.get_state(),
         "set_rng_state": lambda state, device=None: get_gpu(device).generator.set_state(state),
         "manual_seed": lambda seed: get_gpu().generator.manual_seed(seed),
@@ -145,16 +115,16 @@ def install(patch: pytest.MonkeyPatch) -> None:
         if hasattr(torch.cuda.random, name):
             patch.setattr(torch.cuda.random, name, function)
     patch.setattr(torch.cuda, "manual_seed_all", _seed_all)  # `torch.manual_seed` calls it on any machine
-    patch.setattr(torch.cuda, "Event", _Event)
-    patch.setattr(torch.cuda, "Stream", _Stream)
+    patch.setattr(torch.cuda, "Event", streams.Event)
+    patch.setattr(torch.cuda, "Stream", streams.Stream)
     patch.setattr(torch.cuda, "default_generators", tuple(gpu.generator for gpu in memory.GPUS))
     patch.setattr(torch.backends.cudnn, "is_acceptable", lambda tensor: False)
     accelerator = {
         "current_accelerator": lambda check_available=False: torch.device("cuda"),
         "current_device_index": functions["current_device"],
         "set_device_index": _set_device,
-        "current_stream": _Stream,
-        "synchronize": _do_nothing,
+        "current_stream": streams.get_current,
+        "synchronize": nccl.synchronize,
         "empty_cache": _do_nothing,
     }
     for name, function in accelerator.items():

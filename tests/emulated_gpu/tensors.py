@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, UntypedStorage
 from torch.utils._device import _device_constructors
 
+from tests.emulated_gpu import streams
 from tests.emulated_gpu.host_reads import note_read
 from tests.emulated_gpu.memory import CPU, find_gpu, find_storage, locate, place, placing_on, resolve
 from tests.emulated_gpu.operators import list_tensors
@@ -68,7 +69,7 @@ def _parse_to(*args: Any, **kwargs: Any) -> Any:
 @_after_overrides
 def _move(self: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
     """Stand in for `Tensor.to`."""
-    device, dtype, _, memory_format = _parse_to(*args, **kwargs)
+    device, dtype, non_blocking, memory_format = _parse_to(*args, **kwargs)
     settings = {"dtype": dtype or self.dtype}
     if memory_format is not None:
         settings["memory_format"] = memory_format
@@ -81,7 +82,7 @@ def _move(self: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor
     if source.type == "meta":
         raise NotImplementedError("Cannot copy out of meta tensor; no data!")
     with placing_on(target):
-        moved = _Base.to(self, copy=True, **settings)
+        moved = _Base.to(self, copy=True, non_blocking=non_blocking, **settings)
     if moved.grad_fn is not None:
         moved.grad_fn.register_hook(lambda gradients, _: tuple(_move_gradient(each, source) for each in gradients))
     return moved
@@ -107,7 +108,9 @@ def _wrap_factory(make: Callable[..., Tensor], default: torch.device | None) -> 
             return make(*args, **kwargs)
         with placing_on(target):
             made = make(*args, **kwargs)
-        return _pin(made) if is_pinned else made
+        if is_pinned:
+            find_storage(made).is_page_locked = True
+        return made
 
     return _after_overrides(factory)
 
@@ -159,6 +162,7 @@ def _to_numpy(self: Tensor, *, force: bool = False) -> Any:
 def _to_list(self: Tensor) -> Any:
     if self.is_cuda:
         note_read("tolist")
+        streams.get_current(self.device).synchronize("tolist")
     return _Base.tolist(self)
 
 

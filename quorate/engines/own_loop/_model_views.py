@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,7 +13,7 @@ from quorate.core._torch_internals import copy_each
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import mark
 from quorate.engines.own_loop._pieces import find_views
-from quorate.engines.own_loop.sharding import get_local
+from quorate.engines.own_loop.sharding import get_local, is_sharded
 
 _LONG = 1 << 14  # entries from which a piece is worth a call of its own
 
@@ -37,6 +37,7 @@ class TensorsView(FlatView):
     def __init__(self, layout: Layout, parameters: Sequence[Tensor], get_buffer: Callable[[str], Tensor]) -> None:
         super().__init__(make_template(layout.numel, layout.dtype, parameters[0].device))
         self.parameters = parameters
+        self._has_several_devices = len({each.device for each in parameters}) > 1
         self._layout = layout
         self._get_buffer = get_buffer
         self._pieces: dict[tuple[int, int], list[Piece]] = {}
@@ -79,11 +80,17 @@ class TensorsView(FlatView):
                 pairs += _match_entries(tensor, piece.start, part)
         return pairs
 
-    def read(self, place: slice, out: Tensor) -> Tensor:
+    def _pair_again(
+        self, place: slice, flat: Tensor, get: Callable[[int], Tensor | None], views: dict[str, Any] | None
+    ) -> list[tuple[Tensor | None, Tensor]]:
+        """Return the result of `_pair`; a view whose tensors stay the same may keep it in `views`."""
+        return self._pair(place, flat, get)
+
+    def read(self, place: slice, out: Tensor, views: dict[str, Any] | None = None) -> Tensor:
         """Copy a slice into `out`, and return `out`."""
         targets = []
         sources = []
-        for tensor, part in self._pair(place, out, self._get_source):
+        for tensor, part in self._pair_again(place, out, self._get_source, views):
             if tensor is None:
                 mark(part)
             else:
@@ -93,30 +100,32 @@ class TensorsView(FlatView):
             copy_each(targets, sources)
         return out
 
+    @torch.no_grad()
     def sample(self, stride: int, stop: int) -> Tensor:
         """Return a copy of the entries `[:stop:stride]`, which must be those of parameters; missing ones are 0."""
-        out = self.template.new_zeros(-(-stop // stride))
-        targets = []
-        sources = []
+        parts = []
         for piece in self.find_pieces(slice(0, stop)):
-            tensor = self._get_source(piece.position)
-            if tensor is not None:
-                offset = self._layout.places[piece.position][2]
-                sources.append(tensor.reshape(-1)[-offset % stride : piece.stop : stride])
-                first = -(-offset // stride)
-                targets.append(out[first : first + len(sources[-1])])
-        if targets:
-            copy_each(targets, sources)
-        return out
+            first = -self._layout.places[piece.position][2] % stride
+            count = len(range(first, piece.stop, stride))
+            tensor = self._get_source(piece.position) if count else None
+            if tensor is not None:  # by one operator for each, since a GPU's host runs this in every step
+                tensor = tensor.contiguous()
+                part = tensor.as_strided((count,), (stride,), tensor.storage_offset() + first)
+                parts.append(part)
+            elif count:
+                parts.append(self.template[:count])
+        if self._has_several_devices:
+            parts = [each.to(self.template.device) for each in parts]
+        return torch.cat(parts).to(self.template.dtype) if parts else self.template.new_zeros(0)
 
-    def write(self, place: slice, values: Tensor) -> None:
+    def write(self, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> None:
         """Overwrite a slice."""
         targets = []
         sources = []
-        for tensor, part in self._pair(place, values, self._get_target):
+        for tensor, part in self._pair_again(place, values, self._get_target, views):
             if tensor is not None:
                 targets.append(tensor)
-                sources.append(part if tensor.is_complex() else torch.real(part))
+                sources.append(part.real if part.is_complex() and not tensor.is_complex() else part)
         if targets:
             copy_each(targets, sources)
 
@@ -137,6 +146,7 @@ class ParametersView(TensorsView):
         super().__init__(layout, parameters, get_buffer)
         addresses = [get_local(each).data_ptr() for each in parameters if get_local(each).numel()]
         self.has_shared_entries = len(set(addresses)) < len(addresses)
+        self._is_sharded = any(map(is_sharded, parameters))
         self.was_written = False
         """Whether the program has changed the parameters since `begin_step`."""
         self._trained = set(range(len(parameters)))  # since they were last written; they may be frozen by now
@@ -152,14 +162,35 @@ class ParametersView(TensorsView):
         return get_local(self.parameters[position])
 
     def _get_target(self, position: int) -> Tensor | None:
-        if self.parameters[position].requires_grad or position in self._trained:
-            return get_local(self.parameters[position])
-        return None
+        return get_local(self.parameters[position]) if self._is_written(position) else None
 
-    def write(self, place: slice, values: Tensor) -> None:
+    def _is_written(self, position: int) -> bool:
+        return self.parameters[position].requires_grad or position in self._trained
+
+    def _pair_again(
+        self, place: slice, flat: Tensor, get: Callable[[int], Tensor | None], views: dict[str, Any] | None
+    ) -> list[tuple[Tensor | None, Tensor]]:
+        """Return the result of `_pair`, from a cache unless a parameter has got other memory, or has been frozen."""
+        if views is None or place.stop > self._layout.parameters.numel or self._is_sharded:
+            return self._pair(place, flat, get)
+        parameters = {each.position: self.parameters[each.position] for each in self.find_pieces(place)}
+        key = [(each.data_ptr(), each.stride(), self._is_written(position)) for position, each in parameters.items()]
+        name = get.__name__
+        if name not in views or views[name][0] != key:
+            views[name] = (key, self._pair(place, flat, get))
+        return list(views[name][1])
+
+    def write(self, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> None:
         """Overwrite a slice."""
         self.was_written = True
-        super().write(place, values)
+        super().write(place, values, views)
+
+    def add_to(self, place: slice, values: Tensor) -> None:
+        """Add real values to a slice."""
+        self.was_written = True
+        for tensor, part in self._pair(place, values.to(self.template.device), self._get_target):
+            if tensor is not None:
+                tensor.add_(part.to(tensor.device))
 
     def find_contiguous(self, place: slice) -> list[tuple[int, Tensor]]:
         """Return writable flat views of the long contiguous parts of a slice, each after its offset in (d,)."""

@@ -4,15 +4,30 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
-from quorate.core._torch_internals import count_writes
+from quorate.core._torch_internals import count_writes, sum_magnitudes_of_each
 from quorate.core.errors import QuorateWarning
-from quorate.engines.own_loop.sharding import get_local
+from quorate.engines.own_loop.sharding import get_local, is_sharded
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
+
+
+class _Comparison(NamedTuple):
+    """The parameters after a step and before the next one.
+
+    Args:
+        were_written: Whether PyTorch has counted a write to each; that may keep the sum.
+        differ: Whether the sum of each has changed, on the model's device.
+    """
+
+    step: int
+    names: list[str]
+    were_written: list[bool]
+    differ: Tensor
 
 
 class ShortenedWrites:
@@ -28,13 +43,18 @@ class ShortenedWrites:
         self._get_stretch = get_stretch
         self._sums: Tensor | None = None
         self._writes: list[int] = []
-        self._unread: list[tuple[int, list[str], Tensor]] = []
+        self._unread: list[_Comparison] = []
         self._has_warned = False
 
+    @torch.no_grad()
     def _compute_sums(self) -> Tensor:
-        tensors = [get_local(each).detach() for each in self._get_trained().values()]
-        sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
-        return torch.stack([each.to(sums[0].device) for each in sums]).nan_to_num()
+        tensors = [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
+        if tensors[0].is_cuda:  # with a few launches
+            sums = sum_magnitudes_of_each(tensors)
+        else:  # where a sum is several times faster
+            sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
+        device = sums[0].device
+        return torch.stack([each.to(device) for each in sums]).nan_to_num()
 
     def remember(self) -> None:
         """Note the weights at the end of a step."""
@@ -51,21 +71,28 @@ class ShortenedWrites:
         """Warn once if the weights have changed since the end of `step`."""
         is_due = is_last or step % _STEPS_BETWEEN_READS == 1
         if self._sums is not None:
-            differs = self._compute_sums() != self._sums
-            for position, parameter in enumerate(self._get_trained().values()):
-                if count_writes(parameter) != self._writes[position]:  # a write may keep the sum
-                    differs[position] = True
-            self._unread.append((step, list(self._get_trained()), differs))
+            trained = self._get_trained()
+            counts = zip(map(count_writes, trained.values()), self._writes, strict=True)
+            were_written = [now != before for now, before in counts]
+            self._unread.append(_Comparison(step, list(trained), were_written, self._compute_sums() != self._sums))
             is_due |= self._sums.is_cpu
-        while is_due and self._unread:
-            step, names, differs = self._unread.pop(0)
-            if not self._has_warned and differs.any():
-                self._has_warned = True
-                warnings.warn(
-                    f"`{names[differs.tolist().index(True)]}` was changed outside the optimizer after step {step},"
-                    f" which streaming takes for progress and scales to {1 / self._get_stretch():.0%};"
-                    ' use "streaming_sgd" without `lookahead` and `adaptive_rate`, or, in a process group,'
-                    " `load_state_dict` to continue from other weights",
-                    QuorateWarning,
-                    stacklevel=2,
-                )
+        if not is_due or not self._unread:
+            return
+        unread, self._unread = self._unread, []
+        differ = iter(torch.cat([each.differ for each in unread]).tolist())
+        for each in unread:
+            for name, was_written in zip(each.names, each.were_written, strict=True):
+                if next(differ) or was_written:
+                    self._warn(name, each.step)
+
+    def _warn(self, name: str, step: int) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            warnings.warn(
+                f"`{name}` was changed outside the optimizer after step {step},"
+                f" which streaming takes for progress and scales to {1 / self._get_stretch():.0%};"
+                ' use "streaming_sgd" without `lookahead` and `adaptive_rate`, or, in a process group,'
+                " `load_state_dict` to continue from other weights",
+                QuorateWarning,
+                stacklevel=3,
+            )

@@ -56,6 +56,8 @@ def _get_untraced_classes() -> set[type]:
 def _peek(gradient: Tensor) -> Tensor:
     """Return this process's part of a gradient without its mark, so that reading it starts no exchange."""
     marked = type(gradient)
+    if marked is Tensor and not gradient.requires_grad:
+        return gradient
     if not hasattr(marked, "owner"):
         return get_local(gradient)
     gradient.__class__ = marked.__bases__[0]

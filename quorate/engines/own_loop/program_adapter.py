@@ -14,7 +14,6 @@ from torch import Tensor
 from quorate.core._flat_views import FlatView
 from quorate.core._precision import widen
 from quorate.core._stopwatch import Stopwatch
-from quorate.core.device_time import finish
 from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.prng import Rand
@@ -87,9 +86,7 @@ class LoopNode:
         return getattr(self._node, name)
 
     def now(self) -> float:
-        """Return the time; with load balancing, when the device has done the work that the loop has queued."""
-        if self._training.shares is not None:
-            finish(self._process.device)
+        """Return the host's time; a GPU may still have work of the loop in its queue."""
         return self._process.now()
 
     def among(self, ranks: Sequence[int]) -> Any:

@@ -50,13 +50,19 @@ class TwoHops:
         atexit.register(self.close)  # a thread that is in torch's code when the process ends would abort it
 
     def start(
-        self, parts: Sequence[Message], combine: Callable[[list[Message]], Message], like: Sequence[Message]
+        self,
+        parts: Sequence[Message],
+        combine: Callable[[list[Message]], Message],
+        like: Sequence[Message],
+        wait: Callable[[], None] | None = None,
     ) -> Call:
         """Begin a call; `quorate.exchange.collectives._two_hops` describes the arguments."""
 
         call = Call()
 
         def run() -> None:
+            if wait is not None:
+                wait()
             result = combine(self._swap(parts, [parts[self._rank]] * len(parts)))
             call.set_result(self._swap([result] * len(parts), like))
 

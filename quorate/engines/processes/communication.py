@@ -474,13 +474,17 @@ class Communication:
         hops = self._hops
 
         def start(
-            parts: Sequence[Message], combine: Callable[[list[Message]], Message], like: Sequence[Message], lane: int
+            parts: Sequence[Message],
+            combine: Callable[[list[Message]], Message],
+            like: Sequence[Message],
+            lane: int,
+            wait: Callable[[], None] | None = None,
         ) -> Work[list[Message]]:
             size = sum(map(size_in_bytes, parts)) - size_in_bytes(parts[self.rank])
             size += (self.size - 1) * size_in_bytes(like[self.rank])
             return self._worker.start_call(
                 "reduce_scatter",
-                partial(hops.start, parts, combine, like),
+                partial(hops.start, parts, combine, like, wait),
                 lambda call: call.result(),
                 lambda _: self._trace_collective(size, 2 * (self.size - 1)),
                 self._members,

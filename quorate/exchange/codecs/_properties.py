@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
+    from quorate.exchange.encoding.kernels import FusedChanges
+
 
 class FeedbackCodec(Codec, Protocol):
     """A codec that declares `keeps_residual`; `error_feedback.py` describes its members."""
@@ -89,6 +91,23 @@ def get_independent_block(codec: Codec) -> int | None:
 def has_cpu_kernels(codec: Codec) -> bool:
     """Return whether `quorate.exchange.encoding._cpu_kernels` implement a codec; a subclass must declare that again."""
     return "_has_cpu_kernels" in vars(type(codec)) and bool(codec._has_cpu_kernels)  # type: ignore[attr-defined]
+
+
+def find_change_kernels(codec: Codec, like: Tensor) -> FusedChanges | None:
+    """Return the GPU kernels that stream changes like `like` (n,), if they can run; a subclass must declare them again.
+
+    A stream keeps no residual, so error feedback changes nothing.
+    """
+    if keeps_residual(codec):
+        codec = codec.codec
+    block = get_independent_block(codec)
+    if "_load_change_kernels" not in vars(type(codec)) or block is None or like.dtype != torch.float32:
+        return None
+    from quorate.exchange.encoding import kernels
+
+    if codec.bound(block) >= 1 or not kernels.usable(like, block):  # error feedback would scale such messages
+        return None
+    return codec._load_change_kernels()  # type: ignore[attr-defined,no-any-return]
 
 
 def get_final_codec(codec: Codec) -> Codec:

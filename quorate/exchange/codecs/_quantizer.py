@@ -254,9 +254,14 @@ class Quantizer(Plain, ABC):
         Raises:
             QuorateError: if the message is not valid for this codec.
         """
-        expected = self.emits(like.to("meta"))
+        d = len(like)
+        wanted = [
+            ((bit_packing.size(d, self.bits),), bit_packing.DTYPE),
+            ((-(-d // self.block), self.width), like.dtype),
+        ]
         message = (head, *side)
-        if [(each.shape, each.dtype) for each in message] != [(each.shape, each.dtype) for each in expected]:
+        if [(each.shape, each.dtype) for each in message] != wanted:
+            expected = self.emits(like.to("meta"))
             raise QuorateError(
                 f"{self} expects {describe_message(expected)}, got {describe_message(message)}: the message is damaged"
             )

@@ -14,7 +14,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
-from quorate.exchange.encoding.kernels import Fused
+from quorate.exchange.encoding.kernels import Fused, FusedChanges
 
 
 @dataclass(frozen=True)
@@ -51,6 +51,11 @@ class Int2(UniformQuantizer):
         from quorate.exchange.encoding.kernels._packed import Packed
 
         return Packed(bits=2, reach=0.5)
+
+    def _load_change_kernels(self) -> FusedChanges:
+        from quorate.exchange.encoding.kernels._changes import Changes
+
+        return Changes(self.bits, self.block, reach=0.5)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return half of each block's largest absolute value."""

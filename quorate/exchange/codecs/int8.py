@@ -18,7 +18,7 @@ from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import Segments
-from quorate.exchange.encoding.kernels import Fused
+from quorate.exchange.encoding.kernels import Fused, FusedChanges
 
 
 @dataclass(frozen=True)
@@ -67,6 +67,11 @@ class Int8(UniformQuantizer):
         from quorate.exchange.encoding.kernels import int8
 
         return int8
+
+    def _load_change_kernels(self) -> FusedChanges:
+        from quorate.exchange.encoding.kernels._changes import Changes
+
+        return Changes(self.bits, self.block)
 
     def ranges(self, rows: Tensor, spare: Tensor) -> Tensor:
         """Return each block's largest absolute value."""

@@ -17,13 +17,14 @@ _FIRST_TAG = (1 << 19) + 16
 _LANES = 1 << 16
 
 Combine = Callable[[list[Message]], Message]
+Wait = Callable[[], None] | None
 
 
 class StartHops(Protocol):
     """Starts both hops, in host memory; all workers call it in the same order."""
 
     def __call__(
-        self, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int
+        self, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int, wait: Wait = None
     ) -> Awaitable[list[Message]]:
         """Return the future of all workers' results, by rank.
 
@@ -32,6 +33,7 @@ class StartHops(Protocol):
             combine: Returns this worker's result, given the messages to it. It may run on another thread at any time.
             like: Tensors with the shapes and dtypes of each worker's result.
             lane: A number that no other unfinished call has.
+            wait: Blocks until the parts may be read, as after a copy from a GPU. It may run on another thread.
         """
 
 
@@ -45,8 +47,10 @@ def open_hops(node: Node) -> StartHops:
 
 
 def _start_in_background(
-    node: Node, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int
+    node: Node, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int, wait: Wait = None
 ) -> Awaitable[list[Message]]:
+    if wait is not None:
+        wait()
     tag = _FIRST_TAG + 2 * (lane % _LANES)
 
     async def run() -> list[Message]:

@@ -108,6 +108,18 @@ def encode_difference(x: Tensor, base: Tensor, message: Message, start: int, blo
     return bool(_loops.encode_difference(_view(x), _view(base), *output))
 
 
+def encode(x: Tensor, message: Message, block: int, bits: int) -> bool:
+    """Write the message of x; return whether it is finite."""
+    zeros = _get_zeros(1 << (len(x) - 1).bit_length())[: len(x)]
+    return bool(_loops.encode_difference(_view(x), zeros, *_describe_output(message, slice(0, len(x)), block, bits)))
+
+
+@cache
+def _get_zeros(length: int) -> Any:
+    """Return read-only zeros, whose pages take no memory as long as nobody writes to them."""
+    return np.zeros(length, np.float32)
+
+
 class WeightedMessages:
     """The messages of a uniform quantiser, whose shapes and dtypes have been validated, and their weights."""
 

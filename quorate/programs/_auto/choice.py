@@ -39,6 +39,7 @@ from quorate.programs._auto.ways import (
     Way,
 )
 from quorate.programs._load_balancing import LOAD, split_by_speed
+from quorate.programs._local_steps.gpu_costs import GpuSeconds
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
@@ -119,6 +120,7 @@ class Chooser:
         steps: number of steps of the run.
         boosts: whether local steps get a larger learning rate.
         overlaps: whether `local_sgd` may continue while an average is being exchanged.
+        gpu: the costs of the slowest worker, if all have GPUs.
     """
 
     node: HandoverNode
@@ -129,6 +131,7 @@ class Chooser:
     boosts: bool
     overlaps: bool
     optimizer: Optimizer
+    gpu: GpuSeconds | None = None
 
     def find_boost(self, choice: Choice) -> float:
         """Return the factor of the learning rate under a choice, without that of `adaptive_rate`."""
@@ -252,8 +255,7 @@ class Chooser:
 
     def _forecaster(self, timings: Timings) -> Forecaster:
         """Build a `Forecaster` of each training strategy's step time from measured timings."""
-        on_gpus = getattr(self.node.worker, "between_gpus", False)
-        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer, on_gpus)
+        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer, self.gpu)
 
     def _best_future_cost(self, timings: Timings, limits: Limits) -> float:
         """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""

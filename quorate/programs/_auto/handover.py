@@ -11,6 +11,7 @@ from torch import Tensor
 
 from quorate.core._flat_views import FlatView
 from quorate.core._precision import widen
+from quorate.core.device_time import finish
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
 from quorate.exchange.exchange import Exchange
@@ -161,14 +162,20 @@ class HandoverNode:
 
     async def time_next_gradient(self) -> float:
         """Return the seconds of the next gradient; a loop can't repeat it, so the program that runs next gets it."""
-        began = self.worker.now()
+        began = self._read_device_clock()
         batch = self._training.batch(self.worker.rank, self.done, self._total // self.worker.size)
         if self._training.in_loop:
             self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
         else:
             trial = batch._replace(is_trial=True)
             await self.worker.compute(self._training.gradient, self.parameters, trial, samples=batch.size)
-        return self.worker.now() - began
+        return self._read_device_clock() - began
+
+    def _read_device_clock(self) -> float:
+        """Return the time at which a GPU has done the work that a loop has queued, for which the host waits."""
+        if self._training.in_loop:
+            finish(self.parameters.device)
+        return self.worker.now()
 
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
@@ -186,7 +193,8 @@ class HandoverNode:
         self._next_gradient = None
         self.monitor.add_gradient(gradient, self.done, self._way.drift_period, averages=not self._way.streams)
         self._last_batch = batch
-        self._gradient_time = self.worker.now()
+        if self._way.is_synchronous:  # where the host waits for the exchange next anyway
+            self._gradient_time = self._read_device_clock()
         return loss, gradient
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:

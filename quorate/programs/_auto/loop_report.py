@@ -35,14 +35,14 @@ class LoopReport:
 
     def _restart(self, done: int) -> None:
         self._first_step = done
+        self._program_seconds = self._training.program_seconds  # first, since this waits for a GPU
         self._began = self._node.now()
-        self._program_seconds = self._training.program_seconds
         self.end_steps()
 
     def end_steps(self) -> None:
         """Read the clocks for the next report, so that it leaves out the change of strategy that may follow."""
-        self._seconds = self._node.now() - self._began
         self._communicating = self._training.program_seconds - self._program_seconds
+        self._seconds = self._node.now() - self._began
 
     def _print(self, text: str) -> None:
         if self._node.rank == 0:

@@ -32,6 +32,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.ways import GIVEN, SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
 from quorate.programs._local_steps.change_buckets import can_stream
+from quorate.programs._local_steps.gpu_costs import GpuSeconds, estimate_gpu_seconds
 from quorate.programs._transfer import Transfer, make_buckets
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -116,7 +117,7 @@ class Forecaster:
         total: samples of a step, of all workers together.
         overlaps: whether `local_sgd` may continue while an average is being exchanged.
         optimizer: the workers' optimizer; None rules out `streaming_sgd`.
-        on_gpus: whether all workers have GPUs, on which a pass over the model takes next to no time.
+        gpu: the costs of the slowest worker, if all have GPUs.
     """
 
     def __init__(
@@ -127,7 +128,7 @@ class Forecaster:
         timings: Timings,
         overlaps: bool,
         optimizer: Optimizer | None = None,
-        on_gpus: bool = False,
+        gpu: GpuSeconds | None = None,
     ) -> None:
         """Estimate the communication and coding time of each candidate exchange from measured timings."""
         size, like = len(timings.members), training.initial()
@@ -151,7 +152,7 @@ class Forecaster:
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
             is_measured = each.uses_all_reduce and each.collective is backend
             self._hopes.append(travelling[-1] if is_measured else rounds * timings.latency / size + transfer)
-            if training.as_loop and not on_gpus and not isinstance(each.codec, Identity):
+            if training.as_loop and gpu is None and not isinstance(each.codec, Identity):
                 self._hopes[-1] += _ONE_PASS * len(like)
         computing = timings.step_seconds(total, training.smallest_batch)
         self.options = Options(
@@ -160,7 +161,7 @@ class Forecaster:
         if optimizer is not None:
             self.options = replace(
                 self.options,
-                streams=forecast_streams(training, exchange, timings, optimizer, on_gpus),
+                streams=forecast_streams(training, exchange, timings, optimizer, gpu),
                 is_adaptive=optimizer.adaptive,
                 has_momentum=optimizer.has_momentum(training.layout),
                 keeps_loss=not training.as_loop,
@@ -232,7 +233,7 @@ class Forecaster:
 
 
 def forecast_streams(
-    training: Training, exchange: Exchange, timings: Timings, optimizer: Optimizer, on_gpus: bool = False
+    training: Training, exchange: Exchange, timings: Timings, optimizer: Optimizer, gpu: GpuSeconds | None = None
 ) -> list[StreamSeconds]:
     """Return the times of `streaming_sgd`; [] if the recipe's own exchange, the model or idle workers rule it out."""
     like = training.initial()
@@ -254,11 +255,21 @@ def forecast_streams(
         way = replace(first, codec=codec)
         # Either route moves as many bytes as an all-reduce of one message.
         transfer = way.exchange(exchange, training.layout).message_bytes(like) / timings.rate
-        coding = 0.0 if on_gpus else 1.5 * hops * _ONE_PASS * len(like)
-        if codec != "int2":
-            coding *= _WITHOUT_KERNELS
+        slowdown = 1 if codec == "int2" else _WITHOUT_KERNELS
+        coding = 1.5 * hops * _ONE_PASS * len(like) * slowdown
+        if gpu is not None:
+            coding = gpu.coding * len(like)
+            transfer += (gpu.copying if hops == 1 else gpu.averaging * slowdown) * len(like)
         streams.append(StreamSeconds(way, latency, transfer, coding, _STREAM_CALLS * (size - 1)))
     return streams
+
+
+async def gather_gpu_seconds(node: Node, training: Training, offload: bool) -> GpuSeconds | None:
+    """Return the costs of the worker that has the highest, since all must choose alike; None unless all have GPUs."""
+    if not getattr(node, "between_gpus", False):
+        return None
+    rows = await _gather_rows(node, training, estimate_gpu_seconds(training.initial().device, offload))
+    return GpuSeconds(*map(max, zip(*rows, strict=True)))
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:

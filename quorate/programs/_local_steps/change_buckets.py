@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import FlatView, find_contiguous, make_template, read_slice, write_slice
+from quorate.core._host_copies import copy_to_device
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, require_shapes
@@ -23,16 +24,23 @@ from quorate.core.node import once_in_simulation
 from quorate.core.prng import StepContext
 from quorate.core.trees import leaves
 from quorate.exchange.codecs import State
-from quorate.exchange.codecs._properties import get_independent_block, has_cpu_kernels, keeps_residual
+from quorate.exchange.codecs._properties import (
+    find_change_kernels,
+    get_independent_block,
+    has_cpu_kernels,
+    keeps_residual,
+)
 from quorate.exchange.codecs._quantizer import Quantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import split_at_blocks
+from quorate.exchange.encoding.kernels import FusedChanges
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.worker import divide
 
-_BUCKET = 1 << 21  # entries, at most; this bounds the memory of a codec without kernels
+BUCKET = 1 << 21
+"""The most entries of a bucket; this bounds the memory of a codec without kernels."""
 _SAMPLED = 1 << 13  # entries of a sample, at least
 
 
@@ -60,6 +68,21 @@ class ChangeBucket:
         """The length of the blocks that the codec encodes independently; None if a message can't be cut."""
 
     @cached_property
+    def has_state(self) -> bool:
+        """Whether `encode_change` may return a state; if not, `encode` and `encode_values` give the same message."""
+        return self.block is None or any(leaves(self.codec.init(self._like.new_zeros(self.block))))
+
+    def find_kernels(self) -> FusedChanges | None:
+        """Return the GPU kernels that can take the place of `encode` and `merge`."""
+        if not self._like.is_cuda or _is_observed(self._exchange):
+            return None
+        return find_change_kernels(self.codec, self._like.new_empty(1))
+
+    def find_name(self, entry: int) -> str:
+        """Return the name of the parameter that has an entry of this bucket."""
+        return next(name for name, shape, offset in self._layout.places if entry < offset + shape.numel())
+
+    @cached_property
     def _rows_of_block(self) -> list[int]:
         """The number of rows that a block has in each tensor of a message."""
         assert self.block is not None
@@ -74,9 +97,11 @@ class ChangeBucket:
 
     def sample(self, terms: Sequence[tuple[Message, float, StepContext]]) -> tuple[Tensor, int]:
         """Decode evenly spaced blocks of k messages; return their entries (k, m), and the spacing."""
-        blocks = self._layout.numel // self.block if self.block else 0
-        if not blocks or not self.block:
+        if self.block is None:
             return torch.stack([self.decode(message, at) for message, _, at in terms]), 1
+        blocks = self._layout.numel // self.block
+        if not blocks:  # where the messages are, which may have left a GPU
+            return torch.stack([self._decode_on(each[0].device, each, at) for each, _, at in terms]), 1
         at = terms[0][2]
         stride = max(1, blocks * self.block // _SAMPLED // 2 * 2 - 1)  # odd, so that all blocks get their turn
         stride = min(stride, blocks)
@@ -95,7 +120,7 @@ class ChangeBucket:
         flags = [
             torch.full((shape.numel(),), not name.endswith("running_mean")) for name, shape, _ in self._layout.places
         ]
-        return torch.cat(flags).to(self._like.device)
+        return copy_to_device(torch.cat(flags), self._like.device)
 
     def _read(self, local: Tensor) -> Tensor:
         return read_slice(local, self.place, self._like.new_empty(self._layout.numel))
@@ -104,6 +129,10 @@ class ChangeBucket:
         """Return the message of this worker's change, given its parameters (d,) and the average (d,)."""
         change = self._read(local).sub_(average[self.place].to(self._like))
         return self.encode_change(change, {}, at)[0]
+
+    def encode_values(self, change: Tensor, at: StepContext) -> Message:
+        """Return the message of a read-only change (n,), without a state."""
+        return self.encode_change(change.clone(), {}, at)[0]
 
     def encode_change(self, change: Tensor, state: State, at: StepContext) -> tuple[Message, State]:
         """Return the message of a donated change (n,), and the codec's next state; an empty state is the first one."""
@@ -126,10 +155,11 @@ class ChangeBucket:
 
     def decode(self, message: Message, at: StepContext) -> Tensor:
         """Return the change (n,) that a message holds, in new memory."""
-        message = tuple(each.clone() for each in message)  # a codec may decode in place
-        return self._exchange.decode(
-            message, make_template(self._layout.numel, self._like.dtype, self._like.device), at
-        )
+        return self._decode_on(self._like.device, message, at)
+
+    def _decode_on(self, device: torch.device, message: Message, at: StepContext) -> Tensor:
+        message = tuple(each.to(device, copy=True) for each in message)  # a codec may decode in place
+        return self._exchange.decode(message, make_template(self._layout.numel, self.dtype, device), at)
 
     def add(self, total: Tensor, terms: Sequence[tuple[Message, float, StepContext]]) -> None:
         """Add messages to `total` (n,), each with its weight and the context of its encoding."""
@@ -140,9 +170,11 @@ class ChangeBucket:
         """Apply a decoded change (n,) of the average, in place; `own` is this worker's decoded part in it, if any."""
         self._apply(local, self._read(local), average, change, torch.zeros_like(change) if own is None else own, at)
 
-    def merge_answer(self, local: Tensor, average: Tensor, answer: Message, own: Message, at: StepContext) -> None:
-        """Apply an encoded change of the average, in place; `own` is this worker's message in it."""
-        self.merge_change(local, average, self.decode(answer, at), self.decode(own, at), at)
+    def merge_answer(
+        self, local: Tensor, average: Tensor, answer: Message, own: Message | None, at: StepContext
+    ) -> None:
+        """Apply an encoded change of the average, in place; `own` is this worker's message in it, if any."""
+        self.merge_change(local, average, self.decode(answer, at), None if own is None else self.decode(own, at), at)
 
     def _apply(
         self, local: Tensor, values: Tensor, average: Tensor, total: Tensor, own: Tensor, at: StepContext
@@ -175,9 +207,20 @@ class CompiledBucket(ChangeBucket):
         messages, weights, _ = zip(*terms, strict=True)
         self.quantizer._weigh_messages(messages, weights, total).sum_into(total, adds=True)
 
-    def merge_answer(self, local: Tensor, average: Tensor, answer: Message, own: Message, at: StepContext) -> None:
+    def merge_answer(
+        self, local: Tensor, average: Tensor, answer: Message, own: Message | None, at: StepContext
+    ) -> None:
         """Merge as between two workers, of which only the first one counts."""
+        if own is None:
+            own = (answer[0], torch.zeros_like(answer[1]))
         self.merge(local, average, [answer, own], [1.0, 0.0], at._replace(rank=1))
+
+    def encode_values(self, change: Tensor, at: StepContext) -> Message:
+        """Quantise and pack in one pass."""
+        message = tuple(torch.empty_like(each, device="cpu") for each in self.template)
+        if _cpu_kernels.encode(change, message, self.quantizer.block, self.quantizer.bits):
+            return message
+        return super().encode_values(change, at)  # whose error names the parameter
 
     def _find_parts(self, local: Tensor) -> Iterator[tuple[slice, Tensor | None]]:
         """Divide the bucket between blocks; yield slices of (d,), each with a view of its memory if there is one."""
@@ -213,11 +256,15 @@ class CompiledBucket(ChangeBucket):
                 write_slice(local, part, values)
 
 
+def _is_observed(exchange: Exchange) -> bool:
+    """Return whether an exchange needs to see each change, which a kernel never forms."""
+    return any(each is not None for each in (exchange.adversary, exchange.on_update, exchange.on_coding))
+
+
 def make_bucket(place: slice, layout: Layout, exchange: Exchange, like: Tensor) -> ChangeBucket:
     """Return the fastest bucket for a slice of a layout; see `ChangeBucket`."""
     layout = layout.between(place.start, place.stop)
-    is_observed = any(each is not None for each in (exchange.adversary, exchange.on_update, exchange.on_coding))
-    if not is_observed and not layout.buffers and _cpu_kernels.usable(like):
+    if not _is_observed(exchange) and not layout.buffers and _cpu_kernels.usable(like):
         found = find_quantizer(exchange.codec, layout.numel)
         if found is not None and has_cpu_kernels(found[0]):
             return CompiledBucket(place, layout, exchange, like, found[0])
@@ -228,7 +275,7 @@ def make_fragments(layout: Layout, count: int, exchange: Exchange, like: Tensor)
     """Return the buckets of each of `count` fragments of the trained parameters."""
     fragments = []
     for fragment in divide(0, layout.parameters.numel, count):
-        buckets = max(1, -(-(fragment.stop - fragment.start) // _BUCKET))
+        buckets = max(1, -(-(fragment.stop - fragment.start) // BUCKET))
         ends = {fragment.stop, *(each.start for each in divide(fragment.start, fragment.stop, buckets))}
         ends |= {each for each in layout.rate_changes if fragment.start < each < fragment.stop}
         places = [slice(*each) for each in pairwise(sorted(ends))]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple, Protocol
 
@@ -10,27 +10,42 @@ import torch
 from torch import Tensor
 
 from quorate.core.layout import Layout
-from quorate.core.messages import Message
+from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaves
 from quorate.exchange.collectives._two_hops import open_hops
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket
+from quorate.programs._local_steps.fragments import Fragment, Outgoing
 from quorate.programs._local_steps.step_lengths import measure_agreement
 
 
 class Sent(NamedTuple):
-    """This worker's change of a bucket.
+    """This worker's change of a fragment.
 
     Args:
-        stretch: The factor by which the change is too long.
+        contexts: Those of the buckets.
+        stretch: The factor by which the change of the parameters is too long.
     """
 
-    bucket: ChangeBucket
-    message: Message
-    context: StepContext
+    fragment: Fragment
+    change: Outgoing
+    contexts: list[StepContext]
     stretch: float
+
+    def iterate(self) -> Iterator[tuple[ChangeBucket, Message, StepContext]]:
+        """Yield each bucket with its message, which may be read after `wait`, and its context."""
+        return zip(self.fragment, self.change.messages, self.contexts, strict=True)
+
+    def get_stretch(self, bucket: ChangeBucket) -> float:
+        """Return the factor by which the change of a bucket is too long."""
+        return 1.0 if bucket.has_statistics else self.stretch
+
+    def wait(self) -> None:
+        """Block until the messages are complete; any thread may call this."""
+        if self.contexts:
+            self.fragment.wait_and_check(self.change, self.contexts[0])
 
 
 class Outcome(NamedTuple):
@@ -53,7 +68,7 @@ class Route(Protocol):
     """Carries rounds. A round has no effect until its outcome is used, so it can be dropped or sent again."""
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
+        self, fragment: int, sent: Sent, shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
         """Start the round of a fragment, in which the workers have the weights `shares`.
 
@@ -72,47 +87,72 @@ class AllGather:
     def __init__(self, node: Node, measures: bool) -> None:
         self._node = node
         self._measures = measures
+        # The thread of the hops waits for a GPU's messages, so the host goes on, and NCCL stays free for the script.
+        self._start_hops = open_hops(node) if getattr(node, "between_gpus", False) else None
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
+        self, fragment: int, sent: Sent, shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
         """Start the round of a fragment."""
-        return self._node.spawn(self._run(sent, shares, note))
+        return self._node.spawn(self._run(fragment, sent, shares, note))
 
-    async def _run(self, sent: Sequence[Sent], shares: Sequence[float], note: Tensor | None) -> Outcome:
-        calls = [self._gather(each, note if each is sent[0] else None) for each in sent]
+    async def _run(self, fragment: int, sent: Sent, shares: Sequence[float], note: Tensor | None) -> Outcome:
+        outgoing = [
+            self._append(bucket, message, sent.get_stretch(bucket), None if number else note)
+            for number, (bucket, message, _) in enumerate(sent.iterate())
+        ]
+        if self._start_hops is None or any(isinstance(like, Ragged) for _, like in outgoing):
+            sent.wait()
+            calls = [self._node.all_gather(message, like) for message, like in outgoing]
+            return self._read([await each for each in calls], sent, shares, note is not None)
+        outcomes = []
+
+        def read(received: list[Message]) -> Message:
+            readers = [iter(each) for each in received]
+            gathered = [[tuple(next(reader) for _ in like) for reader in readers] for _, like in outgoing]
+            outcomes.append(self._read(gathered, sent, shares, note is not None))
+            return ()  # there is no second hop
+
+        joined = tuple(tensor for message, _ in outgoing for tensor in message)
+        await self._start_hops([joined] * len(shares), read, [()] * len(shares), fragment, sent.wait)
+        return outcomes[0]
+
+    def _read(self, gathered: Sequence[list[Message]], sent: Sent, shares: Sequence[float], has_note: bool) -> Outcome:
+        """Return the outcome, given all workers' messages of each bucket, by rank."""
         notes = []
         received: list[tuple[Sequence[Message], list[float]]] = []
         agreement = []
-        for own, call in zip(sent, calls, strict=True):
-            messages = await call
-            if note is not None and own is sent[0]:
+        for number, (bucket, _, context) in enumerate(sent.iterate()):
+            messages = gathered[number]
+            if has_note and not number:
                 notes = [each[-1] for each in messages]
                 messages = [type(each)(each[:-1]) for each in messages]
-            stretches = [own.stretch] * len(shares)
+            stretches = [sent.get_stretch(bucket)] * len(shares)
             if self._measures:
                 stretches = [float(each[-1]) for each in messages]
                 messages = [type(each)(each[:-1]) for each in messages]
-            if self._measures and not own.bucket.has_statistics:
-                agreement.append(measure_agreement(own.bucket, _list_terms(messages, shares, own.context)))
+            if self._measures and not bucket.has_statistics:
+                agreement.append(measure_agreement(bucket, _list_terms(messages, shares, context)))
             received.append((messages, [share / each for share, each in zip(shares, stretches, strict=True)]))
 
         def merge(local: Tensor, average: Tensor) -> None:
-            for own, (messages, weights) in zip(sent, received, strict=True):
-                own.bucket.merge(local, average, messages, weights, own.context)
+            sent.fragment.merge(local, average, received, sent.change, sent.contexts)
 
         return Outcome(merge, agreement, {}, notes)
 
-    def _gather(self, own: Sent, note: Tensor | None) -> Awaitable[list[Message]]:
-        message, like = own.message, own.bucket.template
+    def _append(
+        self, bucket: ChangeBucket, message: Message, stretch: float, note: Tensor | None
+    ) -> tuple[Message, Message]:
+        """Return a message with the numbers that travel with it, and its template."""
+        like = bucket.template
         if self._measures:  # different processors may round the agreement differently, but the average must be equal
-            stretch = torch.tensor([own.stretch], dtype=torch.float64, device=message[0].device)
-            message = type(message)((*message, stretch))
-            like = type(like)((*like, stretch.to("meta")))
+            number = torch.tensor([stretch], dtype=torch.float64, device=message[0].device)
+            message = type(message)((*message, number))
+            like = type(like)((*like, number.to("meta")))
         if note is not None:
             message = type(message)((*message, note.to(message[0].device)))
             like = type(like)((*like, note.to("meta")))
-        return self._node.all_gather(message, like)
+        return message, like
 
 
 class ReduceScatter:
@@ -154,7 +194,7 @@ class ReduceScatter:
         return [_name(each) for each in shards if each is not None]
 
     def start(
-        self, fragment: int, sent: Sequence[Sent], shares: Sequence[float], residuals: Tree, note: Tensor | None
+        self, fragment: int, sent: Sent, shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
         """Start the round of a fragment."""
         return self._node.spawn(self._run(fragment, sent, shares, dict(leaves(residuals)), note))
@@ -162,17 +202,17 @@ class ReduceScatter:
     async def _run(
         self,
         fragment: int,
-        sent: Sequence[Sent],
+        sent: Sent,
         shares: Sequence[float],
         residuals: dict[str, Tensor],
         note: Tensor | None,
     ) -> Outcome:
         parts: list[Message] = [() for _ in shares]
-        for own in sent:
-            message = tuple(each.cpu() for each in own.message)
-            for rank, shard in enumerate(self._get_shards(own.bucket)):
+        for bucket, message, _ in sent.iterate():
+            message = tuple(each.cpu() for each in message)  # those of a simulated worker may be on a GPU
+            for rank, shard in enumerate(self._get_shards(bucket)):
                 if shard is not None:
-                    parts[rank] += own.bucket.cut(message, shard.place)
+                    parts[rank] += bucket.cut(message, shard.place)
         new_residuals: dict[str, Tensor] = {}
 
         def combine(received: list[Message]) -> Message:
@@ -180,28 +220,29 @@ class ReduceScatter:
             readers = [iter(each) for each in received]
             result: Message = ()
             agreement = torch.zeros(2, dtype=torch.float64, device="cpu")
-            for own in sent:
-                shard = self._get_shards(own.bucket)[self._node.rank]
+            for bucket, _, context in sent.iterate():
+                shard = self._get_shards(bucket)[self._node.rank]
                 if shard is None:
                     continue
                 messages = [tuple(next(reader) for _ in shard.template) for reader in readers]
                 if self._measures and not shard.has_statistics:
-                    agreement += measure_agreement(shard, _list_terms(messages, shares, own.context))
-                terms = _list_terms(messages, [each / own.stretch for each in shares], own.context)
-                mean, new_residuals[_name(shard)] = _encode_mean(shard, terms, residuals.get(_name(shard)), own.context)
+                    agreement += measure_agreement(shard, _list_terms(messages, shares, context))
+                terms = _list_terms(messages, [each / sent.get_stretch(bucket) for each in shares], context)
+                mean, new_residuals[_name(shard)] = _encode_mean(shard, terms, residuals.get(_name(shard)), context)
                 result += mean
             return (*result, agreement if note is None else torch.cat([agreement, note]))
 
         length = 2 if note is None else 2 + len(note)
         like = [(*each, torch.empty(length, dtype=torch.float64, device="cpu")) for each in parts]
-        results = await self._start_hops(parts, combine, like, fragment)
+        results = await self._start_hops(parts, combine, like, fragment, sent.wait)
 
         def merge(local: Tensor, average: Tensor) -> None:
             readers = [iter(each) for each in results]
-            for own in sent:
-                owners = [each for each, shard in zip(readers, self._get_shards(own.bucket), strict=True) if shard]
-                mean = tuple(torch.cat([next(each) for each in owners]).to(local.device) for _ in own.message)
-                own.bucket.merge_answer(local, average, mean, own.message, own.context)
+            means = []
+            for bucket, message, _ in sent.iterate():
+                owners = [each for each, shard in zip(readers, self._get_shards(bucket), strict=True) if shard]
+                means.append(tuple(torch.cat([next(each) for each in owners]) for _ in message))
+            sent.fragment.merge_answer(local, average, means, sent.change, sent.contexts)
 
         notes = [] if note is None else [each[-1][2:] for each in results]
         return Outcome(merge, [each[-1][:2] for each in results], new_residuals, notes)
@@ -229,6 +270,6 @@ def _encode_mean(
     else:
         total = residual.to("cpu", shard.dtype, copy=True)  # a checkpoint may be reading it
     shard.add(total, terms)
-    message, _ = shard.encode_change(total.clone(), {}, context)
+    message = shard.encode_values(total, context)
     shard.add(total, [(message, -1.0, context)])
     return message, total

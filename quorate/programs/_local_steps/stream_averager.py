@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import materialize, write_slice
+from quorate.core._flat_views import get_template, materialize, write_slice
 from quorate.core._precision import widen
 from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
@@ -19,6 +19,7 @@ from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernels
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
+from quorate.programs._local_steps.fragments import Fragment, join_buckets
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.step_lengths import RateControl
 from quorate.training.training import Training
@@ -97,19 +98,21 @@ class StreamAverager:
         self._residuals: dict[str, Tensor] = {}
         self._route: Route = AllGather(node, stream.adaptive_rate)
         if stream.scatter:
+            load_cpu_kernels(exchange.codec, get_template(self.local, torch.device("cpu")))  # the host averages shards
             self._route = ReduceScatter(node, self._layout, exchange.on_coding, stream.adaptive_rate)
             # With other fragments or workers, this worker owns other shards, and the rounding errors are lost.
             names = self._route.list_residuals([each for buckets in self._fragments for each in buckets])
             self._residuals = {name: each for name, each in leaves(branch(own, "residuals")) if name in names}
 
-    def _make_fragments(self, exchange: Exchange) -> list[list[ChangeBucket]]:
-        """Return the buckets of each fragment."""
+    def _make_fragments(self, exchange: Exchange) -> list[Fragment]:
         like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
         layout = self._layout
         fragments = make_fragments(layout, self._stream.fragments, exchange, like)
         if layout.buffers:
             fragments[-1].append(make_bucket(slice(layout.parameters.numel, layout.numel), layout, exchange, like))
-        return fragments
+        if not hasattr(self._node, "between_gpus"):  # a simulated worker's messages may stay on its device
+            return [Fragment(each) for each in fragments]
+        return join_buckets(fragments, like.device)
 
     def send(self, fragment: int, step: int) -> None:
         """Start the exchange of a fragment that is not in transit."""
@@ -119,14 +122,13 @@ class StreamAverager:
         self, fragment: int, step: int, shares: Sequence[float], stretch: float, messages: list[Message] | None = None
     ) -> None:
         """Start an exchange; `messages` has this worker's, if they have been encoded before."""
-        sent = []
-        for number, bucket in enumerate(self._fragments[fragment]):
-            context = StepContext(step, self._node.rank, self._node.size, self._rand.fold("bucket", bucket.place.start))
-            message = messages[number] if messages else bucket.encode(self.local, self.average, context)
-            sent.append(Sent(bucket, message, context, 1.0 if bucket.has_statistics else stretch))
+        node, buckets = self._node, self._fragments[fragment]
+        rands = [self._rand.fold("bucket", each.place.start) for each in buckets]
+        contexts = [StepContext(step, node.rank, node.size, each) for each in rands]
+        change = buckets.take_messages(messages) if messages else buckets.encode(self.local, self.average, contexts)
         note = None if self._rates is None else self._rates.write()
-        outcome = self._route.start(fragment, sent, shares, self._residuals, note)
-        self._in_transit[fragment] = _InTransit(step, shares, stretch, [each.message for each in sent], outcome)
+        outcome = self._route.start(fragment, Sent(buckets, change, contexts, stretch), shares, self._residuals, note)
+        self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""

@@ -13,7 +13,8 @@ from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.programs._local_steps.merges import make_merge
-from quorate.programs._rounds.coding import Change, Coding, as_messages, read_extras, read_model
+from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_messages, read_extras, read_model
+from quorate.programs._rounds.copy_check import CopyCheck
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,
@@ -30,7 +31,6 @@ from quorate.programs._rounds.messages import (
     Upload,
     WantsModel,
     Welcome,
-    compute_checksum,
     compute_crc,
     get_progress,
 )
@@ -112,6 +112,7 @@ class ServerAverager:
         self._describe = describe
         self._take_report = take_report
         self._replica = make_replica(method, model, common[PARAMETERS])
+        self._copy_check = CopyCheck()
         self.training = 0
         """The random number of the training; 0 before the first welcome."""
         self.called = Call(step=0)
@@ -141,6 +142,16 @@ class ServerAverager:
         """Wait for the run's model, and load it."""
         while not self.training or self._wants_model:
             await self._handle_next()
+
+    def count_state_bytes(self) -> int:
+        """Return the size of this worker's further copies of the parameters."""
+        return self._replica.count_copies() * self._replica.common.nbytes
+
+    def use_gpu(self, offload: bool) -> None:
+        """Encode and merge on the model's GPU, before the first update; see `Replica.use_gpu`."""
+        self._replica.use_gpu(offload)
+        self.common[PARAMETERS] = self._replica.common
+        self._coding = Coding(self._method, self.state.pace, self._replica.device)
 
     def send(self, fragment: int, step: int) -> None:
         """Send a fragment for the round at a step; if its last change still waits at the server, only the step."""
@@ -175,9 +186,10 @@ class ServerAverager:
                 return
             await self._handle_next()
 
-    async def poll(self, step: int) -> None:
-        """Handle what has arrived by a step; with a fixed overlap, results wait for their step."""
-        while (arrival := await self._link.receive(0.0)) is not None:
+    async def poll(self, step: int, timeout: float = 0.0) -> None:
+        """Handle what has arrived by a step, or within `timeout` seconds; with a fixed overlap, results wait."""
+        while (arrival := await self._link.receive(timeout)) is not None:
+            timeout = 0.0
             header = arrival.packet.header
             if isinstance(header, Call):
                 self._handle(arrival)
@@ -250,8 +262,8 @@ class ServerAverager:
         context = self._method.make_context(self.state.version, self._worker)
         changes = {}
         for fragment in fragments:
-            buckets = self._coding.get_buckets(fragment, is_up=True, is_final=is_final)
-            changes[fragment] = self._replica.encode(fragment, buckets, context)
+            buckets = self._coding.get_fragment(fragment, is_up=True, is_final=is_final)
+            changes[fragment] = self._replica.encode(buckets, context)
         return changes
 
     def _read_extras(self) -> dict[str, Tensor]:
@@ -273,7 +285,9 @@ class ServerAverager:
         tensors: dict[str, Message] = {}
         for fragment, each in own.items():
             tensors |= each.change.name_messages(fragment) | as_messages(each.extras)
-        self._link.send(Packet(update.model_copy(update={"fragments": tuple(own), "report": report}), tensors))
+        waits = [each.change.outgoing.wait for each in own.values() if each.change.outgoing is not None]
+        header = update.model_copy(update={"fragments": tuple(own), "report": report})
+        self._link.send(Packet(header, PendingMessages(tensors, waits)))
 
     def _send_again(self) -> None:
         """Repeat the updates that may not have arrived; the server ignores those that it knows."""
@@ -302,7 +316,8 @@ class ServerAverager:
             if self.training:
                 state = self.state
                 own = Upload(training=self.training, schedule=state.schedule, **get_progress(state)._asdict())
-            self._link.send(Packet(own, as_messages({name: each.clone() for name, each in self.common.items()})))
+            copies = {name: each.to("cpu", copy=True) for name, each in self.common.items()}
+            self._link.send(Packet(own, as_messages(copies)))
         elif isinstance(header, Welcome):
             self._handle_welcome(header, tensors)
             if tensors:
@@ -339,8 +354,8 @@ class ServerAverager:
             own = None
         self._good_changes += own is not None
         is_late = own is not None and self._is_late(own)
-        self._replica.merge(fragment, answer, None if own is None else own.change, is_late)
-        self.changed += [each.place for each in self._coding.get_buckets(fragment, is_up=True)]
+        self._replica.merge(answer, None if own is None else own.change, is_late)
+        self.changed += [each.place for each in self._coding.get_fragment(fragment, is_up=True)]
 
     def _is_late(self, own: _InTransit) -> bool:
         """Return whether this worker has made steps since it sent a change."""
@@ -419,17 +434,18 @@ class ServerAverager:
     def _adopt(self, state: State) -> None:
         """Take the server's state, and check that the copy of its model is right."""
         if not state.pace.has_same_rounds(self.state.pace):
-            for fragment, own in self._in_transit.items():  # the server drops these changes
+            for own in self._in_transit.values():  # the server drops these changes
                 if own.is_void:
                     continue
-                self._replica.take_back(fragment, own.change, self._is_late(own))
+                self._replica.take_back(own.change, self._is_late(own))
                 self.changed += [each.place for each in own.change.buckets]
             self._in_transit.clear()
             self._has_open_rounds = False
             self._measured.pop("delay", None)
-            self._coding = Coding(self._method, state.pace)
+            self._coding = Coding(self._method, state.pace, self._replica.device)
         self.state = state
-        is_right = compute_checksum(self._replica.common) == state.checksum
+        at_once = isinstance(state, Welcome) or state.is_last
+        is_right = self._copy_check.is_right(self._replica.common, state.checksum, at_once)
         if not is_right or (state.is_last and compute_crc(self.common) != state.crc):
             self._link.log(Problem("this worker's copy of the model is not the server's, so it gets the whole model"))
             self._wants_model = True

@@ -7,7 +7,7 @@ server's own link shows as well. All results must reach every worker, so the slo
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import product
 from math import ceil
@@ -30,6 +30,7 @@ _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encry
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
 _FIRST_FRAGMENTS = 16  # until the links have been measured
 _COARSE_CODING_SECONDS = 16e-9  # it has no compiled kernels
+_COARSE_WORK = 4.0  # times the server's work with the usual codec, for the same reason
 
 
 @dataclass
@@ -62,6 +63,8 @@ class _Times(NamedTuple):
         upload: Of the whole model's changes, on the slowest link; likewise `download`.
         latency: From the last update of a round to its result, without the transfers.
         waiting: The further time for which a typical update waits for the last one.
+        work: The server's own time for the whole model, with the usual codec.
+        coding: A worker's time for each entry, by `is_coarse`.
     """
 
     step: float
@@ -69,6 +72,8 @@ class _Times(NamedTuple):
     download: float
     latency: float
     waiting: float
+    work: float
+    coding: Mapping[bool, float]
 
 
 class Chooser:
@@ -83,6 +88,7 @@ class Chooser:
         if method.may_coarsen:
             self._sizes[True] = Exchange(COARSE).message_bytes(like) / self._upload_bytes
         self._links: dict[int, _Link] = {}
+        self._work: deque[float] = deque(maxlen=_KEPT)
         self._hold = 0  # the step before which no shorter cycle is tried
         self._has_sped_up = False
         self._rounds = 0
@@ -106,6 +112,10 @@ class Chooser:
             link.downloads.append(update.download)
         if update.delay and update.pace == pace.number:
             link.delays.append(update.delay)
+
+    def add_work(self, seconds: float, pace: Pace) -> None:
+        """Note the server's time for a round."""
+        self._work.append(seconds * pace.fragments / (_COARSE_WORK if pace.is_coarse else 1.0))
 
     def choose(self, pace: Pace, step: int, present: Iterable[int], liars: int) -> Pace:
         """Return the pace after a round; it is the given one unless another is clearly better."""
@@ -152,6 +162,8 @@ class Chooser:
             f"a step takes {times.step:.3g} s; the model's changes take {times.upload:.3g} s to the server,"
             f" and {times.download:.3g} s back"
         )
+        if times.work:
+            self.reason += f"; the server computes {times.work:.3g} s on them"
         stretch = find_stretch(cycle, self._find_overlap(times, rounds), self._method.lookahead)
         return pace.model_copy(update={"number": pace.number + 1, "stretch": stretch, **rounds._asdict()})
 
@@ -166,11 +178,21 @@ class Chooser:
             return None
         upload = uploads[-1 - liars] * self._upload_bytes
         download = downloads[-1 - liars] * self._download_bytes
-        latency = max(0.0, delays[liars] - (upload + download) * self._sizes[pace.is_coarse] / pace.fragments)
-        return _Times(steps[liars], upload, download, latency, max(0.0, median(delays) - delays[liars]))
+        work = min(self._work, default=0.0)  # the first rounds also touch new memory, and load kernels
+        coding = {
+            is_coarse: sorted(each.last.entry_seconds or on_cpu for each in links)[-1 - liars]
+            for is_coarse, on_cpu in ((False, _CODING_SECONDS), (True, _COARSE_CODING_SECONDS))
+        }
+        waiting = max(0.0, median(delays) - delays[liars])
+        times = _Times(steps[liars], upload, download, 0.0, waiting, work, coding)
+        return times._replace(latency=max(0.0, delays[liars] - self._find_delay(times, _describe_rounds(pace))))
 
     def _find_delay(self, times: _Times, rounds: _Rounds) -> float:
-        return times.latency + (times.upload + times.download) * self._sizes[rounds.is_coarse] / rounds.fragments
+        transfer = (times.upload + times.download) * self._sizes[rounds.is_coarse]
+        return times.latency + (transfer + self._find_work(times, rounds)) / rounds.fragments
+
+    def _find_work(self, times: _Times, rounds: _Rounds) -> float:
+        return times.work * (_COARSE_WORK if rounds.is_coarse else 1.0)
 
     def _find_overlap(self, times: _Times, rounds: _Rounds, reserve: float = 1.0) -> int:
         """Return the steps within which a result arrives if the workers end their steps together."""
@@ -180,11 +202,10 @@ class Chooser:
         """Return the forecast seconds for the progress of one step with all workers' samples."""
         method, cycle = self._method, rounds.cycle
         delay = self._find_delay(times, rounds) + times.waiting
-        per_entry = _COARSE_CODING_SECONDS if rounds.is_coarse else _CODING_SECONDS
-        coding = _ROUND_SECONDS / rounds.period + per_entry * method.layout.numel / cycle
-        # A step waits if a link can't carry the rounds, or if a fragment is due before its last result has arrived.
+        coding = _ROUND_SECONDS / rounds.period + times.coding[rounds.is_coarse] * method.layout.numel / cycle
+        # A step waits if a link or the server can't keep up, or if a fragment is due before its last result.
         transfer = max(times.upload, times.download) * self._sizes[rounds.is_coarse]
-        seconds = max(times.step + coding, RESERVE * max(transfer, delay) / cycle)
+        seconds = max(times.step + coding, RESERVE * max(transfer, self._find_work(times, rounds), delay) / cycle)
         age = cycle / 2 + min(cycle, self._find_overlap(times, rounds, _JITTER))
         if rounds.is_coarse:
             age *= STREAMED[str(COARSE)]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from math import lcm
 from typing import NamedTuple
 
 import torch
@@ -11,20 +12,35 @@ from torch import Tensor
 
 from quorate.core.messages import Message, Ragged, describe_message
 from quorate.core.prng import StepContext
-from quorate.exchange.codecs._properties import get_final_codec
+from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs._properties import get_final_codec, get_independent_block
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments
+from quorate.programs._local_steps.change_buckets import BUCKET, ChangeBucket, make_bucket, make_fragments
+from quorate.programs._local_steps.fragments import Fragment, Outgoing, join_buckets
 from quorate.programs._local_steps.worker import divide
+from quorate.programs._outer_step import is_elementwise
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, InvalidMessage, Pace
 from quorate.programs._rounds.method import COARSE, Method
 
+HOST = torch.device("cpu")
+
 
 class Change(NamedTuple):
-    """One machine's encoded change of a fragment: a message for each bucket, and the context of their encoding."""
+    """One machine's encoded change of a fragment: a message for each bucket, and the context of their encoding.
 
-    buckets: list[ChangeBucket]
+    Args:
+        outgoing: That of a streaming worker's own change, whose messages may still be on their way from its GPU.
+    """
+
+    fragment: Fragment
     messages: list[Message]
     context: StepContext
+    outgoing: Outgoing | None = None
+
+    @property
+    def buckets(self) -> Sequence[ChangeBucket]:
+        """Those of the fragment."""
+        return self.fragment.buckets
 
     def select(self, number: int) -> tuple[ChangeBucket, Message, StepContext]:
         """Return a bucket with its message and its own context."""
@@ -39,6 +55,26 @@ class Change(NamedTuple):
         return {f"{fragment}.{number}": each for number, each in enumerate(self.messages)}
 
 
+class PendingMessages(Mapping[str, Message]):
+    """The messages of a packet, for which whoever reads them waits: the link's thread, and not the script's."""
+
+    def __init__(self, messages: Mapping[str, Message], waits: Sequence[Callable[[], None]]) -> None:
+        self._messages = messages
+        self._waits = waits
+
+    def __getitem__(self, name: str) -> Message:
+        for wait in self._waits:
+            wait()
+        self._waits = ()
+        return self._messages[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._messages)
+
+    def __len__(self) -> int:
+        return len(self._messages)
+
+
 def locate_context(context: StepContext, bucket: ChangeBucket) -> StepContext:
     """Return the context of a bucket, in which a codec draws other random numbers than in all other buckets."""
     if not bucket.place.start:
@@ -49,38 +85,45 @@ def locate_context(context: StepContext, bucket: ChangeBucket) -> StepContext:
 class Coding:
     """The buckets of a pace's fragments, for both directions.
 
-    All of them work in host memory: a GPU draws other random numbers, and would decode some messages to other values
-    than the server.
+    Args:
+        device: Where they work; see `Method.may_code_on_gpu`.
     """
 
-    def __init__(self, method: Method, pace: Pace) -> None:
+    def __init__(self, method: Method, pace: Pace, device: torch.device = HOST) -> None:
         self._method = method
+        self._device = device
         self.count = pace.fragments
         self._is_coarse = pace.is_coarse
-        self._buckets: dict[tuple[bool, bool], list[list[ChangeBucket]]] = {}
+        self._fragments: dict[tuple[bool, bool], list[Fragment]] = {}
+        # One kernel then merges a worker's own message and the answer.
+        self._shares_buckets = device != HOST and method.uplink.codec == method.downlink.codec
 
-    def get_buckets(self, fragment: int, *, is_up: bool, is_final: bool = False) -> list[ChangeBucket]:
+    def get_fragment(self, fragment: int, *, is_up: bool, is_final: bool = False) -> Fragment:
         """Return the buckets of a fragment, for the workers' changes or for the server's."""
-        key = (is_up, is_final and self._method.streams)
-        if key not in self._buckets:
-            exchange = self._method.uplink if is_up else self._method.downlink
+        key = (is_up or self._shares_buckets, is_final and self._method.streams)
+        if key not in self._fragments:
+            exchange = self._method.uplink if key[0] else self._method.downlink
             if key[1]:
                 exchange = replace(exchange, codec=get_final_codec(exchange.codec))
             elif self._is_coarse:
                 exchange = replace(exchange, codec=COARSE)
-            self._buckets[key] = self._make_buckets(exchange)
-        return self._buckets[key][fragment]
+            self._fragments[key] = self._make_fragments(exchange)
+        return self._fragments[key][fragment]
 
-    def _make_buckets(self, exchange: Exchange) -> list[list[ChangeBucket]]:
+    def _make_fragments(self, exchange: Exchange) -> list[Fragment]:
         layout = self._method.layout
-        like = torch.empty(0, dtype=self._method.templates[PARAMETERS].dtype, device="cpu")
+        like = torch.empty(0, dtype=self._method.templates[PARAMETERS].dtype, device=self._device)
         if self._method.streams:
-            return make_fragments(layout, self.count, exchange, like)
-        # A codec with a state may treat a fragment as a whole, so it is not divided.
+            return join_buckets(make_fragments(layout, self.count, exchange, like), self._device)
         # Between workers, the running statistics follow the parameters in the last fragments, and count towards them.
         whole = divide(0, layout.numel + len(self._method.templates[STATISTICS]), self.count)
-        places = [slice(each.start, min(each.stop, layout.numel)) for each in whole]
-        return [[make_bucket(each, layout, exchange, like)] if each.start < each.stop else [] for each in places]
+        length = _find_bucket_length(self._method)
+        fragments = []
+        for each in whole:
+            stop = min(each.stop, layout.numel)
+            places = [slice(start, min(start + length, stop)) for start in range(each.start, stop, length)]
+            fragments.append(Fragment([make_bucket(place, layout, exchange, like) for place in places]))
+        return fragments
 
     def read_changes(
         self,
@@ -96,10 +139,22 @@ class Coding:
         for fragment in fragments:
             if fragment >= self.count:
                 raise InvalidMessage(f"fragment {fragment} of {self.count}")
-            buckets = self.get_buckets(fragment, is_up=is_up, is_final=is_final)
+            buckets = self.get_fragment(fragment, is_up=is_up, is_final=is_final)
             messages = [_read(tensors, f"{fragment}.{number}", each.template) for number, each in enumerate(buckets)]
             changes[fragment] = Change(buckets, messages, context)
         return changes
+
+
+def _find_bucket_length(method: Method) -> int:
+    """Return the most entries of a bucket with an outer optimizer; a fragment is divided only if no bit changes."""
+    up, down = (get_independent_block(each.codec) for each in (method.uplink, method.downlink))
+    is_plain_mean = is_mean(method.build_aggregator(1)) and method.uplink.adversary is None
+    if up is None or down is None or not is_plain_mean:
+        return method.layout.numel
+    if method.outer_optimizer is not None and not is_elementwise(method.outer_optimizer):
+        return method.layout.numel
+    block = lcm(up, down)
+    return max(1, BUCKET // block) * block
 
 
 def read_extras(tensors: Mapping[str, Message], templates: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -108,8 +163,8 @@ def read_extras(tensors: Mapping[str, Message], templates: Mapping[str, Tensor])
 
 
 def read_model(tensors: Mapping[str, Message], templates: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Return a copy of the whole model in a packet."""
-    return {name: _read(tensors, name, (each,))[0].to("cpu", copy=True) for name, each in templates.items()}
+    """Return the whole model in a packet, which is read-only."""
+    return {name: _read(tensors, name, (each,))[0].cpu() for name, each in templates.items()}
 
 
 def as_messages(tensors: Mapping[str, Tensor]) -> dict[str, Message]:

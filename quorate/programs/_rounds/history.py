@@ -9,6 +9,8 @@ from typing import NamedTuple
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import Hello, Packet, Result, State
 
+_MOST_SPARE_BYTES = 1 << 26  # of results that no present worker needs
+
 
 class Entry(NamedTuple):
     """A result for all workers.
@@ -34,16 +36,21 @@ class History:
 
     def __init__(self, model_bytes: int) -> None:
         self._entries: deque[Entry] = deque()
-        self._room = model_bytes
+        self._model_bytes = model_bytes
+        self._bytes = 0
 
-    def add(self, entry: Entry) -> None:
-        """Append the result of a round, and drop old ones."""
+    def add(self, entry: Entry, confirmed: int) -> None:
+        """Append the result of a round, and drop old ones; all present workers have the version `confirmed`."""
         self._entries.append(entry)
-        self._room -= _count_bytes(entry)
+        self._bytes += _count_bytes(entry)
         # A worker in step with the others confirms a result up to a cycle later.
         fewest = max(2 * each.result.pace.fragments + 2 for each in (self._entries[0], entry))
-        while self._room < 0 and len(self._entries) > fewest:
-            self._room += _count_bytes(self._entries.popleft())
+        while self._bytes > self._model_bytes and len(self._entries) > fewest:
+            self._bytes -= _count_bytes(self._entries.popleft())
+        while (
+            self._bytes > _MOST_SPARE_BYTES and len(self._entries) > 1 and self._entries[0].result.version <= confirmed
+        ):
+            self._bytes -= _count_bytes(self._entries.popleft())
 
     def reaches(self, version: int) -> bool:
         """Return whether all results after a version are kept."""

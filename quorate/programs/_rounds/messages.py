@@ -184,6 +184,7 @@ class Update(_Header):
         rate: A number that is proportional to the user's learning rate; 0 if it is unknown.
         first_batch: A checksum of the process's first batch; 0 if it is unknown.
         step_seconds: The time of a step, without waiting.
+        entry_seconds: The time that it loses for each entry of a round, if it has a GPU; otherwise 0.
         download: The seconds for each byte of the last result; 0 if there is no new one.
         model_download: The same of the whole model, which is long enough to be believed at once.
         delay: The seconds from its last update to the result that includes it; 0 if there is no new one.
@@ -205,6 +206,7 @@ class Update(_Header):
     rate: Annotated[float, Field(ge=0)] = 0.0
     first_batch: Count = 0
     step_seconds: Seconds = 0.0
+    entry_seconds: Seconds = 0.0
     download: Seconds = 0.0
     model_download: Seconds = 0.0
     delay: Seconds = 0.0

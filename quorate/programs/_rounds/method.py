@@ -13,7 +13,7 @@ from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand, StepContext
 from quorate.exchange.aggregators import Aggregator, configured_f, is_robust, max_byzantine
-from quorate.exchange.codecs._properties import load_cpu_kernels
+from quorate.exchange.codecs._properties import get_independent_block, load_cpu_kernels
 from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.merges import MergeName
@@ -103,10 +103,15 @@ class Method:
         """The fewest updates with which the aggregator keeps its promise."""
         return count_needed_updates(self.build_aggregator(1))
 
+    @property
+    def may_code_on_gpu(self) -> bool:
+        """Whether a GPU decodes all messages to the server's bits; it would draw other random numbers."""
+        return all(get_independent_block(each.codec) is not None for each in (self.uplink, self.downlink))
+
     def load_kernels(self) -> None:
         """Load the compiled kernels if they pay; this takes a second, which the first connection can hide."""
-        if self.streams:
-            load_cpu_kernels(self.uplink.codec, self.templates[PARAMETERS])
+        for exchange in (self.uplink, self.downlink):
+            load_cpu_kernels(exchange.codec, self.templates[PARAMETERS])
 
     def count_liars(self, size: int) -> int:
         """Return how many of `size` workers may lie."""

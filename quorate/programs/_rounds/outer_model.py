@@ -12,6 +12,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from quorate.core._flat_views import load_state, store_state
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
@@ -44,6 +45,19 @@ class _Term(NamedTuple):
     context: StepContext
 
 
+class _Part(NamedTuple):
+    """The fragment of a bucket, under the rule of `diloco`.
+
+    Args:
+        name: That of its states.
+        is_scheduled: Whether its period is complete; otherwise it is only averaged.
+    """
+
+    name: str
+    place: slice
+    is_scheduled: bool
+
+
 class Answer(NamedTuple):
     """What a round has changed.
 
@@ -69,9 +83,7 @@ class OuterModel:
         self._last_aggregate = leaf(state, "last") if "last" in state else None
         # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
         # has left out, and leaves with the next answer.
-        self._exact: Tensor | None = None
-        if method.streams:
-            self._exact = leaf(state, "exact") if "exact" in state else self.tensors[PARAMETERS].clone()
+        self._exact = leaf(state, "exact") if "exact" in state else None
 
     def get_state(self) -> Tree:
         """Return all that the server needs after a crash; later rounds change these tensors."""
@@ -117,47 +129,62 @@ class OuterModel:
             changes = {worker: each.change for worker, each in contributions.items() if each.change is not None}
             if not changes and not round.is_final:
                 continue
-            answer = Change(coding.get_buckets(fragment, is_up=False, is_final=round.is_final), [], own_context)
+            answer = Change(coding.get_fragment(fragment, is_up=False, is_final=round.is_final), [], own_context)
             for number, bucket in enumerate(answer.buckets):
                 terms = [_Term(worker, round.weights[worker], *each.select(number)) for worker, each in changes.items()]
                 context = locate_context(own_context, bucket)
                 if pace.adaptive_rate and terms and len({each.bucket for each in terms}) == 1:  # none has ended
                     measured = [(each.message, each.weight, each.context) for each in terms]
                     agreement.setdefault(fragment, []).append(measure_agreement(terms[0].bucket, measured))
-                if self._exact is not None:
-                    answer.messages.append(self._follow_exact(self._exact, bucket, terms, pace.stretch, context))
+                if self._method.streams:
+                    message = self._follow_exact(bucket, terms, pace.stretch, context)
                 else:
-                    answer.messages.append(self._step(bucket, terms, fragment, fragment == round.scheduled, context))
+                    whole = slice(answer.buckets[0].place.start, answer.buckets[-1].place.stop)
+                    message = self._step(
+                        bucket, terms, _Part(str(fragment), whole, fragment == round.scheduled), context
+                    )
+                answer.messages.append(message)
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
         return Answer(changed, messages, agreement)
 
     def _follow_exact(
-        self, exact: Tensor, bucket: ChangeBucket, terms: Sequence[_Term], stretch: float, context: StepContext
+        self, bucket: ChangeBucket, terms: Sequence[_Term], stretch: float, context: StepContext
     ) -> Message:
         """Apply the rule of `streaming_sgd` to a bucket, and return the message for the workers."""
         parameters = self.tensors[PARAMETERS]
-        self._add_aggregate(exact[bucket.place], terms, 1 / stretch, context)
-        message = bucket.encode(exact, parameters, context)
+        if self._exact is None:  # not before, when the server also holds the first worker's upload
+            self._exact = parameters.clone()
+        self._add_aggregate(self._exact[bucket.place], terms, 1 / stretch, context)
+        message = bucket.encode(self._exact, parameters, context)
         bucket.add(parameters[bucket.place], [(message, 1.0, context)])
         return message
 
-    def _step(
-        self, bucket: ChangeBucket, terms: Sequence[_Term], fragment: int, is_scheduled: bool, context: StepContext
-    ) -> Message:
-        """Apply the rule of `diloco` to a fragment, which is one bucket, and return the message for the workers."""
+    def _step(self, bucket: ChangeBucket, terms: Sequence[_Term], part: _Part, context: StepContext) -> Message:
+        """Apply the rule of `diloco` to a bucket, and return the message for the workers."""
+        fragment = self.tensors[PARAMETERS][part.place]
         values = self.tensors[PARAMETERS][bucket.place]
+        within = None  # the bucket's slice of the fragment's states
+        if bucket.place != part.place:
+            within = slice(bucket.place.start - part.place.start, bucket.place.stop - part.place.start)
         change = torch.zeros_like(values)
         self._add_aggregate(change, terms, 1.0, context)
-        name = str(fragment)
         optimizer = self._method.outer_optimizer
-        if optimizer is not None and is_scheduled:  # an incomplete period is only averaged
-            state = branch(self._outer_states, name) or optimizer.init(values)
-            stepped, self._outer_states[name] = optimizer.step(values.clone(), change, state)
+        if optimizer is not None and part.is_scheduled:
+            state = branch(self._outer_states, part.name) or optimizer.init(fragment)
+            stepped, new = optimizer.step(values.clone(), change, load_state(state, within, values.dtype, values))
+            self._outer_states[part.name] = store_state(state, within, new)
             change = torch.sub(values, stepped, out=stepped)
-        message, self._codec_states[name] = bucket.encode_change(change, branch(self._codec_states, name), context)
-        values.sub_(bucket.decode(message, context))
+        if bucket.has_state:
+            state = branch(self._codec_states, part.name)
+            if within is not None:
+                state = state or bucket.codec.init(fragment)
+            message, new = bucket.encode_change(change, load_state(state, within, values.dtype, values), context)
+            self._codec_states[part.name] = store_state(state, within, new)
+        else:
+            message = bucket.encode_values(change, context)
+        bucket.add(values, [(message, -1.0, context)])
         return message
 
     def _add_aggregate(self, total: Tensor, terms: Sequence[_Term], factor: float, context: StepContext) -> None:

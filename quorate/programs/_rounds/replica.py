@@ -8,15 +8,18 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import read_slice, write_slice
+from quorate.core._flat_views import add_to_slice, read_slice, write_slice
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import leaves
+from quorate.exchange._value_checks import skip_value_checks
 from quorate.exchange.codecs import State
+from quorate.exchange.codecs._properties import keeps_residual
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
-from quorate.programs._local_steps.merges import make_merge
+from quorate.programs._local_steps.fragments import Fragment
+from quorate.programs._local_steps.merges import Blend
 from quorate.programs._local_steps.worker import divide
-from quorate.programs._rounds.coding import Change, locate_context
+from quorate.programs._rounds.coding import HOST, Change, locate_context
 from quorate.programs._rounds.method import Method
 
 _PIECE = 1 << 21  # entries that are moved at a time
@@ -43,23 +46,29 @@ class Replica(ABC):
     """Encodes a worker's changes, and merges the server's.
 
     Args:
-        common: The common parameters (d,) in host memory, which are changed in place.
+        common: The common parameters (d,), which are changed in place.
     """
 
     def __init__(self, model: OwnModel, common: Tensor) -> None:
         self._model = model
         self.common = common
+        self.device = HOST
+        """Where its buckets work."""
 
-    def encode(self, fragment: int, buckets: list[ChangeBucket], context: StepContext) -> Change:
+    @abstractmethod
+    def use_gpu(self, offload: bool) -> None:
+        """Encode and merge on the model's GPU from now on; `offload`: keep all copies of the model in host memory."""
+
+    @abstractmethod
+    def count_copies(self) -> int:
+        """Return how many copies of the parameters it keeps."""
+
+    @abstractmethod
+    def encode(self, fragment: Fragment, context: StepContext) -> Change:
         """Return this worker's change of a fragment."""
-        messages = [self._encode(fragment, each, locate_context(context, each)) for each in buckets]
-        return Change(buckets, messages, context)
 
     @abstractmethod
-    def _encode(self, fragment: int, bucket: ChangeBucket, context: StepContext) -> Message: ...
-
-    @abstractmethod
-    def merge(self, fragment: int, answer: Change | None, own: Change | None, is_late: bool) -> None:
+    def merge(self, answer: Change | None, own: Change | None, is_late: bool) -> None:
         """Apply the server's change of a fragment, if it has one.
 
         Args:
@@ -68,7 +77,7 @@ class Replica(ABC):
         """
 
     @abstractmethod
-    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+    def take_back(self, own: Change, is_late: bool) -> None:
         """Let a change that the server has dropped leave again with the next one."""
 
     def forget_changes(self) -> None:  # noqa: B027 - a stream has no state besides the models
@@ -77,15 +86,13 @@ class Replica(ABC):
     def replace_common(self, values: Tensor) -> None:
         """Continue from another common model (d,), with this worker's progress since the last one."""
         for place in divide(0, len(values), -(-len(values) // _PIECE)):
-            self._shift(place, values[place] - self.common[place])
-        self.common.copy_(values)
+            piece = values[place].to(self.common.device)
+            self._shift(place, piece - self.common[place])
+            self.common[place] = piece
 
     def _shift(self, place: slice, change: Tensor) -> None:
         """Add a change (n,) of the common model to this worker's parameters."""
-        write_slice(self._model.parameters, place, self._read(place).add_(change))
-
-    def _read(self, place: slice) -> Tensor:
-        return read_slice(self._model.parameters, place, torch.empty_like(self.common[place]))
+        add_to_slice(self._model.parameters, place, change)
 
 
 class StreamingReplica(Replica):
@@ -95,94 +102,135 @@ class StreamingReplica(Replica):
         require_own_memory(model.parameters)
         super().__init__(model, common)
 
-    def _encode(self, fragment: int, bucket: ChangeBucket, context: StepContext) -> Message:
-        return bucket.encode(self._model.parameters, self.common, context)
+    def use_gpu(self, offload: bool) -> None:
+        """Work on the GPU, to which an offloaded common model is copied piece by piece."""
+        self.device = self._model.parameters.device
+        if not offload:
+            self.common = self.common.to(self.device)
 
-    def merge(self, fragment: int, answer: Change | None, own: Change | None, is_late: bool) -> None:
+    def count_copies(self) -> int:
+        """Return 1, for the common model."""
+        return 1
+
+    def encode(self, fragment: Fragment, context: StepContext) -> Change:
+        """Return the difference between both models. From a GPU, NaN is sent, which the server leaves out."""
+        contexts = [locate_context(context, each) for each in fragment]
+        outgoing = fragment.encode(self._model.parameters, self.common, contexts)
+        return Change(fragment, outgoing.messages, context, outgoing)
+
+    def merge(self, answer: Change | None, own: Change | None, is_late: bool) -> None:
         """Add the answer to both models, and take this worker's change off its own."""
         local = self._model.parameters
-        sent = [] if own is None else list(own.iterate())
-        if answer is None:
-            for bucket, message, context in sent:
-                self._shift(bucket.place, bucket.decode(message, context).neg_())
-            return
-        for number, (bucket, message, context) in enumerate(answer.iterate()):
-            if not sent:
-                bucket.merge_change(local, self.common, bucket.decode(message, context), None, context)
-                continue
-            own_bucket, own_message, own_context = sent[number]
-            if _have_same_kernel(bucket, own_bucket):
-                bucket.merge_answer(local, self.common, message, own_message, context)
-            else:
-                own_change = own_bucket.decode(own_message, own_context)
-                bucket.merge_change(local, self.common, bucket.decode(message, context), own_change, context)
+        if answer is not None and (own is None or _have_same_kernel(answer.fragment, own.fragment)):
+            contexts = [context for _, _, context in answer.iterate()]
+            answer.fragment.merge_answer(local, self.common, answer.messages, own and own.outgoing, contexts)
+        elif own is not None:
+            self._merge_decoded(answer, own)
 
-    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+    def _merge_decoded(self, answer: Change | None, own: Change) -> None:
+        assert own.outgoing is not None
+        for number, (bucket, _, context) in enumerate(own.iterate()):
+            with skip_value_checks(True):
+                sent = bucket.decode(own.outgoing.kept[number], context)
+            if answer is None:
+                self._shift(bucket.place, sent.neg_())
+            else:
+                theirs, message, at = answer.select(number)
+                theirs.merge_change(self._model.parameters, self.common, theirs.decode(message, at), sent, at)
+
+    def take_back(self, own: Change, is_late: bool) -> None:
         """Do nothing, since a change stays in the worker's model until its merge."""
 
 
-def _have_same_kernel(first: ChangeBucket, second: ChangeBucket) -> bool:
-    return (
-        isinstance(first, CompiledBucket) and isinstance(second, CompiledBucket) and first.quantizer == second.quantizer
+def _have_same_kernel(first: Fragment, second: Fragment) -> bool:
+    return first is second or all(
+        isinstance(one, CompiledBucket) and isinstance(other, CompiledBucket) and one.quantizer == other.quantizer
+        for one, other in zip(first, second, strict=True)
     )
 
 
 class DilocoReplica(Replica):
-    """The rule of `diloco` and `local_sgd`: changes are outer gradients, and the codec keeps its own residual."""
+    """The rule of `diloco` and `local_sgd`: changes are outer gradients, and the codec keeps its own residual.
+
+    It works bucket by bucket in memory that it keeps, since new pages cost more time than the arithmetic.
+    """
 
     def __init__(self, model: OwnModel, common: Tensor, method: Method) -> None:
         super().__init__(model, common)
-        self._merge = make_merge(method.merge, method.keep)
-        self._codec_states: dict[int, State] = {}
-        self._places: dict[int, slice] = {}
+        self._blend = Blend(method.keep) if method.merge == "blend" else None
+        self._has_residual = keeps_residual(method.uplink.codec)
+        self._codec_states: dict[int, State] = {}  # by a bucket's first entry
+        self._sent = torch.empty_like(common)
+        """The values with which the buckets in transit were sent."""
 
-    def _encode(self, fragment: int, bucket: ChangeBucket, context: StepContext) -> Message:
+    def use_gpu(self, offload: bool) -> None:
+        """Work wherever the copies are; this must precede the first change."""
+        if not offload:
+            self.device = self._model.parameters.device
+            self.common = self.common.to(self.device)
+            self._sent = torch.empty_like(self.common)
+
+    def count_copies(self) -> int:
+        """Count the common model, the values that were sent, and the residual."""
+        return 2 + self._has_residual
+
+    def encode(self, fragment: Fragment, context: StepContext) -> Change:
+        """Return the outer gradient."""
+        messages = [self._encode(each, locate_context(context, each)) for each in fragment]
+        return Change(fragment, [type(each)(tensor.cpu() for tensor in each) for each in messages], context)
+
+    def _encode(self, bucket: ChangeBucket, context: StepContext) -> Message:
         place = bucket.place
-        self._places[fragment] = place
-        self._merge.remember(fragment, self._model.parameters, place, self.common)
-        # The rounding of a model with few bits is no progress.
-        change = self._model.round_values(place, self.common[place]) - self._read(place)
-        state = self._codec_states.get(fragment, {})
-        message, self._codec_states[fragment] = bucket.encode_change(change, state, context)
+        sent = read_slice(self._model.parameters, place, self._sent[place])
+        common = self.common[place]
+        rounded = self._model.round_values(place, common)  # the rounding of a model with few bits is no progress
+        if rounded is common and not bucket.has_state:
+            return bucket.encode(self.common, self._sent, context)
+        state = self._codec_states.get(place.start, {})
+        message, self._codec_states[place.start] = bucket.encode_change(rounded - sent, state, context)
         return message
 
-    def merge(self, fragment: int, answer: Change | None, own: Change | None, is_late: bool) -> None:
+    def merge(self, answer: Change | None, own: Change | None, is_late: bool) -> None:
         """Step the common model; without this worker's change in the answer, the worker keeps all its progress."""
-        for bucket, message, context in () if answer is None else answer.iterate():
-            change = bucket.decode(message, context)
-            self.common[bucket.place].sub_(change)
+        if answer is None:
+            for bucket in () if own is None else own.buckets:
+                self._continue_from(bucket.place, self.common[bucket.place], is_late)
+            return
+        for bucket, message, context in answer.iterate():
+            common = self.common[bucket.place]
             if own is None:
-                self._shift(bucket.place, change.neg_())
-        for bucket in () if own is None else own.buckets:
-            self._continue_from(self.common[bucket.place].clone(), fragment, is_late)
+                change = bucket.decode(message, context).neg_()
+                common.add_(change)
+                self._shift(bucket.place, change)
+            else:
+                bucket.add(common, [(message, -1.0, context)])
+                self._continue_from(bucket.place, common, is_late)
 
-    def take_back(self, fragment: int, own: Change, is_late: bool) -> None:
+    def take_back(self, own: Change, is_late: bool) -> None:
         """Keep only the part that was sent, if the codec's residual holds the rest, which would count twice."""
-        if any(leaves(self._codec_states.get(fragment, {}))):
-            for bucket, message, context in own.iterate():
-                self._continue_from(self.common[bucket.place] - bucket.decode(message, context), fragment, is_late)
+        for bucket, message, context in own.iterate():
+            if any(leaves(self._codec_states.get(bucket.place.start, {}))):
+                self._continue_from(bucket.place, self.common[bucket.place] - bucket.decode(message, context), is_late)
 
     def forget_changes(self) -> None:
-        """Drop the codec's residuals, and the values that were sent."""
+        """Drop the codec's residuals."""
         self._codec_states.clear()
-        self._merge.sent.clear()
 
-    def _continue_from(self, values: Tensor, fragment: int, is_late: bool) -> None:
-        """Load donated values (n,) of a fragment, merged with the worker's progress since it was sent."""
-        place = self._places[fragment]
-        if is_late:
-            values = self._merge(values, self._read(place), fragment, slice(0, len(values)))
-        write_slice(self._model.parameters, place, values)
-        self._merge.sent.pop(fragment, None)
+    def _continue_from(self, place: slice, values: Tensor, is_late: bool) -> None:
+        """Load read-only values (n,) of a bucket, merged with the worker's progress since it was sent."""
+        local = self._model.parameters
+        sent = self._sent[place]
+        if not is_late:
+            write_slice(local, place, values)
+        elif self._blend is None:  # the rule of `KeepProgress`, in place
+            add_to_slice(local, place, torch.sub(values, sent, out=sent))
+        else:
+            write_slice(local, place, self._blend(values.clone(), read_slice(local, place, sent), 0, place))
 
     def _shift(self, place: slice, change: Tensor) -> None:
         """Move the values that were sent, too, since a change of the common model is no progress of this worker."""
         super()._shift(place, change)
-        for fragment, sent in self._merge.sent.items():
-            own = self._places[fragment]
-            start, stop = max(own.start, place.start), min(own.stop, place.stop)
-            if start < stop:
-                sent[start - own.start : stop - own.start] += change[start - place.start : stop - place.start]
+        self._sent[place] += change
 
 
 def make_replica(method: Method, model: OwnModel, common: Tensor) -> Replica:

@@ -28,6 +28,7 @@ from quorate.programs._rounds.messages import (
     Header,
     Hello,
     InvalidMessage,
+    Pace,
     Packet,
     Result,
     State,
@@ -92,6 +93,8 @@ class Server:
         """The number of workers that may have trained with an earlier server."""
         if saved is not None:
             self._begin(*saved)
+            if method.streams and saved[0].version and "exact" not in saved[1]:
+                self._log_lost_state(has_outer_state=True)
 
     def join(self, worker: int, hello: Hello) -> None:
         """Take a new connection of a worker."""
@@ -164,6 +167,11 @@ class Server:
                 self._note_missing_workers()
         outbox, self._outbox = self._outbox, []
         return outbox
+
+    def note_work(self, seconds: float, pace: Pace) -> None:
+        """Learn how long a round has taken this machine, which limits the pace as a link does."""
+        if self._chooser is not None:
+            self._chooser.add_work(seconds, pace)
 
     def find_pause(self, now: float) -> float:
         """Return the seconds after which `advance` is due again, even if no message arrives."""
@@ -451,10 +459,10 @@ class Server:
         """Update the model, let the observer store it, and send the result."""
         record = self.record
         previous = self._describe_state()
+        self._whole_model = None
         round = self._health.screen(round, self.model.tensors, record.pace, self._first_step > 0)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
-        self._whole_model = None
         self._crc = None
         self._has_rounds = True
         record.version += 1
@@ -509,7 +517,8 @@ class Server:
         self.record.pace = pace.model_copy(update={"boost": control.boost, "stretch": control.stretch})
 
     def _send_result(self, entry: Entry) -> None:
-        self._history.add(entry)
+        versions = [each.version for each in self._present.values() if each.is_welcome and not each.is_behind]
+        self._history.add(entry, min(versions, default=-1))
         has_new_pace = not entry.result.pace.has_same_rounds(entry.previous.pace)
         for worker, member in sorted(self._present.items()):
             if not member.is_welcome:

@@ -17,6 +17,7 @@ from quorate.programs._rounds.replica import OwnModel
 
 _LAST_SHARE = 0.05  # of `steps`, within which a loop may end early, as after steps that a `GradScaler` has skipped
 _WAITING_SHARE = 0.04  # of its time that a worker may wait for results that it could also merge later
+_GPU_POLL = 1e-3  # seconds between two looks at a GPU
 _TIMED = 9  # steps whose median time is reported
 _MEMORY = 8  # cycles over which the share of the steps that a worker makes is averaged
 
@@ -72,12 +73,20 @@ class PacedWorker:
         self._begin_pace()
         self._step_began = self._link.now()
 
-    async def after_step(self) -> None:
-        """Count a step, and exchange what is due."""
-        self._step_seconds.append(self._link.now() - self._step_began)
+    async def after_step(self, is_computed: Callable[[], bool] = lambda: True) -> None:
+        """Count a step, and exchange what is due.
+
+        Args:
+            is_computed: Returns whether a GPU is near the end of the step. The host would otherwise run ahead of it,
+                and find each result late. Until then, it queues the merges of those that arrive.
+        """
         self._made += 1
         self.step += 1
-        await self.averager.poll(self.step)
+        while not self.is_over and not is_computed():
+            await self.averager.poll(self.step, _GPU_POLL)
+        self._step_seconds.append(self._link.now() - self._step_began)
+        if not self.is_over:
+            await self.averager.poll(self.step)
         await self._pass_rounds()
         await self._keep_in_step()
         averager = self.averager

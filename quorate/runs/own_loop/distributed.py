@@ -133,6 +133,9 @@ def distributed(
         >>> round(model(torch.ones(1)).item(), 2)
         3.0
     """
+    offload = None if federation is None else settings.pop("offload", None)  # each worker decides that for itself
+    if offload not in (None, False, True):
+        raise QuorateError(f"`offload` must be True or False, got {offload!r}", "offload=True")
     chosen = _read_settings(program, codec, federation, settings)
     if device not in (None, "cpu", "cuda", "auto"):
         raise QuorateError(
@@ -157,7 +160,7 @@ def distributed(
             if _count_processes() > 1:
                 synchronous = LoopSettings("synchronous_sgd", None, {})
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
-            loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects)
+            loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload)
             stack.enter_context(loop)
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))

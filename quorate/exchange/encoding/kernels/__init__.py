@@ -42,6 +42,24 @@ class Fused(Protocol):
         """Add `share` times the decoded values to `total`; if `share` is None, overwrite `total` with them."""
 
 
+class FusedChanges(Protocol):
+    """The fused GPU kernels of a streamed codec, for several buckets at once.
+
+    Args of both:
+        x, base: A worker's parameters and the average (n,), float32, contiguous.
+        table: Where the buckets and their messages are; `_changes.py` describes it.
+        longest: The entries of the longest bucket.
+    """
+
+    def encode(self, x: Tensor, base: Tensor, message: Tensor, table: Tensor, longest: int) -> None:
+        """Write the messages of x - base into a buffer of bytes."""
+
+    def merge(
+        self, x: Tensor, base: Tensor, messages: Tensor, shares: Tensor, own: int | None, table: Tensor, longest: int
+    ) -> None:
+        """Add the weighted sum of the first `len(shares)` buffers (k, bytes) to `base`, and that less `own` to x."""
+
+
 def usable(x: Tensor, block: int = 1) -> bool:
     """Return whether the Triton kernels can run on x (d,) with the given block size, on its device."""
     return x.is_cuda and supports_tensor(x, block) and _has_triton(x.device)

@@ -32,12 +32,9 @@ class Packed:
     def encode(self, x: Tensor, codes: Tensor, numbers: Tensor, block: int, *, take: bool) -> None:
         """Quantise x to packed codes and one step per block."""
         rows, width, warps = launch_shape(block)
-        most = (1 << self.bits - 1) - 1
-        edge = most * (1 - 4 * _NUMBERS.eps)
-        largest_step = _NUMBERS.max / most * (1 - _NUMBERS.eps)
         with on(x):
             _encode[(triton.cdiv(len(numbers), rows),)](
-                x, codes, numbers, len(x), len(codes), len(numbers), self.reach, edge, _NUMBERS.tiny, largest_step,
+                x, codes, numbers, len(x), len(codes), len(numbers), self.reach, *find_limits(self.bits),
                 take, self.bits, block, rows, width, num_warps=warps, **EXACT,
             )  # fmt: skip
 
@@ -49,6 +46,30 @@ class Packed:
                 total, codes, numbers, len(total), len(codes), len(numbers), share or 0.0,
                 share is not None, self.bits, block, rows, width, num_warps=warps, **EXACT,
             )  # fmt: skip
+
+
+def find_limits(bits: int) -> tuple[float, float, float]:
+    """Return the level to which entries are clamped, and the least and the largest step."""
+    most = (1 << bits - 1) - 1
+    return most * (1 - 4 * _NUMBERS.eps), _NUMBERS.tiny, _NUMBERS.max / most * (1 - _NUMBERS.eps)
+
+
+@triton.jit
+def quantize(
+    piece: tl.tensor, reach: float, edge: float, least: float, most: float, ROWS: tl.constexpr
+) -> tuple[tl.tensor, tl.tensor]:
+    """Return the levels of blocks, as whole numbers in float32, and each block's step; see `find_limits`."""
+    step = tl.div_rn(tl.max(tl.abs(piece), 1) * reach, edge)
+    step = tl.minimum(tl.maximum(step, least), most)
+    level = piece * tl.div_rn(tl.full((ROWS,), 1.0, tl.float32), step)[:, None]
+    return (tl.minimum(tl.maximum(level, -edge), edge) + ROUNDING) - ROUNDING, step
+
+
+@triton.jit
+def pack(level: tl.tensor, BITS: tl.constexpr, ROWS: tl.constexpr, WIDTH: tl.constexpr) -> tl.tensor:
+    """Return the bytes that hold the levels of blocks."""
+    fields = tl.reshape(level.to(tl.int32) & ((1 << BITS) - 1), (ROWS, WIDTH * BITS // 8, 8 // BITS))
+    return tl.sum(fields << (tl.arange(0, 8 // BITS) * BITS)[None, None, :], 2).to(tl.uint8)
 
 
 @triton.jit
@@ -75,15 +96,10 @@ def _encode(
     place = row[:, None] * BLOCK + inside
     whole = (tl.program_id(0).to(tl.int64) + 1) * (ROWS * BLOCK) <= d
     piece = load_masked(x, place, inside < BLOCK, d, whole)
-    step = tl.div_rn(tl.max(tl.abs(piece), 1) * reach, edge)
-    step = tl.minimum(tl.maximum(step, least), most)
-    level = piece * tl.div_rn(tl.full((ROWS,), 1.0, tl.float32), step)[:, None]
-    level = (tl.minimum(tl.maximum(level, -edge), edge) + ROUNDING) - ROUNDING
-    fields = tl.reshape(level.to(tl.int32) & ((1 << BITS) - 1), (ROWS, WIDTH * BITS // 8, 8 // BITS))
-    packed = tl.sum(fields << (tl.arange(0, 8 // BITS) * BITS)[None, None, :], 2)
+    level, step = quantize(piece, reach, edge, least, most, ROWS)
     byte = tl.arange(0, WIDTH * BITS // 8)[None, :]
     target = row[:, None] * (BLOCK * BITS // 8) + byte
-    store_masked(codes, target, packed.to(tl.uint8), byte < BLOCK * BITS // 8, size, whole)
+    store_masked(codes, target, pack(level, BITS, ROWS, WIDTH), byte < BLOCK * BITS // 8, size, whole)
     tl.store(steps + row, step, mask=row < blocks)
     if TAKE:
         store_masked(x, place, piece - level * step[:, None], inside < BLOCK, d, whole)

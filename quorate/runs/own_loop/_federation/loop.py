@@ -39,6 +39,7 @@ from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Hello, State
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.runs.own_loop._federation import draws
+from quorate.runs.own_loop._federation.gpu import WorkerGpu
 from quorate.runs.own_loop._federation.invitation import Invitation, read_invitation
 from quorate.runs.own_loop._federation.link import GrpcLink
 from quorate.runs.own_loop._federation.model_parts import ModelParts
@@ -71,6 +72,7 @@ class FederatedLoop(Loop):
     Args:
         group: The loop that keeps this worker's processes equal, if it has several. The first one talks to the server.
         timeout: The seconds without a server after which to give up.
+        offload: See `WorkerGpu`.
     """
 
     _state: State
@@ -84,12 +86,14 @@ class FederatedLoop(Loop):
         group: DistributedLoop | None,
         timeout: float,
         objects: ScriptObjects,
+        offload: bool | None = None,
     ) -> None:
         self._model = unwrap_model(model)
         self._optimizers = unwrap_optimizers(optimizer)
         self._settings = settings
         self._team = Team(group)
         self._parts = ModelParts(self._model, self._optimizers, settings)
+        self._gpu = WorkerGpu(self._parts.parameters.device, offload)
         self._worker: PacedWorker | None = None
         self._now: Callable[[], float] | None = None
         self._objects = objects
@@ -212,8 +216,8 @@ class FederatedLoop(Loop):
         self._reports = Reports(link.now, self._settings.steps, self._warn)
         RECEIVERS.append(self._reports.add)
         stack.callback(RECEIVERS.remove, self._reports.add)
-        method = self._parts.setup.make_method()
-        self._worker = PacedWorker(method, link, worker, self._parts, model, self._describe, self._reports.take)
+        self._method = self._parts.setup.make_method()
+        self._worker = PacedWorker(self._method, link, worker, self._parts, model, self._describe, self._reports.take)
         self._run(self._worker.begin())
         self._reports.begin()
         welcome = self._worker.averager.welcome
@@ -251,7 +255,13 @@ class FederatedLoop(Loop):
     def _describe(self) -> Mapping[str, Any]:
         schedule = self._schedules.describe()
         rate = max(self._rates or schedule.rates)
-        return {"first_batch": self._first_batch_checksum, "samples": self._samples, "rate": rate, "schedule": schedule}
+        return {
+            "first_batch": self._first_batch_checksum,
+            "samples": self._samples,
+            "rate": rate,
+            "schedule": schedule,
+            "entry_seconds": self._gpu.entry_seconds,
+        }
 
     def _follow_worker(self) -> None:
         """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
@@ -329,6 +339,7 @@ class FederatedLoop(Loop):
             return
         self._require_no_load()
         self._writes.compare(self._made)
+        self._gpu.note_update()
         first = sum(len(each.param_groups) for each in self._optimizers[:number])
         rates = None if self._rates is None else self._rates[first:]
         self._boosts[number].apply(self._state.pace.boost, self._state.pace.stretch, rates)
@@ -387,11 +398,17 @@ class FederatedLoop(Loop):
         if self.is_over:
             return
         if self._worker is not None:
+            if self._made == 1:
+                self._gpu.take_over(self._worker.averager, self._method, print_event)
             self._reports.begin_exchange()
-            self._run(self._worker.after_step())
+            self._run(self._worker.after_step(self._is_step_computed))
             self._reports.end_exchange()
             self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
         self._follow_worker()
+
+    def _is_step_computed(self) -> bool:
+        self._reports.note_computing()
+        return self._gpu.is_computed()
 
     def _tell_weight(self, speed: float) -> None:
         """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""
@@ -432,7 +449,7 @@ class FederatedLoop(Loop):
             return False
         common = self._worker.averager.common[PARAMETERS]
         stride = len(common) // _SAMPLED | 1
-        own = self._parts.parameters.sample(stride, len(common)).cpu()
+        own = self._parts.parameters.sample(stride, len(common)).to(common.device)
         return not torch.allclose(own, common[::stride], rtol=self._parts.precision, atol=0)
 
     def common(self) -> AbstractContextManager[None]:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._flat_views import materialize
+from quorate.core._host_copies import copy_to_device
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._model_views import ParametersView
 from quorate.engines.own_loop._outside_state import Slot, is_statistic
@@ -110,19 +111,21 @@ class ModelParts:
             )
         if sum(each.nbytes for each in buffers) != self.setup.buffer_bytes:
             raise QuorateError("a buffer of the model has changed its size", "register it with `persistent=False`")
-        flat = {name: self._templates[name].new_empty(self._templates[name].shape) for name in (STATISTICS, BUFFERS)}
+        # They are joined on the model's device, since the host waits for each copy from or to a GPU.
+        device = self.parameters.device
+        flat = {name: torch.empty_like(self._templates[name], device=device) for name in (STATISTICS, BUFFERS)}
         for tensor, piece in _pair(statistics, flat[STATISTICS]):
             piece.copy_(tensor)
         for buffer, piece in zip(buffers, flat[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
             piece.copy_(buffer.detach().contiguous().view(-1).view(torch.uint8))
-        return flat
+        return {name: each.cpu() if len(each) else self._templates[name].clone() for name, each in flat.items()}
 
     def write_extras(self, extras: Mapping[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
         statistics, others = self._find_buffers()
         buffers = list(others.values())
         if STATISTICS in extras:
-            for buffer, piece in _pair(statistics, extras[STATISTICS]):
+            for buffer, piece in _pair(statistics, copy_to_device(extras[STATISTICS], self.parameters.device)):
                 buffer.copy_(piece if buffer.is_floating_point() else piece.round())
         if BUFFERS not in extras:
             return

@@ -59,6 +59,10 @@ class Reports:
         self._steps += 1
         self._waiting_since = self._now()
 
+    def note_computing(self) -> None:
+        """Note that a GPU has been busy with the step until now, so the time so far was no waiting."""
+        self._waiting_since = self._now()
+
     def end_exchange(self) -> None:
         """Note that the script goes on."""
         self._count_waiting()

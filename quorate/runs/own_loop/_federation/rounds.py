@@ -11,11 +11,13 @@ from functools import partial
 from pathlib import Path
 
 from quorate.core.errors import Stopped
+from quorate.core.extras import install_command
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
+from quorate.exchange.encoding import _cpu_kernels
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Update
+from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Packet, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.runs import run_folder
@@ -28,6 +30,7 @@ from quorate.runs.own_loop._federation.wire import TIMEOUTS, Rejected
 _LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
 _REMIND_SECONDS = 60.0
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
+_NEEDS_KERNELS = 1 << 23  # parameters
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
 
 
@@ -140,6 +143,8 @@ class Rounds:
         self._method = setup.make_method()
         self._server = Server(self._method, self, self._started, secrets.randbits(52) + 1, saved)
         self._server.invited = self._invited
+        if self._method.layout.numel >= _NEEDS_KERNELS and not _cpu_kernels.is_installed():
+            self.log(f"hint: compiled kernels would make rounds several times faster: {install_command('kernels')}")
 
     def _handle(self, events: Sequence[Event], now: float) -> None:
         for connection, content in events:
@@ -149,10 +154,22 @@ class Rounds:
             elif self._joined.get(worker) is connection:
                 self._handle_event(worker, connection, content)
         if self._server is not None:
-            for worker, packet in self._server.advance(now):
+            for worker, packet in self._advance(self._server, now):
                 self._actions.append(partial(self._joined[worker].packets.put_nowait, packet))
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
+
+    def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
+        """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""
+        if self._is_small or not server.has_model:
+            return server.advance(now)
+        version = server.record.version
+        pace = server.record.pace
+        began = time.monotonic()
+        packets = server.advance(now)
+        if server.record.version > version:
+            server.note_work((time.monotonic() - began) / (server.record.version - version), pace)
+        return packets
 
     def _join(self, worker: int, connection: Connection, hello: Hello) -> None:
         if connection.setup is not self._setup:
@@ -245,8 +262,9 @@ class Rounds:
         if record.is_over:
             self._writer.store(self.saved)
         else:
-            self._writer.store_if_due(self.saved, self._method.streams)
-            self._writer.keep_if_due(self.saved)
+            in_background = self._method.streams and summary is not None  # no round waits for the first model
+            self._writer.store_if_due(self.saved, self._method.streams, in_background)
+            self._writer.keep_if_due(self.saved, in_background)
         if summary is not None:
             for worker in summary.steps.keys() & self._joined.keys():
                 peer = self._joined[worker].peer

@@ -22,7 +22,7 @@ from quorate.core.errors import RunError
 from quorate.core.files import to_json
 from quorate.core.jsonl import append_line, read_tail
 from quorate.core.log import Problem
-from quorate.core.trees import Tree, branch, map_tree
+from quorate.core.trees import Tree, branch, leaves, map_tree
 from quorate.engines.grpc.server_storage import ServerStore, newest_commit
 from quorate.programs._rounds.messages import Pace, Schedule
 from quorate.programs._rounds.record import Record
@@ -37,6 +37,7 @@ _FORMAT = 2
 _STREAM_SECONDS = 10.0  # between two stored states
 _OUTER_SECONDS = 1.0  # the same with an outer optimizer, whose state no worker has
 _DISK_SHARE = 0.05  # of the time, at most
+_DISK_RATE = 1e7  # bytes in a second, on average at most
 _NAMED_WORKERS = 8  # in a line of the log
 _LINE_SECONDS = 2.0  # between two lines about the rounds of a stream
 
@@ -112,18 +113,25 @@ class StateWriter:
         self._writing: Future[None] | None = None
         self._due = 0.0
         self._version: int | None = None
+        self._parts: set[str] = set()  # of the stored state
 
-    def store_if_due(self, saved: Saved, streams: bool) -> None:
-        """Store a state unless another one is recent; only that of a stream is written in the background."""
+    def store_if_due(self, saved: Saved, streams: bool, in_background: bool | None = None) -> None:
+        """Store a state unless another one is recent.
+
+        Args:
+            in_background: Whether a thread writes a copy, so that the next rounds don't wait; by default for a stream.
+        """
         if self._writing is not None and self._writing.done():
             self.flush()
         if self._writing is not None or time.monotonic() < self._due or saved.record.version == self._version:
             return
-        if not streams:
-            self._write(saved.record.version, saved.state, _describe(saved), _OUTER_SECONDS)
+        pause = _STREAM_SECONDS if streams else _OUTER_SECONDS
+        if not (streams if in_background is None else in_background):
+            self._write(saved.record.version, saved.state, _describe(saved), pause)
             return
-        state = map_tree(Tensor.clone, saved.state)  # the next rounds don't wait for the disk
-        self._writing = self._pool.submit(self._write, saved.record.version, state, _describe(saved), _STREAM_SECONDS)
+        # The codec's remainder would double the copy, and is of no use once the workers have a newer model.
+        state = map_tree(Tensor.clone, {name: each for name, each in saved.state.items() if name != "exact"})
+        self._writing = self._pool.submit(self._write, saved.record.version, state, _describe(saved), pause)
 
     def expect_other_model(self) -> None:
         """Store the next state at once, whatever its version is."""
@@ -131,18 +139,22 @@ class StateWriter:
         self._version = None
         self._due = 0.0
 
-    def keep_if_due(self, saved: Saved) -> None:
-        """Add a state's model to the earlier ones in the background, if it is time for another one."""
+    def keep_if_due(self, saved: Saved, in_background: bool) -> None:
+        """Add a state's model to the earlier ones, if it is time for another one."""
         record = saved.record
         if self._earlier is not None and self._earlier.is_due(record.step, saved.seconds, saved.setup.settings.steps):
             self.flush()
-            model = map_tree(Tensor.clone, branch(saved.state, "model"))
-            self._writing = self._pool.submit(self._earlier.add, record.model_copy(deep=True), model)
+            model = branch(saved.state, "model")
+            if in_background:
+                copy = map_tree(Tensor.clone, model)
+                self._writing = self._pool.submit(self._earlier.add, record.model_copy(deep=True), copy)
+            else:
+                self._earlier.add(record, model)
 
     def store(self, saved: Saved) -> None:
         """Store a state now, unless it is on the disk already."""
         self.flush()
-        if saved.record.version != self._version:
+        if saved.record.version != self._version or saved.state.keys() != self._parts:
             self._write(saved.record.version, saved.state, _describe(saved), 0.0)
 
     def flush(self) -> None:
@@ -160,7 +172,9 @@ class StateWriter:
         self._store.commit(version, state, (), facts)
         self._store.flush()
         self._version = version
-        self._due = began + max(pause, (time.monotonic() - began) / _DISK_SHARE)
+        self._parts = set(state)
+        size = sum(each.nbytes for _, each in leaves(state))
+        self._due = began + max(pause, (time.monotonic() - began) / _DISK_SHARE, size / _DISK_RATE)
 
 
 def _describe(saved: Saved) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
 from triton.runtime.jit import JITFunction
 
-from quorate.exchange.encoding.kernels import _packed, above, blocks, int8, signs, sums, take
+from quorate.exchange.encoding.kernels import _changes, _packed, above, blocks, int8, signs, sums, take
 
 TYPES = {
     torch.float32: "*fp32",
@@ -83,6 +83,11 @@ def main() -> None:
             for flag in (False, True):
                 module.encode(x, head, numbers, block, take=flag)
                 module.decode(x, head, numbers, block, 0.5 if flag else None)
+    messages = torch.zeros(3, D - 1, dtype=torch.uint8)
+    table = torch.zeros(2, 4, dtype=torch.int64)
+    for changes in (_changes.Changes(2, 256, 0.5), _changes.Changes(3, 384), _changes.Changes(8, 1024)):
+        changes.encode(x, x, messages[0], table, D)
+        changes.merge(x, x, messages, torch.ones(3), 1, table, D)
 
 
 if __name__ == "__main__":

@@ -14,11 +14,13 @@ pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[tri
 KERNELS = {
     *(f"above.{name}" for name in ("_find", "_fetch", "_reread")),
     *(f"{name}.{each}" for name in ("int8", "_packed", "signs") for each in ("_encode", "_decode")),
+    *(f"_changes.{name}" for name in ("_encode_uniform", "_encode_signs", "_merge")),
     "blocks._largest",
     "sums._reduce",
     "take._take",
 }
-SCATTERED = {"above._fetch", "take._take"}
+SCATTERED = {"above._fetch", "take._take", *(each for each in KERNELS if each.startswith("_changes"))}
+"""Those that read single entries; a bucket of a change may begin at any one."""
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,60 @@
+"""A federated worker's GPU: where its copies of the model are, and how far it is with a step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+
+from quorate.core.device_time import Mark, is_reached, mark
+from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
+from quorate.programs._rounds.averager import ServerAverager
+from quorate.programs._rounds.method import Method
+
+_SPARE_BYTES = 1 << 29  # for buckets, messages and the final codec
+_ROOM = 2  # times the bytes of the copies that must be free, since later batches may be larger than the first one
+
+
+class WorkerGpu:
+    """Does nothing for a model on the CPU.
+
+    Args:
+        offload: Whether the copies stay in host memory; None: if the GPU has too little room for them.
+    """
+
+    def __init__(self, device: torch.device, offload: bool | None) -> None:
+        self._device = device
+        self._offload = offload
+        self._computed: Mark = 0.0
+        self.entry_seconds = 0.0
+        """See `Update`."""
+
+    def note_update(self) -> None:
+        """Note that an optimizer begins its step. The GPU is busy with that while the host ends the round."""
+        if self._device.type == "cuda":
+            self._computed = mark(self._device)
+
+    def is_computed(self) -> bool:
+        """Return whether the GPU has computed the gradients of the last step."""
+        return is_reached(self._computed)
+
+    def take_over(self, averager: ServerAverager, method: Method, log: Callable[[str], None]) -> None:
+        """Move the coding to the GPU after the first step, which has shown how much memory the script needs."""
+        if self._device.type != "cuda":
+            return
+        if not method.may_code_on_gpu:
+            log(
+                'this codec works on the host, for which the GPU waits in each round; "int8" and "int2" work on the GPU'
+            )
+            return
+        offload = self._offload
+        if offload is None:
+            size = averager.count_state_bytes()
+            offload = torch.cuda.mem_get_info(self._device)[0] < _ROOM * size + _SPARE_BYTES
+            if offload:
+                log(
+                    f"the GPU has too little room for {size / 1e9:.2g} GB of the run's state, which stay in host"
+                    " memory; rounds are slower there, and `offload=False` uses the GPU anyway"
+                )
+        averager.use_gpu(offload)
+        self.entry_seconds = estimate_gpu_seconds(self._device, offload).coding
