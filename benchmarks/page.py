@@ -32,7 +32,7 @@ quick form of all. Absolute paths in a command, such as that of another system's
 
 All timings come from an otherwise idle machine, and depend on its processor; so do speed-ups on slow links, where DDP
 waits for the link and Quorate for the processor. Ratios are medians of alternating runs. Slow networks are shaped
-network namespaces on one machine, and need root. Nothing was measured on a GPU.
+network namespaces on one machine, and need root. Nothing was measured on a real GPU.
 
 A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
 """

@@ -2,8 +2,8 @@
 
 Reading: Times are CPU time for one exchange of the whole model, divided by its parameters, and the server's also by its
 workers. They include TLS on loopback. A worker's time is that of its training thread, and its memory the peak above
-the script alone, both with the model on the CPU. The server's memory is its peak above an idle server. Eight workers
-are emulated GPUs that send zeros, since real ones would not fit the machine; the server's work is the same.
+the script alone. The server's memory is its peak above an idle server. All processes share two cores. Eight workers
+are emulated GPUs that send zeros, since models on the CPU would not fit the machine; the server's work is the same.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from benchmarks.support.paths import ROOT, python_command
 from quorate.network.identity import provisioning
 
 CYCLE = 4  # steps in which the whole model is exchanged once
-WARM_UP, TIMED = 2, 3  # cycles
+WARM_UP, TIMED = 1, 3  # cycles
 PROGRAMS = {
     "`streaming_sgd`, `int2`": {"program": "streaming_sgd", "fragments": CYCLE, "overlap": 2},
     "`diloco`, `int8`": {"program": "diloco", "period": CYCLE, "overlap": 2},
@@ -78,7 +78,7 @@ def _find_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def measure(job: dict[str, Any], folder: Path) -> dict[str, float]:
+def measure(script: str, job: dict[str, Any], folder: Path) -> dict[str, float]:
     """Run a federation; return the median of the workers' results, with the server's memory and written bytes."""
     provisioning.init(folder / "net", hosts=["127.0.0.1"], port=_find_port(), control_port=_find_port())
     invitations = [folder / f"w{number}.json" for number in range(job["workers"])]
@@ -94,7 +94,7 @@ def measure(job: dict[str, Any], folder: Path) -> dict[str, float]:
         idle = read_memory("VmRSS", server.pid)
         for path in invitations:
             own = json.dumps(job | {"invitation": str(path), "server": server.pid})
-            command = [*python_command(__file__), "--worker", own]
+            command = [*python_command(script), "--worker", own]
             processes.append(subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE))
         results = [json.loads(each.communicate()[0]) for each in processes[1:]]
         usage = os.wait4(server.pid, 0)[2]
@@ -139,15 +139,15 @@ def main() -> None:
     for program, size, workers in cases:
         job = {"program": program, "size": size, "workers": workers, "device": "cpu" if workers < 8 else "cuda"}
         with tempfile.TemporaryDirectory() as folder:
-            found = measure(job, Path(folder))
-        row = f"{program}, {size}, {workers} workers"
+            found = measure(__file__, job, Path(folder))
+        row = f"{program}, {size}, {workers} {'workers' if job['device'] == 'cpu' else 'emulated GPUs'}"
         count = entries[size]
         columns = [
             ("server's time", 1e9 * found["server_seconds"] / count / workers, 3, "ns"),
             ("server's copies", found["server_memory"] / (4 * count), 4, ""),
         ]
+        columns.append(("worker's time", 1e9 * found["seconds"] / count, 2, "ns"))
         if job["device"] == "cpu":
-            columns.append(("worker's time", 1e9 * found["seconds"] / count, 2, "ns"))
             columns.append(("worker's further copies", found["memory"] / (4 * count), 4, ""))
         for column, value, goal, unit in columns:
             place = {"table": "rounds", "row": row, "column": column}

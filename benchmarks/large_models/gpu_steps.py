@@ -30,16 +30,23 @@ from tests import emulated_gpu
 
 LINK = labs.NETWORKS["1gbit/0.1ms"]
 PASSES_SECONDS = 0.096  # to which the optimizer adds 4 ms
-_COUNTED = 12  # last steps, in which counting slows the host down
+_COUNTED = 40  # last steps, in which counting slows the host down
+_ROUNDS = re.compile(r"(\d+) fragments?(?:, a round every (\d+) steps)?")
 _REPORT = re.compile(r"steps (\d+) to (\d+): .* spent (\d+)% of")
+
+
+class Printed(StringIO):
+    """Standard error, which notes when the GPU has reached the last line."""
+
+    def write(self, text: str) -> int:
+        self.event = torch.cuda.current_stream().record_event(torch.cuda.Event(enable_timing=True))
+        return super().write(text)
 
 
 def count_work(take_step: Callable[[], None]) -> list[int]:
     """Return the operators, launches and waits of a step."""
     with emulated_gpu.record_work() as work:
         take_step()
-    if os.environ.get("SHOW_WORK"):
-        print(*work.operators, *work.waits, sep="\n", file=sys.__stderr__)
     return [len(work.operators), len(work.launches), len(work.waits)]
 
 
@@ -76,16 +83,19 @@ def work(job: dict[str, Any]) -> None:
     del ends[:-1]
     steps = job["steps"]
     counts = []
-    with redirect_stderr(StringIO()) as printed, quorate.distributed(model, optimizer, "auto", **settings) as loop:
+    with redirect_stderr(Printed()) as printed, quorate.distributed(model, optimizer, "auto", **settings) as loop:
         while loop.steps < steps:
             take_step()
         last = len(ends) - 1
+        middle = printed.getvalue()
         counts = [count_work(take_step) for _ in range(_COUNTED)]
     torch.cuda.synchronize()
+    ends[-1] = getattr(printed, "event", ends[-1])  # the last report includes the last average
     print(printed.getvalue(), file=sys.stderr)
     result = {
         "loss": 0.0,
         "share": find_share(last // 2, last),
+        "cycle": max((int(count) * int(every or 1) for count, every in _ROUNDS.findall(middle)[-1:]), default=0),
         "work": [median(each) - own for each, own in zip(zip(*counts, strict=True), own_work, strict=True)],
         "printed": [
             [int(percent), 100 * (1 - find_share(int(first) - 1, int(stop)))]
@@ -107,7 +117,6 @@ def measure(netlab: str, transport: str, job: dict[str, Any]) -> list[Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="two workers in a process group")
-    parser.add_argument("--only", nargs=2, metavar=("TRANSPORT", "WORKERS"))
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     parser.add_argument("--worker", type=json.loads, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -117,12 +126,12 @@ def main() -> None:
     netlab = rented_lab.require_lab(options.netlab)
     cases = [(transport, workers, False) for transport in ("process group", "federation") for workers in (2, 3)]
     cases += [("process group", 2, True), ("federation", 2, True)]
-    if options.only:
-        cases = [(options.only[0], int(options.only[1]), False)]
     for transport, workers, reads_loss in cases[:1] if options.quick else cases:
-        results = measure(netlab, transport, {"workers": workers, "steps": 160, "reads_loss": reads_loss})
+        results = measure(netlab, transport, {"workers": workers, "steps": 200, "reads_loss": reads_loss})
         row = f"{transport}, {workers} workers" + ", which read their loss" * reads_loss
         place = {"table": "emulated", "row": row}
+        cycle = max(each["cycle"] for each in results)
+        figure(f"{row}: cycle", cycle, unit="steps", column="whole model sent every", **place)
         share = 100 * min(each["share"] for each in results)
         figure(f"{row}: computing", share, 90, unit="%", column="computing", **place)
         for number, (column, goal) in enumerate((("operators", 200), ("launches", None), ("waits of the host", 1))):

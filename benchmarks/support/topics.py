@@ -67,7 +67,7 @@ TOPICS = (
         (
             *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams", "pipeline_speed"),
             *("pipelines", "sharded_memory", "sharded_sites", "placement", "serving", "language_machines"),
-            "corpus_memory",
+            *("corpus_memory", "gpu_steps"),
         ),
     ),
     Topic(
@@ -77,7 +77,7 @@ TOPICS = (
         " several times as slow as bare sockets.",
         (
             *("federated_speed", "backward_passes", "federated_scale", "fedavg_table", "federation", "large_rounds"),
-            *("flower", "volunteers", "tables", "language_sites"),
+            *("flower", "volunteers", "tables", "language_sites", "host_costs", "real_gpt2"),
         ),
     ),
     Topic(
@@ -126,7 +126,7 @@ _TIMED = (
     *("slow_links.eight_machines", "slow_links.saving_cost"),
     *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
-    "processes.loop_cost",
+    *("processes.loop_cost", "large_models.gpu_steps", "federations.host_costs"),
     *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
     *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
     *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),

@@ -33,7 +33,7 @@ EXAMPLES = {
     "diagnose": ["trained --yes"],
     "report": ["trained --details", "first second --figure curves.pdf"],
     "join": ["10.0.0.1:37343 --batch 64"],
-    "check": ["recipe.toml --data .", "compressed/top_k --details"],
+    "check": ["recipe.toml --data .", "compressed/top_k --details", "--gpus"],
     "compare": ["first_run local_sgd --target accuracy=0.95", "first_run local_sgd --seeds 5"],
     "sweep": ["local_sgd optimizer.lr=0.05,0.2 period.tau=4,16 --table sweep.csv"],
     "advise": ["first_run --cluster mixed"],

@@ -8,15 +8,43 @@ from typing import Annotated
 import typer
 from rich.table import Table
 
+from quorate.cli.completion import complete_recipe
 from quorate.cli.declarations import Command
-from quorate.cli.options import Data, Json, Machines, RecipeFile, Track, out_console
-from quorate.core.errors import RecipeError, suggestion
+from quorate.cli.options import Data, Json, Machines, Track, out_console
+from quorate.core.errors import RecipeError, RunError, suggestion
 from quorate.core.files import require_replaceable, to_json
+
+
+def _check_gpus(as_json: bool) -> None:
+    from quorate.runs._gpu_check.check import check_gpus
+
+    report = check_gpus()
+    if as_json:
+        print(to_json({**report.machine, "checks": [each._asdict() for each in report.findings]}))
+    else:
+        print(report.format())
+    if not report.has_passed:
+        raise RunError("a check has failed", "paste the lines above into a bug report")
+
+
+@Command(name="gpu-checker", quiet=True)
+def gpu_checker(rank: int, size: int, private: Path) -> None:
+    """Run one rank of `quorate check --gpus`."""
+    from quorate.engines.processes.launcher import die_with_parent
+    from quorate.runs._gpu_check.check import run_rank
+
+    die_with_parent()
+    run_rank(rank, size, private)
 
 
 @Command("Plan", 1, "check a recipe without running it: costs, and who can read what")
 def check(
-    recipe: RecipeFile,
+    recipe: Annotated[
+        Path | None,
+        typer.Argument(
+            help="A ready recipe, or the path of a TOML file.", show_default=False, autocompletion=complete_recipe
+        ),
+    ] = None,
     workers: Annotated[int | None, typer.Option(metavar="N", help="Number of workers; overrides the recipe's.")] = None,
     cluster: Machines = None,
     data: Data = None,
@@ -28,8 +56,20 @@ def check(
     ] = False,
     track: Track = None,
     as_json: Json = False,
+    gpus: Annotated[
+        bool, typer.Option("--gpus", help="In place of a recipe, check kernels and training on this machine's GPUs.")
+    ] = False,
 ) -> None:
     """Try a recipe's first step: what is sent, who can read it, its time and memory, or why it can't work."""
+    if gpus:
+        if any(each is not None for each in (recipe, workers, cluster)) or proof or track:
+            raise RecipeError(
+                "--gpus checks this machine, and takes no recipe or option of one", "quorate check --gpus"
+            )
+        _check_gpus(as_json)
+        return
+    if recipe is None:
+        raise RecipeError("no recipe is given", "quorate check first_run, or quorate check --gpus")
     from quorate.runs import forecast, workloads
     from quorate.runs import run as runs
     from quorate.runs.recipe.summary import collective_name, essential_lines, summary

@@ -36,9 +36,10 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
 from quorate.programs._auto.choice import Choice, Chooser
+from quorate.programs._auto.gpu_rounds import find_gpu_rounds
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
 from quorate.programs._auto.loop_report import LoopReport
-from quorate.programs._auto.timings import Timings, gather_gpu_seconds
+from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
@@ -131,7 +132,7 @@ async def auto(
     handover = HandoverNode(node, training, optimizer, total, done, shared, own)
     # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
     overlaps = not training.as_loop and not optimizer.has_momentum(training.layout)
-    gpu = await gather_gpu_seconds(node, training, offload)
+    gpu = await find_gpu_rounds(node, training, offload)
     chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer, gpu)
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
@@ -146,6 +147,8 @@ async def auto(
                 handover.begin(choice.way, choice.state())
             if report is not None:
                 report.add_choice(choice, handover.done, chooser.find_boost(choice))
+            if gpu is not None:
+                gpu.start_timing(handover.done)
             until = min(choice.way.until, steps)
             await handover.run(partial(_train, chooser, choice, optimizer, batch, learning_rate, until, offload), until)
             if report is not None:

@@ -93,7 +93,10 @@ def skip(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         if "device" in meta_kwargs:
             meta_kwargs["device"] = torch.device("meta")
         _shapes[key] = func(*meta_args, **meta_kwargs)
-    return tree_map_only(Tensor, make_zeros, _shapes[key])
+    like = _shapes[key]
+    if isinstance(like, list | tuple) and like and not any(each.dim() or each.dtype != like[0].dtype for each in like):
+        return type(like)(_zeros(len(like), dtype=like[0].dtype).unbind())
+    return tree_map_only(Tensor, make_zeros, like)
 
 
 def find_any_gpu(tensors: list[Tensor]) -> torch.device | None:

@@ -27,6 +27,7 @@ _NO_SCALARS = {
     *("_amp_foreach_non_finite_check_and_unscale_", "_amp_update_scale_"),
 }
 """Operators that refuse even a single number of the CPU."""
+_LONG_LIST = 32  # tensors, whose checks take far longer than a real launch
 _drawing = threading.RLock()
 
 
@@ -191,7 +192,8 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         target = None if THREAD.target in (None, CPU) else THREAD.target
         if name in costs.ALLOCATIONS:
             return _allocate_zeros(func, name, args, kwargs, THREAD.target or costs.find_any_gpu(tensors) or CPU)
-        if costs.is_large(tensors) and (gpu := costs.find_any_gpu(tensors) or target):
+        is_long_list = len(tensors) > _LONG_LIST
+        if (is_long_list or costs.is_large(tensors)) and (gpu := costs.find_any_gpu(tensors) or target):
             return _only_time(func, name, args, kwargs, gpu)
     if name.startswith("_foreach_"):
         return _run_foreach(func, name, args, kwargs)

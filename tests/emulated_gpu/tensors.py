@@ -229,7 +229,7 @@ def install(patch: pytest.MonkeyPatch) -> None:
         "is_cuda": _make_property(lambda self: find_gpu(self) is not None),
         "is_cpu": _make_property(lambda self: self.device.type == "cpu"),
         "grad": property(_Base.grad.__get__, _set_gradient, _Base.grad.__delete__),
-        "get_device": lambda self: self.device.index if self.is_cuda else -1,
+        "get_device": lambda self: getattr(find_gpu(self), "index", -1),
         "to": _move,
         "cpu": lambda self, **kwargs: self.to(CPU, **kwargs),
         "cuda": lambda self, device=None, non_blocking=False: self.to(resolve(device)),

@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import pytest
+import torch
+from torch import nn
 
+from quorate import distributed
 from quorate.exchange import _buckets
+from quorate.programs._local_steps import change_buckets
+from tests import emulated_gpu
 from tests.gpu import costs
-from tests.gpu.machine import join_nccl
+from tests.gpu.machine import IS_REAL, join_nccl, use_kernels
 from tests.integrations.launch import run_cases
 
 
@@ -27,6 +32,27 @@ def case_steps_need_little_memory_and_no_host_reads(folder):
     assert min(synchronous.early_collectives[3:]) > 20
     for found, most in ((synchronous, 1.2), (local, 0.5), (offloaded, 0.5)):
         assert found.peak - alone.peak <= most, (found.peak, alone.peak)
+
+
+def case_a_streaming_step_has_few_operators_and_leaves_nccl_and_the_host_free(folder):
+    rank = join_nccl()
+    if IS_REAL:  # only the emulation counts
+        return
+    model = nn.ParameterList(torch.zeros(50) for _ in range(148)).cuda()
+    for parameter in model:
+        parameter.grad = torch.full_like(parameter, 1.0 + rank)
+    with use_kernels(), pytest.MonkeyPatch.context() as patch:
+        patch.setattr(change_buckets, "BUCKET", 1000)
+        for scatter in (False, True):
+            optimizer = torch.optim.SGD(model.parameters(), 0.1, foreach=True)
+            settings = {"codec": "int2", "fragments": 2, "lookahead": 1, "load_balancing": True, "scatter": scatter}
+            with distributed(model, optimizer, "streaming_sgd", **settings):
+                for _ in range(6):
+                    with emulated_gpu.record_work() as work:
+                        optimizer.step()
+            assert len(work.operators) < 50, work.operators
+            assert not work.waits, work.waits
+            assert not any(each.startswith("NCCL") for each in work.launches)
 
 
 if __name__ == "__main__":

@@ -14,12 +14,15 @@ from torch import nn
 from torch.utils.data import SequentialSampler
 from transformers import Trainer, TrainingArguments
 
+from quorate import distributed
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests.gpu import plain
-from tests.gpu.machine import start_rank
+from tests.gpu.machine import start_rank, use_kernels
 from tests.gpu.plain import PROGRAMS, STEPS, assert_close, flatten, train_plainly
 from tests.integrations.launch import run_cases
+
+_SETTINGS = PROGRAMS | {"streaming_sgd": {"codec": "int2", "fragments": 2}}
 
 
 class TrainerModel(nn.Module):
@@ -63,7 +66,7 @@ def run_trainer(folder, program, checkpoint=None, **settings):
     ranks = range(dist.get_world_size())
     samples = [{"labels": row} for step in range(STEPS) for row in plain.make_batch(step, ranks)]
     trainer = OrderedTrainer(TrainerModel(), arguments, train_dataset=samples, eval_dataset=samples[:6])
-    distribute(trainer, program, **PROGRAMS[program]).train(checkpoint)
+    distribute(trainer, program, **_SETTINGS[program]).train(checkpoint)
     return flatten(trainer.model)
 
 
@@ -101,7 +104,7 @@ def run_lightning(folder, program, checkpoint=None, **settings):
     trainer = lightning.Trainer(
         accelerator="cuda",
         devices=int(os.environ["WORLD_SIZE"]),
-        strategy=QuorateStrategy(program, timeout=120, **PROGRAMS[program]),
+        strategy=QuorateStrategy(program, timeout=120, **_SETTINGS[program]),
         max_steps=STEPS,
         gradient_clip_val=plain.CLIP,
         callbacks=[ModelCheckpoint(folder, "{step}", save_top_k=-1)],
@@ -128,6 +131,17 @@ def case_lightning_with_float16_follows_float32(folder):
     precision = MixedPrecision("16-mixed", "cuda", torch.amp.GradScaler("cuda", init_scale=256.0))
     found = run_lightning(folder, "synchronous_sgd", plugins=precision)
     assert_close(found, train_plainly("synchronous_sgd", dist.get_world_size()), "float16", 1e-3)
+
+
+def case_both_stream_with_kernels_as_a_plain_loop_does_on_cpus(folder):
+    with use_kernels():
+        results = [run(folder / run.__name__, "streaming_sgd") for run in (run_trainer, run_lightning)]
+    model = plain.make_model()
+    optimizer = plain.make_optimizer(model)
+    with distributed(model, optimizer, "streaming_sgd", **_SETTINGS["streaming_sgd"]):
+        plain.train(model, optimizer, range(STEPS), [dist.get_rank()])
+    for found in results:  # they end with the exact mean, since they have validated it
+        assert_close(found, flatten(model), "streamed", 2e-3)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import runpy
 
@@ -19,7 +20,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.engines.own_loop.joining import join_processes
 from quorate.engines.processes.same_on_all import require_same
 from tests.gpu import plain
-from tests.gpu.machine import IS_REAL, join_nccl, start_rank
+from tests.gpu.machine import IS_REAL, join_nccl, start_rank, use_kernels
 from tests.gpu.plain import PROGRAMS, STEPS, assert_close, flatten, make_model, make_optimizer, train, train_plainly
 from tests.integrations.launch import ROOT, run_cases
 
@@ -188,6 +189,48 @@ def case_streaming_gives_what_it_gives_on_cpus(folder):
     for settings in ({}, {"codec": "int2", "overlap": 2, "lookahead": 1}, {"codec": "int8", "offload": True}):
         found = run_loop("cuda", "streaming_sgd", **settings)
         assert_close(found, run_loop("cpu", "streaming_sgd", **settings), settings, CODEC_TOLERANCE)
+        assert_same_on_all(found)
+
+
+def make_normalised_model():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 7), nn.BatchNorm1d(7), nn.Tanh(), nn.Linear(7, 7), nn.Linear(7, 1))
+
+
+def stream_with_habits(place, steps=range(STEPS), state=None, **settings):
+    """Stream in a script that reduces its loss, synchronises, skips a layer, and replaces a parameter's memory."""
+    rank = dist.get_rank()
+    model = make_normalised_model().to(place)
+    optimizer = make_sgd(model)
+    with distributed(model, optimizer, "streaming_sgd", fragments=2, **settings) as loop:
+        if state is not None:
+            loop.load_state_dict(state)
+        for step in steps:
+            optimizer.zero_grad()
+            used = nn.Sequential(*model[:3], model[4]) if (step, rank) == (2, 1) else model
+            loss = plain.compute_loss(used, plain.make_batch(step, [rank]).to(place))
+            loss.backward()
+            optimizer.step()
+            dist.all_reduce(loss.detach().cuda())
+            torch.cuda.synchronize()
+            model[0].weight.data = model[0].weight.data.clone()
+            if step == 3:
+                state = copy.deepcopy(loop.state_dict())
+    return torch.cat([flatten(model), model[1].running_var.cpu()]), state
+
+
+def case_fused_streams_give_what_they_give_on_cpus_and_resume(folder):
+    join_nccl()
+    for settings in (
+        {"codec": "int2", "adaptive_rate": True},
+        {"codec": "sparse_sign", "scatter": True},
+        {"codec": "int4", "overlap": 2, "offload": True},
+    ):
+        with use_kernels():
+            found, state = stream_with_habits("cuda", **settings)
+            resumed, _ = stream_with_habits("cuda", range(4, STEPS), state, **settings)
+        assert_close(found, stream_with_habits("cpu", **settings)[0], settings, CODEC_TOLERANCE)
+        assert_close(resumed, found, settings, 0)
         assert_same_on_all(found)
 
 

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 
 import pytest
@@ -32,6 +34,15 @@ def use_gpus(patch: pytest.MonkeyPatch, count: int) -> None:
     require_gpus(count)
     if not IS_REAL:
         emulated_gpu.install(patch, gpus=count)
+
+
+@contextmanager
+def use_kernels() -> Iterator[None]:
+    """Let a rank use Triton's kernels, as one on a real GPU always does."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not IS_REAL:
+            emulated_gpu.use_triton(patch)
+        yield
 
 
 def start_rank() -> None:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from tests import emulated_gpu
-from tests.gpu.machine import use_gpus
+from tests.gpu.machine import IS_REAL, use_gpus
 
 FIRST = torch.device("cuda", 0)
 SECOND = torch.device("cuda", 1)
@@ -94,3 +94,28 @@ def test_host_reads_are_recorded(gpus, read):
         read(torch.ones(1, device="cuda") * 2)
     assert len(reads) == 1
     assert __file__ in reads[0]
+
+
+@pytest.mark.skipif(IS_REAL, reason="the times are those of the emulation")
+@pytest.mark.parametrize("wait", [float, lambda value: value.cpu(), lambda _: torch.cuda.synchronize()])
+def test_the_host_runs_ahead_until_it_reads(gpus, wait):
+    value = torch.ones((), device="cuda")
+    with emulated_gpu.record_work() as work:
+        start = torch.cuda.current_stream().record_event()
+        emulated_gpu.compute(0.05, launches=1)
+        result = value + 1
+        end = torch.cuda.current_stream().record_event()
+        assert not work.waits
+        wait(result)
+    assert end.query()
+    assert start.elapsed_time(end) >= 50
+    assert len(work.waits) == 1
+
+
+@pytest.mark.skipif(IS_REAL, reason="the times are those of the emulation")
+def test_a_queued_copy_is_there_only_after_a_wait(gpus):
+    copy = torch.empty(3, pin_memory=True).copy_(torch.ones(3, device="cuda"), non_blocking=True)
+    event = torch.cuda.current_stream().record_event()
+    assert copy.isnan().all()
+    event.synchronize()
+    assert copy.tolist() == [1, 1, 1]

@@ -53,8 +53,9 @@ class ShortenedWrites:
             sums = sum_magnitudes_of_each(tensors)
         else:  # where a sum is several times faster
             sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
-        device = sums[0].device
-        return torch.stack([each.to(device) for each in sums]).nan_to_num()
+        if len({each.get_device() for each in sums}) > 1:
+            sums = [each.to(sums[0].device) for each in sums]
+        return torch.stack(sums).nan_to_num()
 
     def remember(self) -> None:
         """Note the weights at the end of a step."""

@@ -24,6 +24,7 @@ from quorate.exchange.encoding._segments import Segments, read_blocks
 LARGE = 1 << 20
 """The number of entries from which an update is worth loading the kernels."""
 
+_APART = 272  # entries: whole cache lines, but no multiple of the usual widths of layers
 _loops: Any = None
 
 
@@ -67,6 +68,16 @@ def usable(*tensors: Tensor) -> bool:
     return all(each.is_cpu and each.dtype == torch.float32 and each.is_contiguous() for each in tensors)
 
 
+def allocate_apart(like: Tensor, number: int) -> Tensor:
+    """Return uninitialised host memory like a vector (d,), at another place in its page for each number from 0.
+
+    Large tensors all begin at the same place in a page. A kernel that writes to two of them is then half as fast,
+    since the processor takes each store for one to the address that it loads next.
+    """
+    offset = number * _APART
+    return torch.empty(offset + len(like), dtype=like.dtype, device="cpu")[offset:]
+
+
 def _view(tensor: Tensor) -> Any:
     """Return a flat array with the memory of a contiguous tensor; packed codes are read as int8."""
     array = tensor.detach().numpy().reshape(-1)
@@ -108,6 +119,14 @@ def encode_difference(x: Tensor, base: Tensor, message: Message, start: int, blo
     return bool(_loops.encode_difference(_view(x), _view(base), *output))
 
 
+def take_difference(
+    residual: Tensor, base: Tensor, x: Tensor, kept: Tensor, message: Message, start: int, block: int, bits: int
+) -> bool:
+    """Like `encode_difference` for residual + base - x, whose rest stays in the residual; x is copied to `kept`."""
+    output = _describe_output(message, slice(start, start + len(x)), block, bits)
+    return bool(_loops.take_difference(_view(residual), _view(base), _view(x), _view(kept), *output))
+
+
 def encode(x: Tensor, message: Message, block: int, bits: int) -> bool:
     """Write the message of x; return whether it is finite."""
     zeros = _get_zeros(1 << (len(x) - 1).bit_length())[: len(x)]
@@ -140,6 +159,12 @@ class WeightedMessages:
         heads = self._heads + start * self._bits // 8
         steps = self._steps + start // self._block * 4
         _loops.merge_messages(_view(x), _view(base), heads, steps, self._shares, own, self._block, self._bits)
+
+    def subtract_and_follow(self, x: Tensor, base: Tensor, kept: Tensor, start: int) -> None:
+        """Subtract the first message's entries from `start` on from `base`, and add base - kept to x."""
+        head = int(self._heads[0]) + start * self._bits // 8
+        steps = int(self._steps[0]) + start // self._block * 4
+        _loops.subtract_and_follow(_view(x), _view(base), _view(kept), head, steps, self._block, self._bits)
 
 
 def move_and_find_above(x: Tensor, update: Tensor, segments: Segments, threshold: float, room: int) -> Tensor | None:

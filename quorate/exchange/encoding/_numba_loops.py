@@ -177,6 +177,41 @@ def encode_difference(x: Array, base: Array, head: Array, steps: Array, block: i
     return is_finite
 
 
+@_compile
+def take_difference(
+    residual: Array, base: Array, x: Array, kept: Array, head: Array, steps: Array, block: int, bits: int, limits: Array
+) -> bool:
+    """Do what `take_sum` does with the update base - x, also for 2 bits, and copy x to `kept`."""
+    codes = np.empty(block, np.int8)
+    most = limits[0]
+    is_finite = True
+    for number in range(len(steps)):
+        place = slice(number * block, (number + 1) * block)
+        values = residual[place]
+        common = base[place]
+        own = x[place]
+        copy = kept[place]
+        top = np.int32(0)
+        for i in range(len(values)):
+            copy[i] = own[i]
+        for i in range(len(values)):
+            values[i] += common[i] - own[i]
+            top = max(top, _read_magnitude(values[i]))
+        if top >= _INFINITY:
+            is_finite = False
+        step = _choose_step(top, limits)
+        steps[number] = step
+        inverse = np.float32(1) / step
+        out = head[place] if bits == 8 else codes
+        for i in range(len(values)):
+            level = np.rint(min(max(values[i] * inverse, -most), most))
+            out[i] = np.int32(level)
+            values[i] -= level * step
+        if bits < 8:
+            _pack(codes, len(values), bits, head[place.start * bits // 8 : place.stop * bits // 8])
+    return is_finite
+
+
 @_inline
 def _add_codes(total: Array, codes: Array, step: Any, share: Any, is_first: bool) -> None:
     """Add `share` times a decoded block to `total`, which counts as zero for the first message."""
@@ -219,7 +254,25 @@ def merge_messages(
         step = _read_step(steps[own], number)
         for i in range(len(values)):
             common[i] += total[i]
+        for i in range(len(values)):
             values[i] += total[i] - np.float32(own_codes[i]) * step
+
+
+@_compile
+def subtract_and_follow(x: Array, base: Array, kept: Array, head: int, steps: int, block: int, bits: int) -> None:
+    """Subtract a message, whose codes and steps are at the given addresses, from `base`; add base - kept to x."""
+    spare = np.empty(block, np.int8)
+    for number in range((len(x) + block - 1) // block):
+        start = number * block
+        values = x[start : start + block]
+        common = base[start : start + block]
+        sent = kept[start : start + block]
+        codes = _read_codes(head, start, len(values), bits, spare)
+        step = _read_step(steps, number)
+        for i in range(len(values)):
+            common[i] -= np.float32(codes[i]) * step
+        for i in range(len(values)):
+            values[i] += common[i] - sent[i]
 
 
 @_compile

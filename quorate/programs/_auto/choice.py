@@ -17,6 +17,7 @@ from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import SKETCH_BYTES, Drift, Limits, longest_period, needed_boost
+from quorate.programs._auto.gpu_rounds import GpuRounds
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.timings import (
     Forecaster,
@@ -39,7 +40,6 @@ from quorate.programs._auto.ways import (
     Way,
 )
 from quorate.programs._load_balancing import LOAD, split_by_speed
-from quorate.programs._local_steps.gpu_costs import GpuSeconds
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
@@ -120,7 +120,7 @@ class Chooser:
         steps: number of steps of the run.
         boosts: whether local steps get a larger learning rate.
         overlaps: whether `local_sgd` may continue while an average is being exchanged.
-        gpu: the costs of the slowest worker, if all have GPUs.
+        gpu: the costs of rounds, if all workers have GPUs.
     """
 
     node: HandoverNode
@@ -131,7 +131,7 @@ class Chooser:
     boosts: bool
     overlaps: bool
     optimizer: Optimizer
-    gpu: GpuSeconds | None = None
+    gpu: GpuRounds | None = None
 
     def find_boost(self, choice: Choice) -> float:
         """Return the factor of the learning rate under a choice, without that of `adaptive_rate`."""
@@ -150,6 +150,9 @@ class Chooser:
             return await self._begin_loop(before)
         drift, taken, limits = Drift(), way.seconds, before.limits
         is_first_of_loop = self.training.as_loop and timings is not None and not timings.alone
+        gpu = self.gpu if way.streams and timings is not None and not is_first_of_loop else None
+        if gpu is not None:
+            await gpu.stop_timing(done)
         if is_first_of_loop and self._follows_stream:
             limits = _FIRST_LIMITS
         if timings is not None and not is_first_of_loop:
@@ -165,6 +168,8 @@ class Chooser:
         began, measures = node.worker.now(), timings is None or is_first_of_loop or (is_due and not as_forecast)
         if timings is None or measures:
             timings = await self._measure(timings, limits, replace(way, seconds=taken))
+        if gpu is not None:
+            self._learn_delay(gpu, way, timings)
         way, timings = await self._pick_strategy(timings, limits)
         if limits.compression < before.limits.compression and before.way.codec in LOW_RANK:
             way = replace(way, reason=COMPRESSION_ERROR, evidence=limits.lag)
@@ -190,6 +195,11 @@ class Chooser:
         is_new = changes or (self.find_boost(choice) > 1 and choice.boost() > before.boost())
         until = min(speeds_due, done + self._steps_to_drift_check(choice, drift, is_new))
         return replace(choice, way=replace(way, until=-(-until // way.drift_period) * way.drift_period))
+
+    def _learn_delay(self, gpu: GpuRounds, way: Way, timings: Timings) -> None:
+        for forecast in forecast_streams(self.training, self.exchange, timings, self.optimizer, gpu.seconds):
+            if forecast.way.codec == way.codec:
+                gpu.learn_delay(way, forecast, timings.step_seconds(self.total, self.training.smallest_batch))
 
     async def _begin_loop(self, first: Choice) -> Choice:
         """Choose the strategy of a loop's first steps, which tell how long it computes.
@@ -255,7 +265,8 @@ class Chooser:
 
     def _forecaster(self, timings: Timings) -> Forecaster:
         """Build a `Forecaster` of each training strategy's step time from measured timings."""
-        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer, self.gpu)
+        gpu = None if self.gpu is None else self.gpu.seconds
+        return Forecaster(self.training, self.exchange, self.total, timings, self.overlaps, self.optimizer, gpu)
 
     def _best_future_cost(self, timings: Timings, limits: Limits) -> float:
         """Return the forecast cost of the best strategy that later checks may allow once limits are relaxed."""

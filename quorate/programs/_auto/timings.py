@@ -32,7 +32,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.ways import GIVEN, SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
 from quorate.programs._local_steps.change_buckets import can_stream
-from quorate.programs._local_steps.gpu_costs import GpuSeconds, estimate_gpu_seconds
+from quorate.programs._local_steps.gpu_costs import GpuSeconds
 from quorate.programs._transfer import Transfer, make_buckets
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
@@ -259,17 +259,9 @@ def forecast_streams(
         coding = 1.5 * hops * _ONE_PASS * len(like) * slowdown
         if gpu is not None:
             coding = gpu.coding * len(like)
-            transfer += (gpu.copying if hops == 1 else gpu.averaging * slowdown) * len(like)
+            transfer += (gpu.delay + (gpu.copying if hops == 1 else gpu.averaging * slowdown)) * len(like)
         streams.append(StreamSeconds(way, latency, transfer, coding, _STREAM_CALLS * (size - 1)))
     return streams
-
-
-async def gather_gpu_seconds(node: Node, training: Training, offload: bool) -> GpuSeconds | None:
-    """Return the costs of the worker that has the highest, since all must choose alike; None unless all have GPUs."""
-    if not getattr(node, "between_gpus", False):
-        return None
-    rows = await _gather_rows(node, training, estimate_gpu_seconds(training.initial().device, offload))
-    return GpuSeconds(*map(max, zip(*rows, strict=True)))
 
 
 async def gather_scalar(node: Node, training: Training, number: float) -> list[float]:

@@ -15,14 +15,14 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import FlatView, find_contiguous, make_template, read_slice, write_slice
+from quorate.core._flat_views import FlatView, add_to_slice, find_contiguous, make_template, read_slice, write_slice
 from quorate.core._host_copies import copy_to_device
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout
 from quorate.core.messages import Message, require_shapes
 from quorate.core.node import once_in_simulation
 from quorate.core.prng import StepContext
-from quorate.core.trees import leaves
+from quorate.core.trees import leaf, leaves
 from quorate.exchange.codecs import State
 from quorate.exchange.codecs._properties import (
     find_change_kernels,
@@ -31,7 +31,7 @@ from quorate.exchange.codecs._properties import (
     keeps_residual,
 )
 from quorate.exchange.codecs._quantizer import Quantizer
-from quorate.exchange.codecs.error_feedback import find_quantizer
+from quorate.exchange.codecs.error_feedback import ErrorFeedback, find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import split_at_blocks
@@ -66,11 +66,6 @@ class ChangeBucket:
         self.has_statistics = bool(layout.buffers)
         self.block = get_independent_block(self.codec)
         """The length of the blocks that the codec encodes independently; None if a message can't be cut."""
-
-    @cached_property
-    def has_state(self) -> bool:
-        """Whether `encode_change` may return a state; if not, `encode` and `encode_values` give the same message."""
-        return self.block is None or any(leaves(self.codec.init(self._like.new_zeros(self.block))))
 
     def find_kernels(self) -> FusedChanges | None:
         """Return the GPU kernels that can take the place of `encode` and `merge`."""
@@ -176,6 +171,17 @@ class ChangeBucket:
         """Apply an encoded change of the average, in place; `own` is this worker's message in it, if any."""
         self.merge_change(local, average, self.decode(answer, at), None if own is None else self.decode(own, at), at)
 
+    def encode_gradient(
+        self, local: Tensor, common: Tensor, sent: Tensor, state: State, at: StepContext
+    ) -> tuple[Message, State]:
+        """Encode an outer gradient, common - local, as `encode_change` does; `sent` gets `local`. All are (d,)."""
+        return self.encode_change(common[self.place] - read_slice(local, self.place, sent[self.place]), state, at)
+
+    def follow_step(self, local: Tensor, common: Tensor, sent: Tensor, message: Message, at: StepContext) -> None:
+        """Subtract an outer step from `common`, and add common - sent to `local`; `sent` may be overwritten."""
+        self.add(common[self.place], [(message, -1.0, at)])
+        add_to_slice(local, self.place, torch.sub(common[self.place], sent[self.place], out=sent[self.place]))
+
     def _apply(
         self, local: Tensor, values: Tensor, average: Tensor, total: Tensor, own: Tensor, at: StepContext
     ) -> None:
@@ -217,7 +223,7 @@ class CompiledBucket(ChangeBucket):
 
     def encode_values(self, change: Tensor, at: StepContext) -> Message:
         """Quantise and pack in one pass."""
-        message = tuple(torch.empty_like(each, device="cpu") for each in self.template)
+        message = self._allocate()
         if _cpu_kernels.encode(change, message, self.quantizer.block, self.quantizer.bits):
             return message
         return super().encode_values(change, at)  # whose error names the parameter
@@ -227,13 +233,16 @@ class CompiledBucket(ChangeBucket):
         segments = [(offset, each) for offset, each in find_contiguous(local, self.place) if _cpu_kernels.usable(each)]
         return split_at_blocks(segments, self.place, self.quantizer.block)
 
+    def _allocate(self) -> Message:
+        return tuple(torch.empty(each.shape, dtype=each.dtype, device="cpu") for each in self.template)
+
     def _copy_part(self, local: Tensor, part: slice) -> Tensor:
         return read_slice(local, part, self._like.new_empty(part.stop - part.start))
 
     def encode(self, local: Tensor, average: Tensor, at: StepContext) -> Message:
         """Subtract, quantise and pack in one pass."""
         quantizer = self.quantizer
-        message = tuple(torch.empty_like(each, device="cpu") for each in self.template)
+        message = self._allocate()
         for part, values in self._find_parts(local):
             if values is None:
                 values = self._copy_part(local, part)
@@ -243,6 +252,46 @@ class CompiledBucket(ChangeBucket):
             ):
                 return super().encode(local, average, at)  # whose error names the parameter
         return message
+
+    @cached_property
+    def _has_plain_feedback(self) -> bool:
+        return self.codec == ErrorFeedback(self.quantizer)
+
+    def encode_change(self, change: Tensor, state: State, at: StepContext) -> tuple[Message, State]:
+        """Add the residual, quantise and pack in one pass."""
+        if self._has_plain_feedback and self.quantizer.bits > 2 and _cpu_kernels.usable(change):
+            state = state or self.codec.init(change)
+            message = self._allocate()
+            quantizer = self.quantizer
+            if _cpu_kernels.take_sum(leaf(state, "residual"), change, (), message, quantizer.block, quantizer.bits):
+                return message, state
+        return super().encode_change(change, state, at)  # whose error names the parameter
+
+    def encode_gradient(
+        self, local: Tensor, common: Tensor, sent: Tensor, state: State, at: StepContext
+    ) -> tuple[Message, State]:
+        """Copy, subtract, add the residual, quantise and pack in one pass."""
+        if not self._has_plain_feedback:
+            return super().encode_gradient(local, common, sent, state, at)
+        state = state or self.codec.init(common[self.place])
+        message = self._allocate()
+        for part, memory in self._find_parts(local):
+            values = self._copy_part(local, part) if memory is None else memory
+            start = part.start - self.place.start
+            residual = leaf(state, "residual")[start : start + len(values)]
+            shape = (self.quantizer.block, self.quantizer.bits)
+            if not _cpu_kernels.take_difference(residual, common[part], values, sent[part], message, start, *shape):
+                return super().encode_gradient(local, common, sent, state, at)  # whose error names the parameter
+        return message, state
+
+    def follow_step(self, local: Tensor, common: Tensor, sent: Tensor, message: Message, at: StepContext) -> None:
+        """Unpack and apply in one pass."""
+        step = self.quantizer._weigh_messages([message], [1.0], common[self.place])
+        for part, memory in self._find_parts(local):
+            values = self._copy_part(local, part) if memory is None else memory
+            step.subtract_and_follow(values, common[part], sent[part], part.start - self.place.start)
+            if memory is None:
+                write_slice(local, part, values)
 
     def merge(
         self, local: Tensor, average: Tensor, messages: Sequence[Message], shares: Sequence[float], at: StepContext

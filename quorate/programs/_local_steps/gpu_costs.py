@@ -29,11 +29,13 @@ class GpuSeconds(NamedTuple):
         coding: Those in which the GPU does not compute the script's steps.
         copying: Those for which the host holds up the round, while the GPU computes.
         averaging: The same if the host also averages a shard.
+        delay: The further ones for which a round has been measured to take longer.
     """
 
     coding: float
     copying: float
     averaging: float
+    delay: float = 0.0
 
 
 def estimate_gpu_seconds(device: torch.device, offload: bool) -> GpuSeconds:

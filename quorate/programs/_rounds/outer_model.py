@@ -176,14 +176,11 @@ class OuterModel:
             stepped, new = optimizer.step(values.clone(), change, load_state(state, within, values.dtype, values))
             self._outer_states[part.name] = store_state(state, within, new)
             change = torch.sub(values, stepped, out=stepped)
-        if bucket.has_state:
-            state = branch(self._codec_states, part.name)
-            if within is not None:
-                state = state or bucket.codec.init(fragment)
-            message, new = bucket.encode_change(change, load_state(state, within, values.dtype, values), context)
-            self._codec_states[part.name] = store_state(state, within, new)
-        else:
-            message = bucket.encode_values(change, context)
+        state = branch(self._codec_states, part.name)
+        if within is not None:
+            state = state or bucket.codec.init(fragment)
+        message, new = bucket.encode_change(change, load_state(state, within, values.dtype, values), context)
+        self._codec_states[part.name] = store_state(state, within, new)
         bucket.add(values, [(message, -1.0, context)])
         return message
 

@@ -15,6 +15,7 @@ from quorate.core.trees import leaves
 from quorate.exchange._value_checks import skip_value_checks
 from quorate.exchange.codecs import State
 from quorate.exchange.codecs._properties import keeps_residual
+from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment
 from quorate.programs._local_steps.merges import Blend
@@ -160,7 +161,7 @@ class DilocoReplica(Replica):
         self._blend = Blend(method.keep) if method.merge == "blend" else None
         self._has_residual = keeps_residual(method.uplink.codec)
         self._codec_states: dict[int, State] = {}  # by a bucket's first entry
-        self._sent = torch.empty_like(common)
+        self._sent = allocate_apart(common, 2)
         """The values with which the buckets in transit were sent."""
 
     def use_gpu(self, offload: bool) -> None:
@@ -181,13 +182,15 @@ class DilocoReplica(Replica):
 
     def _encode(self, bucket: ChangeBucket, context: StepContext) -> Message:
         place = bucket.place
-        sent = read_slice(self._model.parameters, place, self._sent[place])
+        local = self._model.parameters
+        state = self._codec_states.get(place.start, {})
         common = self.common[place]
         rounded = self._model.round_values(place, common)  # the rounding of a model with few bits is no progress
-        if rounded is common and not bucket.has_state:
-            return bucket.encode(self.common, self._sent, context)
-        state = self._codec_states.get(place.start, {})
-        message, self._codec_states[place.start] = bucket.encode_change(rounded - sent, state, context)
+        if rounded is common:
+            message, state = bucket.encode_gradient(local, self.common, self._sent, state, context)
+        else:
+            message, state = bucket.encode_change(rounded - read_slice(local, place, self._sent[place]), state, context)
+        self._codec_states[place.start] = state
         return message
 
     def merge(self, answer: Change | None, own: Change | None, is_late: bool) -> None:
@@ -202,6 +205,8 @@ class DilocoReplica(Replica):
                 change = bucket.decode(message, context).neg_()
                 common.add_(change)
                 self._shift(bucket.place, change)
+            elif is_late and self._blend is None:
+                bucket.follow_step(self._model.parameters, self.common, self._sent, message, context)
             else:
                 bucket.add(common, [(message, -1.0, context)])
                 self._continue_from(bucket.place, common, is_late)

@@ -261,7 +261,7 @@ class Server:
         if not self._recovery.is_expected(worker):
             return
         model = read_model(tensors, self._method.templates)
-        if not model[PARAMETERS].isfinite().all():
+        if not all(each.isfinite() for each in model[PARAMETERS].aminmax()):
             raise InvalidMessage("a model that is not finite")
         self._recovery.add(worker, upload, model)
 

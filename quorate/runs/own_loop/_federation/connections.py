@@ -340,6 +340,7 @@ class Connections:
             arrival = connection.reader.add(message, content)
             if arrival is not None or isinstance(message, Head):
                 self._add_event(connection, arrival or connection.reader.header)
+            del arrival  # it may be as large as the model
             while connection.events > _MOST_EVENTS:
                 await asyncio.sleep(0.01)
                 peer.last_seen = time.monotonic()

@@ -212,6 +212,7 @@ class GrpcLink(ReconnectingClient[None]):
             with self._changed:
                 self._arrivals.append((arrival, queue))
                 self._changed.notify_all()
+            del arrival  # it may be as large as the model
 
     async def _read(self, call: Any, expected: tuple[type[MessageHeader], ...]) -> tuple[MessageHeader, memoryview]:
         """Return the server's next message, or raise if it ends the stream."""

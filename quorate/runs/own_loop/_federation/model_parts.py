@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 import torch
 from torch import Tensor, nn
 
-from quorate.core._flat_views import materialize
 from quorate.core._host_copies import copy_to_device
 from quorate.core.errors import QuorateError
 from quorate.engines.own_loop._model_views import ParametersView
@@ -17,6 +16,7 @@ from quorate.engines.own_loop.program_adapter import _is_adaptive
 from quorate.engines.own_loop.replicas import compute_checksum
 from quorate.engines.own_loop.sharding import is_sharded
 from quorate.engines.own_loop.wrappers import _name_parameters
+from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
 from quorate.runs.own_loop._federation.naming import describe_naming
 from quorate.runs.own_loop._federation.setup import Settings, Setup
@@ -92,7 +92,8 @@ class ModelParts:
 
     def read(self) -> dict[str, Tensor]:
         """Return a flat copy of each part in host memory."""
-        return {PARAMETERS: materialize(self.parameters, torch.device("cpu")), **self.read_extras()}
+        flat = self.parameters.read(slice(0, len(self.parameters)), allocate_apart(self.parameters, 1))
+        return {PARAMETERS: flat, **self.read_extras()}
 
     def write(self, flat: Mapping[str, Tensor]) -> None:
         """Load all parts."""

@@ -112,6 +112,7 @@ class StateWriter:
         self._pool = ThreadPoolExecutor(1, "state")
         self._writing: Future[None] | None = None
         self._due = 0.0
+        self._keep_due = 0.0
         self._version: int | None = None
         self._parts: set[str] = set()  # of the stored state
 
@@ -142,14 +143,18 @@ class StateWriter:
     def keep_if_due(self, saved: Saved, in_background: bool) -> None:
         """Add a state's model to the earlier ones, if it is time for another one."""
         record = saved.record
-        if self._earlier is not None and self._earlier.is_due(record.step, saved.seconds, saved.setup.settings.steps):
-            self.flush()
-            model = branch(saved.state, "model")
-            if in_background:
-                copy = map_tree(Tensor.clone, model)
-                self._writing = self._pool.submit(self._earlier.add, record.model_copy(deep=True), copy)
-            else:
-                self._earlier.add(record, model)
+        if self._earlier is None or time.monotonic() < self._keep_due:
+            return
+        if not self._earlier.is_due(record.step, saved.seconds, saved.setup.settings.steps):
+            return
+        self.flush()
+        model = branch(saved.state, "model")
+        self._keep_due = time.monotonic() + _find_least_pause(model)
+        if in_background:
+            copy = map_tree(Tensor.clone, model)
+            self._writing = self._pool.submit(self._earlier.add, record.model_copy(deep=True), copy)
+        else:
+            self._earlier.add(record, model)
 
     def store(self, saved: Saved) -> None:
         """Store a state now, unless it is on the disk already."""
@@ -173,8 +178,12 @@ class StateWriter:
         self._store.flush()
         self._version = version
         self._parts = set(state)
-        size = sum(each.nbytes for _, each in leaves(state))
-        self._due = began + max(pause, (time.monotonic() - began) / _DISK_SHARE, size / _DISK_RATE)
+        self._due = began + max(pause, (time.monotonic() - began) / _DISK_SHARE, _find_least_pause(state))
+
+
+def _find_least_pause(state: Tree) -> float:
+    """Return the seconds between two writes of a state, so that fast rounds don't cause more traffic than slow ones."""
+    return sum(each.nbytes for _, each in leaves(state)) / _DISK_RATE
 
 
 def _describe(saved: Saved) -> dict[str, Any]:

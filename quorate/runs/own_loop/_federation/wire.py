@@ -118,6 +118,7 @@ async def write_packets(
             continue
         for data in iterate_frames(packet):
             await write(data)
+        del packet  # it may be as large as the model
 
 
 @dataclass

@@ -11,8 +11,10 @@ import torch
 from torch.utils.data import DataLoader, SequentialSampler
 from transformers import Trainer, TrainingArguments
 
+import quorate
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
+from tests import emulated_gpu
 from tests.integrations.launch import run_cases
 from tests.runs.own_loop.federation.machines import (
     Federation,
@@ -55,7 +57,7 @@ def fit_lightning(module, data, shuffle, program="diloco", **settings):
 
 
 def fit_trainer(module, data, shuffle, program="diloco", **settings):
-    quiet = {"use_cpu": True, "report_to": [], "disable_tqdm": True}
+    quiet = {"use_cpu": not torch.cuda.is_available(), "report_to": [], "disable_tqdm": True}
     arguments = TrainingArguments("out", num_train_epochs=1, per_device_train_batch_size=16, max_grad_norm=0, **quiet)
     rows = [{"x": each} for each in data]
     trainer = Trainer(module, arguments, train_dataset=rows, optimizers=(module.adam, module.schedule))
@@ -91,6 +93,35 @@ def case_both_equal_diloco_by_hand(folder):
             # Lightning learns the loss of a step after its round has begun.
             expected = fmean(losses[: 3 + worker])
             assert net.rounds()[0][f"worker/w{worker}/loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def case_both_stream_on_gpus_as_a_plain_loop_does_on_cpus(folder):
+    def train_on_gpu(number, fit, **settings):
+        patch = pytest.MonkeyPatch()
+        emulated_gpu.install(patch)
+        emulated_gpu.use_triton(patch)
+        module = Module(6, None).float()
+        with emulated_gpu.record_work() as work:
+            fit(module, torch.cat([make_batch(number, step) for step in range(6)]).float(), False, **settings)
+        assert any(each.startswith("_merge") for each in work.launches)
+        return module.network.cpu().state_dict()
+
+    def train_plainly(number, **settings):
+        model, optimizer = create(torch.float32)
+        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 6)
+        with quorate.distributed(model, optimizer, **settings):
+            for step in range(6):
+                take_step(model, optimizer, make_batch(number, step))
+                schedule.step()
+        return model.state_dict()
+
+    settings = {"program": "streaming_sgd", "fragments": 2, "overlap": 1, "workers": 2, "steps": 6}
+    with Federation(folder / "gpus") as net, Federation(folder / "cpus") as other:
+        workers = [
+            net.join(train_on_gpu, at, fit=fit, **settings) for at, fit in enumerate((fit_lightning, fit_trainer))
+        ]
+        plain = [other.join(train_plainly, at, **settings) for at in range(2)]
+        require_same([each.result() for each in workers], plain[0].result(), 1e-6)
 
 
 def case_a_newcomer_draws_other_data_and_ends_with_the_run(folder):

@@ -116,6 +116,29 @@ def test_writing_takes_at_most_a_twentieth_of_the_time(store, clock, monkeypatch
     assert versions == [4, 4, 6]
 
 
+def test_a_large_state_is_stored_at_a_fixed_rate_of_bytes_however_many_rounds_there_are(store, clock, monkeypatch):
+    saved = load_run(store)
+    monkeypatch.setattr(storage, "_DISK_RATE", sum(each.nbytes for each in flatten(saved.state).values()) / 30)
+    versions = set()
+    with closing(StateWriter(store)) as writer:
+        for rounds in range(1, 51):
+            clock.now += 2
+            writer.store_if_due(advance(saved, rounds), streams=False)
+            versions.add(load_run(store).record.version)
+    assert len(versions) == 4
+
+
+def test_a_stopped_stream_is_stored_with_its_codecs_remainder(store, clock):
+    saved = advance(load_run(store), 1)
+    saved = saved._replace(state={**saved.state, "exact": torch.ones(3)})
+    with closing(StateWriter(store)) as writer:
+        writer.store_if_due(saved, streams=True)
+        writer.flush()
+        assert "exact" not in load_run(store).state
+        writer.store(saved)
+    assert "exact" in load_run(store).state
+
+
 def test_a_full_disk_ends_the_run_although_a_thread_writes(store, monkeypatch):
     def fail(*_):
         raise OSError("no space")
