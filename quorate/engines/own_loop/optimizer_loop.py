@@ -452,12 +452,13 @@ class OptimizerLoop:
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        self.exchange()
-        self._gradients.prepare_step()
-        if not self._request.is_update:
-            for parameter in self._parameters:
-                parameter.grad = None
-        self._before_update()
+        with self.training.time_program():
+            self.exchange()
+            self._gradients.prepare_step()
+            if not self._request.is_update:
+                for parameter in self._parameters:
+                    parameter.grad = None
+            self._before_update()
         self._boost.apply(self.training.boost, self.training.stretch, self.training.rates.choose())
         if closure is None:
             return None
@@ -470,7 +471,8 @@ class OptimizerLoop:
         self._boost.undo()
         self._exchanged = False
         if self._request.is_update:
-            self.finish_step()
+            with self.training.time_program():
+                self.finish_step()
         else:
             self.on_step_end()
 

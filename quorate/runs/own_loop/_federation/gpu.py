@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from collections.abc import Callable
 
 import torch
 
-from quorate.core.device_time import Mark, is_reached, mark
+from quorate.core.device_time import Mark, is_reached, mark, seconds_between
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
 from quorate.programs._rounds.averager import ServerAverager
 from quorate.programs._rounds.method import Method
 
+_LEAD = 0.3  # of a step, by which the host goes on early, so that the GPU has work while it ends the round
 _SPARE_BYTES = 1 << 29  # for buckets, messages and the final codec
 _ROOM = 2  # times the bytes of the copies that must be free, since later batches may be larger than the first one
 
@@ -25,18 +28,24 @@ class WorkerGpu:
     def __init__(self, device: torch.device, offload: bool | None) -> None:
         self._device = device
         self._offload = offload
-        self._computed: Mark = 0.0
+        self._ends: deque[Mark] = deque(maxlen=3)  # of the last steps
+        self._due: float | None = None  # the time at which the host may go on
         self.entry_seconds = 0.0
         """See `Update`."""
 
-    def note_update(self) -> None:
-        """Note that an optimizer begins its step. The GPU is busy with that while the host ends the round."""
+    def end_step(self) -> None:
+        """Note that all work of a step has been queued."""
         if self._device.type == "cuda":
-            self._computed = mark(self._device)
+            self._ends.append(mark(self._device))
+            self._due = None
 
     def is_computed(self) -> bool:
-        """Return whether the GPU has computed the gradients of the last step."""
-        return is_reached(self._computed)
+        """Return whether the GPU is near the end of the last step, if that takes as long as the one before."""
+        if not self._ends or is_reached(self._ends[-1]):
+            return True
+        if self._due is None and len(self._ends) == self._ends.maxlen and is_reached(self._ends[1]):
+            self._due = time.perf_counter() + (1 - _LEAD) * seconds_between(self._ends[0], self._ends[1])
+        return self._due is not None and time.perf_counter() >= self._due
 
     def take_over(self, averager: ServerAverager, method: Method, log: Callable[[str], None]) -> None:
         """Move the coding to the GPU after the first step, which has shown how much memory the script needs."""

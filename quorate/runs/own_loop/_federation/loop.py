@@ -339,7 +339,6 @@ class FederatedLoop(Loop):
             return
         self._require_no_load()
         self._writes.compare(self._made)
-        self._gpu.note_update()
         first = sum(len(each.param_groups) for each in self._optimizers[:number])
         rates = None if self._rates is None else self._rates[first:]
         self._boosts[number].apply(self._state.pace.boost, self._state.pace.stretch, rates)
@@ -400,6 +399,7 @@ class FederatedLoop(Loop):
         if self._worker is not None:
             if self._made == 1:
                 self._gpu.take_over(self._worker.averager, self._method, print_event)
+            self._gpu.end_step()
             self._reports.begin_exchange()
             self._run(self._worker.after_step(self._is_step_computed))
             self._reports.end_exchange()

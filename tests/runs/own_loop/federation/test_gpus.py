@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import quorate
 from quorate.programs._local_steps import change_buckets, fragments
+from quorate.runs.own_loop._federation import gpu as gpu_module
 from tests import emulated_gpu
+from tests.emulated_gpu import streams
 from tests.runs.own_loop.federation.machines import create, make_batch, require_same, take_step
 from tests.runs.own_loop.federation.test_rounds import count_models
 from tests.runs.own_loop.federation.virtual import World
@@ -103,6 +106,22 @@ def test_a_wrong_copy_on_a_gpu_is_replaced_before_the_end(world):
     world.start(train, 0, device="cuda", count=7, before_step=damage, **STREAM | {"workers": 1})
     world.run()
     assert fetched[-1] == 1
+
+
+def test_the_host_goes_on_shortly_before_its_gpu_has_ended_a_step(monkeypatch):
+    clock = SimpleNamespace(now=0.0)
+    timer = SimpleNamespace(perf_counter=lambda: clock.now, sleep=None)
+    for module in (streams, gpu_module):
+        monkeypatch.setattr(module, "time", timer)
+    worker = gpu_module.WorkerGpu(torch.device("cuda", 0), None)
+    leads = []
+    for _ in range(6):
+        emulated_gpu.compute(0.1)
+        worker.end_step()
+        while not worker.is_computed():
+            clock.now += 0.001
+        leads.append(torch.cuda.current_stream().end - clock.now)
+    assert leads == pytest.approx([0, 0, 0.03, 0.03, 0.03, 0.03], abs=0.003)
 
 
 def test_the_time_of_a_step_is_the_gpus_and_is_no_waiting(world, monkeypatch):
