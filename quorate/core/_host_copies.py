@@ -21,7 +21,12 @@ def mark_copies(device: torch.device) -> Callable[[], None]:
     """Return a function that waits, in any thread, for all that has been queued on a GPU so far."""
     event = torch.cuda.Event(blocking=True)  # the waiting thread would otherwise occupy a core
     event.record(torch.cuda.current_stream(device))
-    return event.synchronize
+
+    def wait() -> None:
+        with torch.cuda.device(device):  # another thread would otherwise open a context on GPU 0
+            event.synchronize()
+
+    return wait
 
 
 def copy_to_device(tensor: Tensor, device: torch.device) -> Tensor:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import copy
+import io
 import os
 import runpy
 
@@ -215,7 +215,8 @@ def stream_with_habits(place, steps=range(STEPS), state=None, **settings):
             torch.cuda.synchronize()
             model[0].weight.data = model[0].weight.data.clone()
             if step == 3:
-                state = copy.deepcopy(loop.state_dict())
+                torch.save([loop.state_dict(), optimizer.state_dict()], file := io.BytesIO())
+                state = torch.load(io.BytesIO(file.getvalue()))[0]
     return torch.cat([flatten(model), model[1].running_var.cpu()]), state
 
 
