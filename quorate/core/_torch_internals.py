@@ -88,7 +88,14 @@ def count_writes(tensor: Tensor) -> int:
 
 def copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
     """Copy each source into its target; on a GPU, with few kernels."""
-    torch._foreach_copy_(targets, sources)
+    # On CUDA, some releases take the dtype of the first target for all (pull request 173531 of PyTorch).
+    groups: dict[tuple[torch.dtype, torch.dtype], tuple[list[Tensor], list[Tensor]]] = {}
+    for target, source in zip(targets, sources, strict=True):
+        group = groups.setdefault((target.dtype, source.dtype), ([], []))
+        group[0].append(target)
+        group[1].append(source)
+    for group in groups.values():
+        torch._foreach_copy_(*group)
 
 
 def sum_magnitudes_of_each(tensors: list[Tensor]) -> list[Tensor]:

@@ -91,6 +91,8 @@ def _mark_results(results: list[Tensor], inputs: list[Tensor], device: torch.dev
 
 def _run_foreach(func: Any, name: str, args: Any, kwargs: dict[str, Any]) -> Any:
     """Run an operator on lists, of which each position may have another device."""
+    if name == "_foreach_copy_" and args[0][0].is_cuda and len({each.dtype for each in args[0]}) > 1:
+        raise AssertionError("some releases of torch write all targets with the dtype of the first one")
     rows = [[each[row] if isinstance(each, list) else each for each in args] for row in range(len(args[0]))]
     devices = [_choose_device(name, row, kwargs) for row in rows]
     results = func(*args, **kwargs)

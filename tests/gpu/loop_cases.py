@@ -111,6 +111,12 @@ def case_nccl_refuses_cpu_tensors_and_a_node_takes_them(folder):
         dist.barrier()
 
 
+def case_a_model_on_the_cpu_beside_those_on_gpus_is_refused(folder):
+    rank = join_nccl()
+    with pytest.raises(RunError, match="rank 1 is on no GPU"):
+        run_loop("cpu" if rank == 1 else "cuda", "synchronous_sgd")
+
+
 def case_programs_equal_plain_pytorch(folder):
     join_nccl()
     for program in PROGRAMS:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,11 +12,13 @@ from torch import nn
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.engines.own_loop._model_views import ParametersView
+from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.change_buckets import make_fragments
 from quorate.programs._local_steps.fragments import join_buckets
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
+from quorate.programs._local_steps.routes import AllGather, ReduceScatter, Sent
 from tests import emulated_gpu
 from tests.exchange.codecs.laws import at
 from tests.gpu.machine import IS_REAL, use_gpus
@@ -59,6 +62,35 @@ def test_a_parameter_with_new_memory_is_read_and_written(parts):
         fragment.merge_answer(view, average, change.messages, None, [at(0, 0)])
         for parameter in model.parameters():  # `int2` sends half of a block's largest value
             torch.testing.assert_close(parameter.data.cpu(), torch.full(parameter.shape, 1.5 * value))
+
+
+def test_a_model_may_have_several_dtypes(parts):
+    model, view, fragment = parts
+    model[0].bfloat16()
+    for parameter in model.parameters():
+        parameter.data.fill_(2)
+    change = fragment.encode(view, torch.zeros(len(view), device=GPU), [at(0, 0)])
+    change.wait()
+    fragment.merge_answer(view, torch.zeros(len(view), device=GPU), change.messages, None, [at(0, 0)])
+    for parameter in model.parameters():
+        torch.testing.assert_close(parameter.data.float().cpu(), torch.full(parameter.shape, 3.0))
+
+
+@pytest.mark.parametrize("scatters", [False, True])
+def test_a_route_waits_for_the_copy_before_it_sends(parts, scatters):
+    def start_hops(messages, combine, like, lane, wait):
+        wait()
+        return completed_work([combine(messages)])
+
+    model, view, fragment = parts
+    node = SimpleNamespace(rank=0, size=1, between_gpus=True, _open_hops=lambda: start_hops, spawn=drive)
+    route = ReduceScatter(node, Layout.from_module(model), None, False) if scatters else AllGather(node, False)
+    for parameter in model.parameters():
+        parameter.data.fill_(2)
+    average = torch.zeros(len(view), device=GPU)
+    sent = Sent(fragment, fragment.encode(view, average, [at(0, 0)]), [at(0, 0)], 1.0)
+    route.start(0, sent, [1.0], {}, None).merge(view, average)
+    torch.testing.assert_close(average.cpu(), torch.full((len(view),), 0.5 if scatters else 1.0))
 
 
 def test_rounds_are_forecast_to_cost_more_without_kernels_or_with_offload(parts, monkeypatch):

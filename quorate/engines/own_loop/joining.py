@@ -84,7 +84,7 @@ def _use_existing_group(device: torch.device, timeout: float) -> Iterator[Proces
     store: Store = PrefixStore(f"quorate-loop-{next(_VISITS)}", get_default_store())
     if os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True":  # that store outlives a restart of the workers
         store = _open_attempt(store, dist.get_rank(), dist.get_world_size(), timeout)
-    if device.type == "cuda" and "nccl" in dist.get_backend_config():
+    if "nccl" in dist.get_backend_config():
         require_separate_gpus(device, dist.get_rank(), dist.get_world_size(), store)
     needs_memory = one_machine.in_use() is None
     if needs_memory:

@@ -8,6 +8,8 @@ from torch.distributed.distributed_c10d import Store
 
 from quorate.core.errors import RunError
 
+_NO_GPU = b"none"
+
 
 def has_cpu_backend() -> bool:
     """Return whether the default process group takes CPU tensors; that of `init_process_group("nccl")` does not."""
@@ -15,18 +17,24 @@ def has_cpu_backend() -> bool:
 
 
 def require_separate_gpus(device: torch.device, rank: int, size: int, store: Store) -> None:
-    """Raise on all ranks if the models of two are on one GPU, which NCCL does not support; all must call this.
+    """Raise on all ranks if the models of two are on one GPU, or only some are on GPUs; all must call this.
 
     Args:
-        device: The GPU of this rank's model.
+        device: The device of this rank's model.
     """
-    store.set(f"model-gpu/{rank}", str(torch.cuda.get_device_properties(device).uuid))
+    is_gpu = device.type == "cuda"
+    store.set(f"model-gpu/{rank}", str(torch.cuda.get_device_properties(device).uuid) if is_gpu else _NO_GPU.decode())
     gpus = [store.get(f"model-gpu/{each}") for each in range(size)]
-    if len(set(gpus)) == size:
+    if set(gpus) == {_NO_GPU} or len(set(gpus) - {_NO_GPU}) == size:
         return
     store.set(f"model-gpu-read/{rank}", "")
     if rank == 0:  # the store may end with this process
         store.wait([f"model-gpu-read/{each}" for each in range(size)])
+    if _NO_GPU in gpus:
+        raise RunError(
+            f"the model of rank {gpus.index(_NO_GPU)} is on no GPU, unlike others, which NCCL can't connect",
+            'move all models to GPUs, or create the process group with "gloo" alone',
+        )
     second = next(each for each, gpu in enumerate(gpus) if gpus.index(gpu) < each)
     first = gpus.index(gpus[second])
     raise RunError(

@@ -483,7 +483,7 @@ class Communication:
             size = sum(map(size_in_bytes, parts)) - size_in_bytes(parts[self.rank])
             size += (self.size - 1) * size_in_bytes(like[self.rank])
             return self._worker.start_call(
-                "reduce_scatter",
+                "reduce_scatter" if any(like) else "all_gather",
                 partial(hops.start, parts, combine, like, wait),
                 lambda call: call.result(),
                 lambda _: self._trace_collective(size, 2 * (self.size - 1)),

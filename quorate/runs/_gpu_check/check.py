@@ -19,6 +19,7 @@ from torch.distributed import FileStore  # type: ignore[attr-defined]
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.version import VERSION
+from quorate.engines.processes.gpus import choose_gpu
 from quorate.engines.processes.launcher import launch
 from quorate.runs._gpu_check import codecs, trainings
 from quorate.runs._gpu_check.findings import Finding, read_findings, run_check
@@ -73,17 +74,14 @@ def check_gpus() -> Report:
             with trainings.serve_federation(folder, folder / _INVITATION):
                 launch(commands, folder, poll=end_if_late)
         except QuorateError as error:
-            others.append(Finding("the remaining checks", "FAILED", error.problem))
+            others.append(Finding("the processes have ended early", "FAILED", error.problem))
         return Report(_describe_machine(gpus), read_findings(folder) + others)
 
 
 def run_rank(rank: int, size: int, folder: Path) -> None:
     """Run all checks as one of the processes."""
-    device = torch.device("cuda", rank % torch.cuda.device_count())
-    torch.cuda.set_device(device)
-    backend = "nccl" if torch.cuda.device_count() >= size else "gloo"
-    store = FileStore(str(folder / "store"), size)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timedelta(seconds=_SECONDS))
+    run_check(folder, rank, "start", partial(_join, rank, size, folder))
+    device = torch.device("cuda", torch.cuda.current_device())
     stream = partial(trainings.check_program, program="streaming_sgd", fragments=2, codec="int2")
     checks: dict[str, Callable[[torch.device], str]] = {
         "kernels of gradients": codecs.check_gradient_codecs,
@@ -98,6 +96,15 @@ def run_rank(rank: int, size: int, folder: Path) -> None:
     for name, check in checks.items():
         run_check(folder, rank, name, partial(check, device))
     dist.destroy_process_group()
+
+
+def _join(rank: int, size: int, folder: Path) -> str:
+    """Select a GPU, and create the process group."""
+    choose_gpu(rank)
+    backend = "nccl" if torch.cuda.device_count() >= size else "gloo"
+    store = FileStore(str(folder / "store"), size)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size, timeout=timedelta(seconds=_SECONDS))
+    return f"{size} processes over {backend}"
 
 
 def _describe_machine(gpus: int) -> dict[str, str]:

@@ -71,7 +71,7 @@ def check_all_reduce(device: torch.device) -> str:
     dist.all_reduce(values)
     if not bool((values == size * (size + 1) / 2).all()):
         raise Mismatch("PyTorch's own all-reduce gives a wrong sum")
-    return f"{size} processes over {dist.get_backend()}"
+    return "the sum is right"
 
 
 def check_gradients(device: torch.device) -> str:

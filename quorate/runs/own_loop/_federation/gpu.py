@@ -11,10 +11,12 @@ import torch
 from quorate.core.device_time import Mark, is_reached, mark, seconds_between
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
 from quorate.programs._rounds.averager import ServerAverager
+from quorate.programs._rounds.messages import PARAMETERS
 from quorate.programs._rounds.method import Method
 
 _LEAD = 0.3  # of a step, by which the host goes on early, so that the GPU has work while it ends the round
 _SPARE_BYTES = 1 << 29  # for buckets, messages and the final codec
+_OPTIMIZER_COPIES = 3  # two moments, and the temporary of a step
 _ROOM = 2  # times the bytes of the copies that must be free, since later batches may be larger than the first one
 
 
@@ -47,8 +49,14 @@ class WorkerGpu:
             self._due = time.perf_counter() + (1 - _LEAD) * seconds_between(self._ends[0], self._ends[1])
         return self._due is not None and time.perf_counter() >= self._due
 
-    def take_over(self, averager: ServerAverager, method: Method, log: Callable[[str], None]) -> None:
-        """Move the coding to the GPU after the first step, which has shown how much memory the script needs."""
+    def take_over(
+        self, averager: ServerAverager, method: Method, has_stepped: bool, log: Callable[[str], None]
+    ) -> None:
+        """Move the coding to the GPU after the first step, which has shown how much memory the script needs.
+
+        Args:
+            has_stepped: Whether all optimizers have their states; a `GradScaler` often skips the first steps.
+        """
         if self._device.type != "cuda":
             return
         if not method.may_code_on_gpu:
@@ -59,7 +67,8 @@ class WorkerGpu:
         offload = self._offload
         if offload is None:
             size = averager.count_state_bytes()
-            offload = torch.cuda.mem_get_info(self._device)[0] < _ROOM * size + _SPARE_BYTES
+            coming = 0 if has_stepped else _OPTIMIZER_COPIES * method.templates[PARAMETERS].nbytes
+            offload = torch.cuda.mem_get_info(self._device)[0] < _ROOM * size + coming + _SPARE_BYTES
             if offload:
                 log(
                     f"the GPU has too little room for {size / 1e9:.2g} GB of the run's state, which stay in host"

@@ -398,7 +398,8 @@ class FederatedLoop(Loop):
             return
         if self._worker is not None:
             if self._made == 1:
-                self._gpu.take_over(self._worker.averager, self._method, print_event)
+                has_stepped = all(each.state for each in self._optimizers)
+                self._gpu.take_over(self._worker.averager, self._method, has_stepped, print_event)
             self._gpu.end_step()
             self._reports.begin_exchange()
             self._run(self._worker.after_step(self._is_step_computed))

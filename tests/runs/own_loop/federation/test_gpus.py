@@ -67,8 +67,9 @@ def test_a_worker_on_a_gpu_gives_the_run_of_one_on_the_cpu(monkeypatch, settings
     assert any(each.startswith(("_encode_uniform", "_encode ")) for work in works for each in work)
 
 
-def test_a_gpu_without_room_keeps_the_state_on_the_host_and_says_so(world, monkeypatch):
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (1 << 28, 1 << 34))
+def test_a_gpu_without_room_for_an_optimizers_coming_state_keeps_the_runs_on_the_host(world, monkeypatch):
+    size = sum(each.nbytes for each in create(torch.float32)[0].parameters())
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: ((1 << 29) + 4 * size, 1 << 34))
     worker = world.start(train, 0, device="cuda", count=2, **STREAM | {"workers": 1})
     assert world.run()[0][2] == "cpu"
     assert any("stay in host memory" in line for line in worker.lines)
