@@ -14,6 +14,7 @@ Source: Shi, Chu, Cheung and See, "Understanding top-k sparsification in distrib
 from __future__ import annotations
 
 from dataclasses import dataclass
+from math import isfinite
 from statistics import NormalDist
 from typing import Annotated, ClassVar
 
@@ -76,6 +77,8 @@ class GaussianK(Sparsifier):
         lowest = threshold = abs(mean) + deviation * NormalDist().inv_cdf(1 - k / (2 * d))
         find = top_k.plain_largest if d < _SHORT else top_k.at_least
         candidates = find(x, min(d, self.at_most(d) + 1))
+        if not isfinite(threshold):  # a square has overflowed; to send nothing would hide that entry for ever
+            return top_k.keep_largest(candidates, k).indices
         magnitudes = candidates.magnitudes.cpu().numpy()
 
         def count_above(threshold: float) -> int:

@@ -121,3 +121,9 @@ def test_constant_and_hostile_updates_stay_within_the_limit(value):
 def test_the_choice_does_not_depend_on_the_sign():
     x = randn(10_000) + 0.3
     assert torch.equal(GaussianK(0.01).select(x, AT), GaussianK(0.01).select(-x, AT))
+
+
+def test_an_entry_whose_square_overflows_is_sent():
+    x = randn(64, seed=0)
+    x[17] = 1e20
+    assert 17 in GaussianK(0.5).select(x, AT)
