@@ -1,10 +1,11 @@
 """How busy `"auto"` keeps an emulated GPU, with 124 million parameters and steps of 100 ms at 1 Gbit/s.
 
 Reading: All figures are emulated; none is from a GPU. Each launch takes 5 µs plus its bytes at 1 TB/s, and copies to
-the host run at 12 GB/s. Host code, network and server are real, and share two cores with the emulation. The share
-that computes is that of the script's own kernels in the second half of the run, on the worst worker. Operators, which
-include views, and waits are the median of a step, less those of the script alone. Waiting is compared over the steps
-for which `auto` prints it.
+the host run at 12 GB/s. Host code, network and server are real. They share two cores with the emulation, where the
+training threads have priority, so `auto` sends less often than the link would allow. The share that computes is that
+of the script's own kernels in steps 100 to 200, on the worst worker; it is lower until `auto`'s first check.
+Operators, which include views, and waits are the median of a step, less those of the script alone. Waiting is compared
+over the steps for which `auto` prints it.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import json
 import os
 import re
 import sys
+import threading
 from collections.abc import Callable
 from contextlib import redirect_stderr
 from io import StringIO
@@ -84,6 +86,7 @@ def work(job: dict[str, Any]) -> None:
     steps = job["steps"]
     counts = []
     with redirect_stderr(Printed()) as printed, quorate.distributed(model, optimizer, "auto", **settings) as loop:
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), -10)  # as if it had a core of its own
         while loop.steps < steps:
             take_step()
         last = len(ends) - 1

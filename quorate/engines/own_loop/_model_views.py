@@ -134,7 +134,7 @@ def _match_entries(tensor: Tensor, start: int, flat: Tensor) -> list[tuple[Tenso
     """Return pairs of views with equal shapes: of a tensor's entries from `start` on, and of all entries of `flat`."""
     views = list(find_views(tensor, start, start + flat.numel()))
     if len(views) == 1:
-        return [(views[0], flat.view(views[0].shape))]
+        return [(views[0], flat if views[0].dim() == 1 else flat.view(views[0].shape))]
     parts = flat.split([view.numel() for view in views])
     return [(view, part.view(view.shape)) for view, part in zip(views, parts, strict=True)]
 

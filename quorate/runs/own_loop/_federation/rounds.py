@@ -13,6 +13,7 @@ from pathlib import Path
 from quorate.core.errors import Stopped
 from quorate.core.extras import install_command
 from quorate.core.log import Problem
+from quorate.core.memory import release_freed_memory
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.exchange.encoding import _cpu_kernels
@@ -195,6 +196,8 @@ class Rounds:
         if content is None:
             self._leave(worker)
         elif not isinstance(content, Arrival):
+            if isinstance(content, Update) and content.has_ended and not self._is_small:
+                release_freed_memory()  # a last update has all fragments, and is too large to reuse theirs
             self._server.announce(worker, content)  # type: ignore[arg-type]
         else:
             self._note_report(connection.peer, content.packet.header)
