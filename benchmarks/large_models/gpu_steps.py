@@ -5,7 +5,7 @@ the host run at 12 GB/s. Host code, network and server are real. They share two 
 training threads have priority, so `auto` sends less often than the link would allow. The share that computes is that
 of the script's own kernels in steps 100 to 200, on the worst worker; it is lower until `auto`'s first check.
 Operators, which include views, and waits are the median of a step, less those of the script alone. Waiting is compared
-over the steps for which `auto` prints it.
+over the steps for which `auto` prints it; `auto` does not see the waiting in a script's own all-reduce of its loss.
 """
 
 from __future__ import annotations
