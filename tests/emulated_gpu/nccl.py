@@ -53,18 +53,15 @@ _barrier = dist.barrier
 class _Work(dist.Work):
     """A collective of NCCL."""
 
-    def __init__(self, work: Any, group: Any, tensors: list[Tensor]) -> None:
+    def __init__(self, work: Any) -> None:
         super().__init__()
         self._work = work
-        self._previous, earliest = _last.get(group or dist.group.WORLD, (None, 0.0))
-        self.end = max(earliest, streams.get_current(tensors[0].device).end, time.perf_counter())
-        self.end += streams.SPEEDS.launch + max(each.nbytes for each in tensors) / streams.SPEEDS.network
-        _last[group or dist.group.WORLD] = (ref(work) if work is not None else None, self.end)
-        streams.count("launches", "NCCL")
+        self.previous: Any = None
+        self.end = 0.0
         _launched.add(self)
 
     def is_completed(self) -> bool:
-        previous = self._previous and self._previous()
+        previous = self.previous and self.previous()
         is_due = time.perf_counter() >= self.end and (previous is None or previous.is_completed())
         if is_due and self._work.is_completed():
             with suppress(RuntimeError):  # gloo's connections break when a rank is lost; on GPUs, nothing happens
@@ -78,9 +75,26 @@ class _Work(dist.Work):
         stream = streams.get_current()
         stream.end = max(stream.end, self.end)
         try:
-            return self._work is None or self._work.wait()
+            return self._work.wait()
         except RuntimeError as error:
             raise AssertionError("NCCL's `wait` returns at once: the host would hang on the result") from error
+
+
+def _queue(work: Any, group: Any, tensors: list[Tensor]) -> _Work | None:
+    """Give gloo's call its turn in a communicator; without a `work`, the current stream waits for it."""
+    stream = streams.get_current(tensors[0].device)
+    previous, earliest = _last.get(group or dist.group.WORLD, (None, 0.0))
+    end = max(earliest, stream.end, time.perf_counter())
+    end += streams.SPEEDS.launch + max(each.nbytes for each in tensors) / streams.SPEEDS.network
+    _last[group or dist.group.WORLD] = (None if work is None else ref(work), end)
+    streams.count("launches", "NCCL")
+    if work is None:
+        stream.end = end
+        return None
+    queued = _Work(work)
+    queued.previous = previous
+    queued.end = end
+    return queued
 
 
 class _Backend:
@@ -94,10 +108,10 @@ class _Backend:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._gloo, name)
 
-    def alltoall_base(self, *args: Any) -> _Work:
+    def alltoall_base(self, *args: Any) -> _Work | None:
         _require_usable(list_tensors(args), self)
         with torch._C._DisableTorchDispatch():
-            return _Work(self._gloo.alltoall_base(*args), self, list_tensors(args))
+            return _queue(self._gloo.alltoall_base(*args), self, list_tensors(args))
 
     def abort(self) -> None:
         _devices.pop(self, None)
@@ -186,13 +200,7 @@ def _wrap(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
                 work = _average(tensors[0], group, kwargs.get("async_op", False))
             else:
                 work = call(*args, **kwargs)
-        if not uses_nccl:
-            return work
-        queued = _Work(work, group, tensors)
-        if work is None:
-            queued.wait()
-            return None
-        return queued
+        return _queue(work, group, tensors) if uses_nccl else work
 
     return communicate
 

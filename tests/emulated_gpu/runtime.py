@@ -13,6 +13,8 @@ import torch
 from quorate.core.prng import Rand
 from tests.emulated_gpu import memory, nccl, streams
 from tests.emulated_gpu.memory import THREAD, CudaGenerator, get_gpu
+from tests.emulated_gpu.streams import Event as _Event
+from tests.emulated_gpu.streams import Stream as _Stream
 
 CALLS: list[str] = []
 """The functions of `torch.cuda` that were called: a run on the CPU calls none."""
@@ -115,8 +117,8 @@ def install(patch: pytest.MonkeyPatch) -> None:
         if hasattr(torch.cuda.random, name):
             patch.setattr(torch.cuda.random, name, function)
     patch.setattr(torch.cuda, "manual_seed_all", _seed_all)  # `torch.manual_seed` calls it on any machine
-    patch.setattr(torch.cuda, "Event", streams.Event)
-    patch.setattr(torch.cuda, "Stream", streams.Stream)
+    patch.setattr(torch.cuda, "Event", _Event)
+    patch.setattr(torch.cuda, "Stream", _Stream)
     patch.setattr(torch.cuda, "default_generators", tuple(gpu.generator for gpu in memory.GPUS))
     patch.setattr(torch.backends.cudnn, "is_acceptable", lambda tensor: False)
     accelerator = {

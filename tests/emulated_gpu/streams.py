@@ -115,7 +115,7 @@ class Stream:
         wait_until(self.end, name)
 
     def wait_event(self, event: Event) -> None:
-        self.end = max(self.end, event.time)
+        self.end = max(self.end, event._time)
 
     def wait_stream(self, stream: Stream) -> None:
         self.end = max(self.end, stream.end)
@@ -133,20 +133,20 @@ class Event:
     """A point in a stream."""
 
     def __init__(self, *_: Any, **__: Any) -> None:
-        self.time = 0.0
+        self._time = 0.0
 
     def record(self, stream: Stream | None = None) -> None:
-        self.time = max(time.perf_counter(), (stream or get_current()).end)
+        self._time = max(time.perf_counter(), (stream or get_current()).end)
 
     def query(self) -> bool:
-        is_reached = time.perf_counter() >= self.time
+        is_reached = time.perf_counter() >= self._time
         if is_reached:
-            _note_reached(self.time)
+            _note_reached(self._time)
         return is_reached
 
     def synchronize(self) -> None:
         if not self.query():
-            wait_until(self.time, "Event.synchronize")
+            wait_until(self._time, "Event.synchronize")
 
     def wait(self, stream: Stream | None = None) -> None:
         (stream or get_current()).wait_event(self)
@@ -154,7 +154,7 @@ class Event:
     def elapsed_time(self, end: Event) -> float:
         if not end.query():
             raise RuntimeError("Both events must be completed before calculating elapsed time.")
-        return 1000 * (end.time - self.time)
+        return 1000 * (end._time - self._time)
 
 
 def get_default(device: Any = None) -> Stream:
