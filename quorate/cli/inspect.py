@@ -28,7 +28,7 @@ def _check_gpus(as_json: bool) -> None:
 
 
 @Command(name="gpu-checker", quiet=True)
-def gpu_checker(rank: int, size: int, private: Path) -> None:
+def _gpu_checker(rank: int, size: int, private: Path) -> None:
     """Run one rank of `quorate check --gpus`."""
     from quorate.engines.processes.launcher import die_with_parent
     from quorate.runs._gpu_check.check import run_rank

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import torch
 
-from quorate.core.device_time import Mark, is_reached, mark, seconds_between
+from quorate.core.device_time import Mark, _is_reached, mark, seconds_between
 
 
 class Stopwatch:
@@ -32,7 +32,7 @@ class Stopwatch:
         finally:
             self._open = None
         self._pending.append((start, mark(device)))
-        while self._pending and is_reached(self._pending[0][1]):
+        while self._pending and _is_reached(self._pending[0][1]):
             self._seconds += seconds_between(*self._pending.popleft())
 
     def read(self) -> float:

@@ -19,7 +19,7 @@ def mark(device: torch.device) -> Mark:
     return event
 
 
-def is_reached(timestamp: Mark) -> bool:
+def _is_reached(timestamp: Mark) -> bool:
     """Return whether a device has finished the work before a timestamp, without waiting for it."""
     return isinstance(timestamp, float | int) or bool(timestamp.query())
 

@@ -18,7 +18,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from quorate.core.device_time import Mark, is_reached, mark, seconds_between
+from quorate.core.device_time import Mark, _is_reached, mark, seconds_between
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Weights
@@ -106,7 +106,7 @@ class LoadBalancer:
             self._collect_times(waits=self._timed <= _STEPS)
 
     def _collect_times(self, waits: bool) -> None:
-        while self._queued and (waits or is_reached(self._queued[0][1])):
+        while self._queued and (waits or _is_reached(self._queued[0][1])):
             self._latest = seconds_between(*self._queued.popleft())
             self._seconds.append(self._latest)
 

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from torch import Tensor
 
-    from quorate.exchange.encoding.kernels import FusedChanges
+    from quorate.exchange.encoding.kernels import _FusedChanges
 
 
 class FeedbackCodec(Codec, Protocol):
@@ -93,7 +93,7 @@ def has_cpu_kernels(codec: Codec) -> bool:
     return "_has_cpu_kernels" in vars(type(codec)) and bool(codec._has_cpu_kernels)  # type: ignore[attr-defined]
 
 
-def find_change_kernels(codec: Codec, like: Tensor) -> FusedChanges | None:
+def find_change_kernels(codec: Codec, like: Tensor) -> _FusedChanges | None:
     """Return the GPU kernels that stream changes like `like` (n,), if they can run; a subclass must declare them again.
 
     A stream keeps no residual, so error feedback changes nothing.

@@ -14,7 +14,7 @@ from typing import ClassVar
 from torch import Tensor
 
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
-from quorate.exchange.encoding.kernels import Fused, FusedChanges
+from quorate.exchange.encoding.kernels import Fused, _FusedChanges
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Int2(UniformQuantizer):
 
         return Packed(bits=2, reach=0.5)
 
-    def _load_change_kernels(self) -> FusedChanges:
+    def _load_change_kernels(self) -> _FusedChanges:
         from quorate.exchange.encoding.kernels._changes import Changes
 
         return Changes(self.bits, self.block, reach=0.5)

@@ -19,7 +19,7 @@ from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import Segments
-from quorate.exchange.encoding.kernels import Fused, FusedChanges
+from quorate.exchange.encoding.kernels import Fused, _FusedChanges
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Int4(UniformQuantizer):
 
         return Packed(bits=4, reach=1.0)
 
-    def _load_change_kernels(self) -> FusedChanges:
+    def _load_change_kernels(self) -> _FusedChanges:
         from quorate.exchange.encoding.kernels._changes import Changes
 
         return Changes(self.bits, self.block)

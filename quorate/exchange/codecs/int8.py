@@ -18,7 +18,7 @@ from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import Segments
-from quorate.exchange.encoding.kernels import Fused, FusedChanges
+from quorate.exchange.encoding.kernels import Fused, _FusedChanges
 
 
 @dataclass(frozen=True)
@@ -68,7 +68,7 @@ class Int8(UniformQuantizer):
 
         return int8
 
-    def _load_change_kernels(self) -> FusedChanges:
+    def _load_change_kernels(self) -> _FusedChanges:
         from quorate.exchange.encoding.kernels._changes import Changes
 
         return Changes(self.bits, self.block)

@@ -29,7 +29,7 @@ from quorate.exchange._value_checks import checks_values
 from quorate.exchange.codecs import Plain, Side, State
 from quorate.exchange.codecs._quantizer import anatomy
 from quorate.exchange.encoding import bit_packing
-from quorate.exchange.encoding.kernels import FusedChanges
+from quorate.exchange.encoding.kernels import _FusedChanges
 
 _GROUP, _BITS = 3, 3  # the entries of a group, and the bits of its code
 _GROUPS = 128  # in a block
@@ -47,7 +47,7 @@ class SparseSign(Plain):
     def _independent_block(self) -> int:
         return _GROUP * _GROUPS
 
-    def _load_change_kernels(self) -> FusedChanges:
+    def _load_change_kernels(self) -> _FusedChanges:
         from quorate.exchange.encoding.kernels._changes import Changes
 
         return Changes(_BITS, self._independent_block)

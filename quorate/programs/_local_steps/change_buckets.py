@@ -35,7 +35,7 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback, find_quantizer
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import split_at_blocks
-from quorate.exchange.encoding.kernels import FusedChanges
+from quorate.exchange.encoding.kernels import _FusedChanges
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.worker import divide
 
@@ -67,7 +67,7 @@ class ChangeBucket:
         self.block = get_independent_block(self.codec)
         """The length of the blocks that the codec encodes independently; None if a message can't be cut."""
 
-    def find_kernels(self) -> FusedChanges | None:
+    def find_kernels(self) -> _FusedChanges | None:
         """Return the GPU kernels that can take the place of `encode` and `merge`."""
         if not self._like.is_cuda or _is_observed(self._exchange):
             return None

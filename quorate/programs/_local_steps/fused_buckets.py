@@ -13,7 +13,7 @@ from quorate.core._flat_views import read_slice, write_slice
 from quorate.core._host_copies import copy_to_device
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message
-from quorate.exchange.encoding.kernels import FusedChanges
+from quorate.exchange.encoding.kernels import _FusedChanges
 from quorate.programs._local_steps.change_buckets import ChangeBucket
 
 LONGEST_CHUNK = 1 << 24
@@ -56,7 +56,7 @@ class FusedBuckets:
         scratch: Memory in float32 on the GPU, at least as long as each bucket.
     """
 
-    def __init__(self, buckets: Sequence[ChangeBucket], kernels: FusedChanges, scratch: Tensor) -> None:
+    def __init__(self, buckets: Sequence[ChangeBucket], kernels: _FusedChanges, scratch: Tensor) -> None:
         self.buckets = buckets
         self._kernels = kernels
         self._device = scratch.device

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import Tensor
 
 from quorate.core._host_copies import copy_to_host
-from quorate.core.device_time import Mark, is_reached, mark
+from quorate.core.device_time import Mark, _is_reached, mark
 from quorate.programs._rounds.messages import PARAMETERS, compute_checksum, compute_crc, sample_parameters
 
 
@@ -23,7 +23,7 @@ class CopyCheck:
         was_right = True
         if self._pending is not None:
             sample, copied, expected = self._pending
-            if not is_reached(copied):
+            if not _is_reached(copied):
                 return True
             was_right = compute_crc({PARAMETERS: sample}) == expected
         sample = copy_to_host(sample_parameters(parameters).contiguous())

@@ -29,8 +29,11 @@ _CPU = torch.device("cpu")
 
 
 def _make_model() -> nn.Module:
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(32, 128), nn.Tanh(), nn.Linear(128, 4))
+    model = nn.Sequential(nn.Linear(32, 128), nn.Tanh(), nn.Linear(128, 4))
+    generator = torch.Generator().manual_seed(0)
+    for parameter in model.parameters():
+        nn.init.uniform_(parameter, -0.1, 0.1, generator)
+    return model
 
 
 def _flatten(model: nn.Module) -> Tensor:

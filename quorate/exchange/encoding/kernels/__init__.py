@@ -42,7 +42,7 @@ class Fused(Protocol):
         """Add `share` times the decoded values to `total`; if `share` is None, overwrite `total` with them."""
 
 
-class FusedChanges(Protocol):
+class _FusedChanges(Protocol):
     """The fused GPU kernels of a streamed codec, for several buckets at once.
 
     Args of both:

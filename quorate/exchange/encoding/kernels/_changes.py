@@ -26,7 +26,7 @@ _TINY = tl.constexpr(torch.finfo(torch.float32).tiny)
 
 @dataclass(frozen=True)
 class Changes:
-    """The kernels of a codec; see `FusedChanges`.
+    """The kernels of a codec; see `_FusedChanges`.
 
     Args:
         bits: The length of a code: 2, 4 or 8 for a uniform quantiser, and 3 for `sparse_sign`.

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import torch
 
-from quorate.core.device_time import Mark, is_reached, mark, seconds_between
+from quorate.core.device_time import Mark, _is_reached, mark, seconds_between
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
 from quorate.programs._rounds.averager import ServerAverager
 from quorate.programs._rounds.messages import PARAMETERS
@@ -43,9 +43,9 @@ class WorkerGpu:
 
     def is_computed(self) -> bool:
         """Return whether the GPU is near the end of the last step, if that takes as long as the one before."""
-        if not self._ends or is_reached(self._ends[-1]):
+        if not self._ends or _is_reached(self._ends[-1]):
             return True
-        if self._due is None and len(self._ends) == self._ends.maxlen and is_reached(self._ends[1]):
+        if self._due is None and len(self._ends) == self._ends.maxlen and _is_reached(self._ends[1]):
             self._due = time.perf_counter() + (1 - _LEAD) * seconds_between(self._ends[0], self._ends[1])
         return self._due is not None and time.perf_counter() >= self._due
 

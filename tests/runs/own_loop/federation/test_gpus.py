@@ -14,8 +14,7 @@ from quorate.runs.own_loop._federation import gpu as gpu_module
 from tests import emulated_gpu
 from tests.emulated_gpu import streams
 from tests.runs.own_loop.federation.machines import create, make_batch, require_same, take_step
-from tests.runs.own_loop.federation.test_rounds import count_models
-from tests.runs.own_loop.federation.virtual import World
+from tests.runs.own_loop.federation.virtual import World, count_models
 
 pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
 STREAM = {"program": "streaming_sgd", "fragments": 2, "overlap": 1, "workers": 2}

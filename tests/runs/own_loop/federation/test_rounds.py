@@ -20,7 +20,7 @@ from quorate.programs._rounds.outer_model import OuterModel
 from tests.runs.own_loop.federation import machines
 from tests.runs.own_loop.federation.machines import require_same
 from tests.runs.own_loop.federation.scripts import count_up, train
-from tests.runs.own_loop.federation.virtual import World
+from tests.runs.own_loop.federation.virtual import World, count_models
 
 PROGRAMS = {
     "streaming_sgd": {"program": "streaming_sgd", "fragments": 2, "codec": "identity"},
@@ -50,11 +50,6 @@ def applied(monkeypatch):
 def sums(monkeypatch):
     """Make rounds add the changes up, so that each entry of a column of `count_up` counts its worker's steps."""
     monkeypatch.setattr(rule, "compute_weights", lambda efforts, _: dict.fromkeys(efforts, 1.0))
-
-
-def count_models(machine):
-    """Return how often a worker has downloaded the whole model."""
-    return sum("parameters" in each.tensors for each in machine.received)
 
 
 @pytest.mark.parametrize("weighting", ["samples", "equal"])

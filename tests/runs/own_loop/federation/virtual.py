@@ -152,6 +152,11 @@ class Machine:
         self.world.after(2 * self.latency + 1, self.disconnect)
 
 
+def count_models(machine):
+    """Return how often a worker has downloaded the whole model."""
+    return sum("parameters" in each.tensors for each in machine.received)
+
+
 class World:
     """The clock, the server and its observer.
 
