@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -24,6 +23,7 @@ import psutil
 import torch
 
 import quorate
+from benchmarks.federations.federation import free_port
 from benchmarks.support import gpt2_shapes
 from benchmarks.support.figures import figure, run
 from benchmarks.support.paths import ROOT, python_command
@@ -73,14 +73,9 @@ def work(job: dict[str, Any]) -> None:
     print(json.dumps({"seconds": seconds, "memory": read_memory("VmHWM") - alone, "server_seconds": server_seconds}))
 
 
-def _find_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
-
-
 def measure(script: str, job: dict[str, Any], folder: Path) -> dict[str, float]:
     """Run a federation; return the median of the workers' results, with the server's memory and written bytes."""
-    provisioning.init(folder / "net", hosts=["127.0.0.1"], port=_find_port(), control_port=_find_port())
+    provisioning.init(folder / "net", hosts=["127.0.0.1"], port=free_port(), control_port=free_port())
     invitations = [folder / f"w{number}.json" for number in range(job["workers"])]
     for path in invitations:
         provisioning.invite(folder / "net", path.stem, path)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from quorate.core.node import Node
-from quorate.programs._auto.timings import gather_scalar
+from quorate.programs._auto.timings import _gather_rows, gather_scalar
 from quorate.programs._auto.ways import StreamSeconds, Way
 from quorate.programs._local_steps.gpu_costs import GpuSeconds, estimate_gpu_seconds
 
@@ -58,5 +58,5 @@ async def find_gpu_rounds(node: Node, training: Any, offload: bool) -> GpuRounds
     if not getattr(node, "between_gpus", False):
         return None
     own = estimate_gpu_seconds(training.initial().device, offload)
-    highest = [max(await gather_scalar(node, training, each)) for each in own]
+    highest = map(max, zip(*await _gather_rows(node, training, own), strict=True))
     return GpuRounds(node, training, GpuSeconds(*highest))
