@@ -9,9 +9,10 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.engines.own_loop._model_views import ParametersView
+from quorate.engines.own_loop._shortened_writes import ShortenedWrites
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
@@ -91,6 +92,16 @@ def test_a_route_waits_for_the_copy_before_it_sends(parts, scatters):
     sent = Sent(fragment, fragment.encode(view, average, [at(0, 0)]), [at(0, 0)], 1.0)
     route.start(0, sent, [1.0], {}, None).merge(view, average)
     torch.testing.assert_close(average.cpu(), torch.full((len(view),), 0.5 if scatters else 1.0))
+
+
+def test_a_script_that_changes_only_signs_is_warned(parts):
+    model, _, _ = parts
+    model[0].weight.data.fill_(-1)
+    writes = ShortenedWrites(lambda: dict(model.named_parameters()), lambda: 2.0)
+    writes.remember()
+    model[0].weight.data.abs_()
+    with pytest.warns(QuorateWarning, match="`0.weight` was changed"):
+        writes.compare(1)
 
 
 def test_rounds_are_forecast_to_cost_more_without_kernels_or_with_offload(parts, monkeypatch):

@@ -44,12 +44,14 @@ class ShortenedWrites:
         self._sums: Tensor | None = None
         self._writes: list[int] = []
         self._unread: list[_Comparison] = []
+        self._remembered = 0
         self._has_warned = False
 
     @torch.no_grad()
     def _compute_sums(self) -> Tensor:
         tensors = [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
-        if tensors[0].is_cuda:  # with a few launches
+        # Magnitudes take a few launches, but hide a change of signs, so now and then a GPU sums the values, too.
+        if tensors[0].is_cuda and self._remembered % _STEPS_BETWEEN_READS != 1:
             sums = sum_magnitudes_of_each(tensors)
         else:  # where a sum is several times faster
             sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
@@ -61,6 +63,7 @@ class ShortenedWrites:
         """Note the weights at the end of a step."""
         self.forget()
         if self._get_stretch() != 1 and not self._has_warned:
+            self._remembered += 1
             self._sums = self._compute_sums()
             self._writes = [count_writes(each) for each in self._get_trained().values()]
 
