@@ -235,14 +235,29 @@ ORDER = (
 """The top of the package: each entry may import only those before it."""
 
 
+DISCLOSURE = {
+    **dict.fromkeys(("people", "tables"), "tasks"),
+    **dict.fromkeys(("screening", "answers"), "statistics"),
+    **dict.fromkeys(("requests", "overlaps", "training"), "sites"),
+}
+"""The layer of each part of `_disclosure`, which is one folder so that it can be audited."""
+
+
+def find_layer(parts) -> str:
+    """Return the layer of a module, given its path below `quorate`."""
+    if parts[0] == "_disclosure" and parts[1:] and parts[1] != "__init__":
+        return DISCLOSURE[parts[1]]
+    return parts[0]
+
+
 def imports_between_folders() -> set[tuple[str, str, str]]:
-    """Return (file, its top folder, the imported top folder) for the imports of the package."""
+    """Return (file, its layer, the imported layer) for the imports of the package."""
     return {
-        (file, own, module.split(".")[1])
+        (file, own, other)
         for file, tree in TREES.items()
-        if (own := Path(file).parts[0].removesuffix(".py")) in ORDER
+        if (own := find_layer(Path(file).with_suffix("").parts)) in ORDER
         for module in imported(tree)
-        if module.startswith("quorate.") and module.split(".")[1] in ORDER
+        if module.startswith("quorate.") and (other := find_layer(module.split(".")[1:])) in ORDER
     }
 
 
@@ -311,8 +326,8 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
-    assert len(entries) <= 23
-    assert {name for name in entries if "." not in name} <= set(ORDER)
+    assert len(entries) <= 24
+    assert {name for name in entries if "." not in name} <= {*ORDER, "_disclosure"}
 
 
 FEATURES = (

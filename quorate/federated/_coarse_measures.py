@@ -7,8 +7,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from quorate._disclosure.people.counting import count_people
+from quorate._disclosure.people.grouping import coarsen_accuracy, coarsen_by_class
 from quorate.federated.evaluation import ClientTestData
-from quorate.statistics._coarsening import coarsen_accuracy, coarsen_by_class, count_distinct
 from quorate.tasks import Data
 
 
@@ -51,7 +52,7 @@ class MeasuredRows(NamedTuple):
         if not self.group_sizes:
             return is_hit, scores
         people = self.people.numpy()
-        if count_distinct(people) < max(self.group_sizes):
+        if count_people(people) < max(self.group_sizes):
             return is_hit[:0], scores[:0]
         hits = is_hit.double().cpu().numpy()
         coarse = scores.cpu().numpy()

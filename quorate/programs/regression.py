@@ -17,6 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
+from quorate._disclosure.screening.scope import Scope
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
@@ -31,7 +32,6 @@ from quorate.statistics._details import OLD_SITES, Details
 from quorate.statistics._log_rank import describe_test
 from quorate.statistics._screening.notes import NOT_SCREENED, list_notes
 from quorate.statistics._screening.procedure import Screening, screen
-from quorate.statistics._screening.scope import Scope
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
 from quorate.statistics._selection import count_exclusions
 from quorate.statistics.cohort import Description

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
+from quorate._disclosure.answers.support import Support, Supported
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
-from quorate.statistics._support import Support, Supported
 
 T = TypeVar("T")
 

@@ -8,7 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate.statistics._coarsening import coarsen_values, count_distinct, count_sharing, find_quantiles
+from quorate._disclosure.people.counting import count_people, count_sharing
+from quorate._disclosure.people.grouping import coarsen_values, find_quantiles
 from quorate.tasks.records import Floats, Integers
 
 
@@ -54,15 +55,15 @@ def _group_exits(part: Integers, time: Floats, people: Integers, size: int) -> E
     people = people[is_timed]
     groups = list[tuple[int, float, int]]()
     support = list[int]()
-    if count_distinct(people) >= size:
+    if count_people(people) >= size:
         coarse = coarsen_values(time[is_timed], people, size)
         support = count_sharing(people, coarse)
         for each in np.unique(part):
             is_member = part == each
-            if count_distinct(people[is_member]) <= size / 2:
+            if count_people(people[is_member]) <= size / 2:
                 continue
             with_status = people[part % 2 == each % 2]
-            weight = round(size * len(with_status) / count_distinct(with_status))
+            weight = round(size * len(with_status) / count_people(with_status))
             lengths = np.ones(max(round(int(is_member.sum()) / weight), 1), dtype=np.int64)
             groups += [(each, at, weight) for at in find_quantiles(coarse, people, is_member, lengths, size)]
     parts, times, rows = np.array(groups, dtype=np.float64).reshape(-1, 3).T

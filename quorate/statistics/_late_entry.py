@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, survival
 from quorate.statistics._base import SingleQuery
-from quorate.statistics._support import Support
 from quorate.statistics.cohort_counts import join_records
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
+from quorate._disclosure.answers.support import Support
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._risk_sets import RiskSets
-from quorate.statistics._support import Support
 from quorate.statistics.cohort_counts import join_records
 from quorate.statistics.results import HypothesisTest
 from quorate.tasks.records import Schema

@@ -11,12 +11,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, get_people, list_group_sizes
+from quorate._disclosure.people.counting import count_people, count_sharing
+from quorate._disclosure.people.grouping import coarsen_by_class
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._base import SingleQuery
-from quorate.statistics._coarsening import coarsen_by_class, count_distinct, count_sharing, list_group_sizes
-from quorate.statistics._support import Support, get_people
 from quorate.statistics.cohort_counts import Layout, join_records
 from quorate.tasks.columns import ByName
 from quorate.tasks.records import Floats, Integers
@@ -78,7 +79,7 @@ class CountsBelow(SingleQuery):
         for index in self.variables:
             values = self.layout.list_values(records)[index]
             is_counted = np.isfinite(values)
-            count = count_distinct(get_people(records)[is_counted])
+            count = count_people(get_people(records)[is_counted])
             is_counted &= count >= max(sizes, default=0)
             people = get_people(records)[is_counted]
             values = values[is_counted]

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, list_group_sizes
+from quorate._disclosure.people.counting import count_people
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._base import SingleQuery
-from quorate.statistics._coarsening import count_distinct, list_group_sizes
-from quorate.statistics._support import Support
 from quorate.statistics.cohort_counts import LEFT_OUT
 from quorate.statistics.results import Cohort, Exclusion
 from quorate.statistics.suppression import CellRule
@@ -52,8 +52,8 @@ class Removed(SingleQuery):
         sizes = list_group_sizes(site.disclosure)
         for index in range(len(counts)):
             people = facts.person[facts.removed_by == index]
-            if count_distinct(people) >= min(sizes, default=0):
-                counts[index] = len(people), count_distinct(people)
+            if count_people(people) >= min(sizes, default=0):
+                counts[index] = len(people), count_people(people)
         for size in sizes:
             counts[:, 0] -= counts[:, 0] % size
         return counts

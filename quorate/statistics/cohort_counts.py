@@ -8,10 +8,10 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, get_people
+from quorate._disclosure.people.leverage import find_isolating_columns
+from quorate._disclosure.screening.recoding import RecodedSite
 from quorate.statistics import Arrays, Contribution, Shapes, Site
-from quorate.statistics._leverage import find_isolating_columns
-from quorate.statistics._screening.recoding import RecodedSite
-from quorate.statistics._support import Support, get_people
 from quorate.statistics.suppression import CellRule, Mask, round_coarsely
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
 

@@ -19,13 +19,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, find_group_size, get_people, list_group_sizes
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
 from quorate.statistics._base import Renamed
 from quorate.statistics._coarse_exits import Exits, coarsen_exits
-from quorate.statistics._coarsening import find_group_size, list_group_sizes
-from quorate.statistics._support import Support, get_people
 from quorate.statistics.cohort_counts import join_records, weigh_people
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask

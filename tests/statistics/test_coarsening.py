@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from scipy import special, stats
 
+from quorate._disclosure.answers.support import identify_records
+from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate.core.prng import Rand
 from quorate.core.settings import StudySettings
 from quorate.statistics import Disclosure, Site, evaluation, run_locally, survival
-from quorate.statistics._coarsening import coarsen_by_class, coarsen_values
-from quorate.statistics._support import identify_records
 from quorate.tasks.records import Records, Schema, Variable
 
 RULES = Disclosure(has_rules=True, min_sites=3)

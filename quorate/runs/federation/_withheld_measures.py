@@ -11,13 +11,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate._disclosure.people.grouping import coarsen_accuracy
 from quorate.core.files import write_json
 from quorate.federated.client import Client
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.statistics.records import build_site
 from quorate.federated.validation.comparison import FILE, ClientMeasurements, Values, summary
 from quorate.statistics import Disclosure, run_locally
-from quorate.statistics._coarsening import coarsen_accuracy
 from quorate.statistics._withheld import withholds_classes
 from quorate.statistics.results import Performance, Validation, read_study
 

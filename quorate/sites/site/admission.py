@@ -13,6 +13,9 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+from quorate._disclosure.overlaps.guard import Held, OverlapGuard
+from quorate._disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
+from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.core.errors import DataError, Forbidden, QuorateError
 from quorate.core.files import parse_toml
 from quorate.federated.client import Client, make_client
@@ -22,10 +25,7 @@ from quorate.runs.federation.handshake import load_federated_training
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.sites.site import violations
-from quorate.sites.site._column_uses import find_use_violations, limit_selection, list_used_columns
-from quorate.sites.site._overlaps.guard import Held, OverlapGuard
 from quorate.sites.site._planned_messages import describe_request
-from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site.account import compute_spent
 from quorate.sites.site.limits import Forecast
 from quorate.sites.site.place import Place

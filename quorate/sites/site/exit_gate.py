@@ -15,6 +15,14 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from quorate._disclosure.overlaps.guard import OverlapChecks
+from quorate._disclosure.people.grouping import order_group_sizes
+from quorate._disclosure.requests.column_uses import describe_columns
+from quorate._disclosure.requests.content_rules import find_support, judge_support
+from quorate._disclosure.requests.refusals import conceal, refuse_selection
+from quorate._disclosure.requests.study_rows import make_site_completion
+from quorate._disclosure.training import update_rules
+from quorate._disclosure.training.model_inputs import protect_inputs
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
@@ -33,21 +41,14 @@ from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site import _update_rules, costs, study_rules, violations
-from quorate.sites.site._column_uses import describe_columns
-from quorate.sites.site._content_rules import find_support, judge_support
-from quorate.sites.site._model_inputs import protect_inputs
-from quorate.sites.site._overlaps.guard import OverlapChecks
+from quorate.sites.site import costs, study_rules, violations
 from quorate.sites.site._pinned_keys import compute_among_members
-from quorate.sites.site._refusals import conceal, refuse_selection
-from quorate.sites.site._study_rows import make_site_completion
 from quorate.sites.site.account import Account, Entries, Entry, today
 from quorate.sites.site.limits import describe_excess
 from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.statistics import Contribution, Disclosure, Statistic
-from quorate.statistics._coarsening import order_group_sizes
 from quorate.tasks import Data
 from quorate.tasks.data_gate import DataGate
 
@@ -171,7 +172,7 @@ class SiteGate(ExitGate):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
         self.task_settings = recipe.tables["task"]
-        _update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
+        update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
         clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)
         self._overlaps.admit_task(clients, number, shard)
@@ -329,7 +330,7 @@ class SiteGate(ExitGate):
             # This ends no training: a later request may allow more steps.
             self._require_people(people, f"the update of round {task.request.round + 1} would rest on", Refused)
             self._overlaps.admit_update(self._clients, task)
-            _update_rules.require_all_rows(self._clients, task, self._recipe, self._rules)
+            update_rules.require_all_rows(self._clients, task, self._recipe, self._rules)
         memory, reply = compute(task)
         is_opened = self._clients.openings is not None  # to the auditor that `admit` has checked
         allowed = {PROTECTED, OPENING} if is_opened else {PROTECTED}
@@ -337,9 +338,9 @@ class SiteGate(ExitGate):
         if self._rules.secure_aggregation and not is_masked:
             raise RuleBroken(violations.UNPROTECTED)
         if self._counts_are_paid is None:
-            _update_rules.require_contribution(reply.numbers, self._rules)
+            update_rules.require_contribution(reply.numbers, self._rules)
             if self._rules.limits_epsilon:
-                _update_rules.require_only_update(self._clients, task, reply.numbers, self._rules)
+                update_rules.require_only_update(self._clients, task, reply.numbers, self._rules)
             protection = self._charge_account(is_update=True)
         elif self._counts_are_paid:  # the same counts with the same noise
             protection = (OWN_NOISE,) if self._recipe.privacy.example_noise_multiplier else ()

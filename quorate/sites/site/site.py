@@ -9,7 +9,7 @@ Files:
         `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
         `protection`; of statistics, also their `content` in words.
     account.json: the privacy account; see `quorate.sites.site.account`.
-    people/: whom the site has answered about; see `quorate.sites.site._overlaps.memory`.
+    people/: whom the site has answered about; see `quorate._disclosure.overlaps.memory`.
     restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
 """

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from quorate._disclosure.overlaps.guard import OverlapGuard
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
@@ -25,7 +26,6 @@ from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
-from quorate.sites.site._overlaps.guard import OverlapGuard
 from quorate.sites.site._request import describe_features
 from quorate.sites.site.account import Account
 from quorate.sites.site.admission import LONGEST_REASON, Attempt, check_data, record_data

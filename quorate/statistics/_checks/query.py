@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate._disclosure.answers.profiles import Profile, Profiler
+from quorate._disclosure.answers.support import Support, get_people
 from quorate.statistics import Arrays, Contribution, Shapes, Site
 from quorate.statistics._base import SingleQuery
-from quorate.statistics._checks.profiles import Profile, Profiler
 from quorate.statistics._selection import name_for_criteria
-from quorate.statistics._support import Support, get_people
 from quorate.statistics.cohort_counts import join_records
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName

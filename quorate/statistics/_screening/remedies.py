@@ -8,9 +8,9 @@ from dataclasses import replace
 
 import numpy as np
 
+from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import DataError
-from quorate.statistics._screening.recoding import Recoding
-from quorate.statistics._screening.scope import CELLS, Scope
 from quorate.statistics.suppression import Mask
 
 

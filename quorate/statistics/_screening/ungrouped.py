@@ -9,12 +9,12 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support
+from quorate._disclosure.people.counting import count_people_in
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, cohort
 from quorate.statistics._base import SingleQuery
-from quorate.statistics._screening.cells import count_people
 from quorate.statistics._screening.procedure import Screening
-from quorate.statistics._support import Support
 from quorate.statistics.cohort_counts import join_records
 from quorate.statistics.suppression import CellRule
 from quorate.tasks.records import Schema
@@ -37,7 +37,7 @@ class Ungrouped(SingleQuery):
         records = join_records(site, self.schema)
         is_missing = np.isnan(records.values[:, list(self.groups)])
         is_event = (records.target == self.schema.event)[:, None]
-        people = count_people(records.person, np.hstack([is_missing & is_event, is_missing & ~is_event]))
+        people = count_people_in(records.person, np.hstack([is_missing & is_event, is_missing & ~is_event]))
         return Contribution({"people": people.astype(np.float64)}, {}, records.count_people())
 
     def find_support(self, site: Site, arguments: Arrays) -> Support:

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate._disclosure.answers.support import find_group_size
 from quorate.statistics import Answers, Arrays, Disclosure, Shapes, Site
-from quorate.statistics._coarsening import find_group_size
 from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats

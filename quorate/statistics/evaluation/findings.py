@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from quorate._disclosure.answers.support import find_group_size
 from quorate.statistics import Answers, Disclosure
-from quorate.statistics._coarsening import find_group_size
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.disclosure import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
 from quorate.statistics.results import CalibrationBin, Estimate, Performance

@@ -12,10 +12,11 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers.predictions import coarsen_rows
+from quorate._disclosure.answers.support import find_group_size, list_group_sizes
+from quorate._disclosure.people.grouping import coarsen_values
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
-from quorate.statistics._coarsening import coarsen_values, find_group_size, list_group_sizes
 from quorate.statistics.evaluation import disclosure
-from quorate.statistics.evaluation._coarse_rows import coarsen_rows
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
 from quorate.statistics.evaluation.histogram import rank_rows

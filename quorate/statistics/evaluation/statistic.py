@@ -7,10 +7,10 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers.predictions import coarsen_rows, count_support
+from quorate._disclosure.answers.support import Support
 from quorate.statistics import Arrays, Contribution, Query, Shapes, Site
-from quorate.statistics._support import Support
 from quorate.statistics.evaluation import disclosure
-from quorate.statistics.evaluation._coarse_rows import coarsen_rows, count_support
 from quorate.statistics.evaluation.predictions import Rows, Source
 from quorate.tasks.records import Floats
 

@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, get_people, list_group_sizes
+from quorate._disclosure.people.counting import count_people
+from quorate._disclosure.people.grouping import _cut_groups
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
-from quorate.statistics._coarsening import _cut_groups, count_distinct, list_group_sizes
 from quorate.statistics._risk_sets import RiskSets
-from quorate.statistics._support import Support, get_people
 from quorate.statistics.regression._proportional_hazards import CoxStatistic
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.inference import infer
@@ -69,7 +70,7 @@ class BaselineHazards(CoxStatistic):
         if sets is None:
             return support
         periods = np.split(get_people(records)[sets.events], self._count_events(site, records, sets))[:-1]
-        return support._replace(people=[*support.people, *map(count_distinct, periods)])
+        return support._replace(people=[*support.people, *map(count_people, periods)])
 
     def _count_events(self, site: Site, records: Records, sets: RiskSets) -> Integers:
         """Return the number (k,) of events until each time. A site with rules rounds it to whole groups."""
@@ -79,7 +80,7 @@ class BaselineHazards(CoxStatistic):
         if not sizes:
             return counts
         people = get_people(records)[sets.events[times <= _find_last(site, records, records.time)]]
-        if count_distinct(people) < sizes[0]:
+        if count_people(people) < sizes[0]:
             return np.zeros_like(counts)
         bounds = _cut_groups(people, sizes[0])[:: math.ceil(sizes[-1] / sizes[0])]
         return np.asarray(bounds[np.abs(counts[:, None] - bounds).argmin(axis=1)])

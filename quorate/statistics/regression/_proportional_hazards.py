@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
+from quorate._disclosure.answers.support import Support
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._risk_sets import RiskSets
-from quorate.statistics._support import Support
 from quorate.statistics.regression._joint_tests import compute_chi_square, group_by_term
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.fit import Fit

@@ -10,9 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy.special import gammaln, xlogy
 
+from quorate._disclosure.answers.support import Support, get_people, round_down
+from quorate._disclosure.people.leverage import ISOLATED
 from quorate.statistics import Arrays, Contribution, Shapes, Site
-from quorate.statistics._leverage import ISOLATED
-from quorate.statistics._support import Support, get_people, round_down
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.likelihoods import Derivatives, differentiate_cox, differentiate_glm
 from quorate.statistics.regression.models import Models

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 import polars as pl
 
+from quorate._disclosure.tables.stand_ins import MISSING, RARE, Coarsener, find_coarsener
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.omissions import list_omissions
 from quorate.tasks.columns.shared import LEAST, SharedColumn, quantiles, split_counts_by_column
-from quorate.tasks.data_gate._coarse import MISSING, RARE, Coarsener, find_coarsener
 
 NOTE = (
     "sites with rules count groups of at least `min_cell` people: centers, scales and class weights are approximate,"

@@ -14,9 +14,9 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor
 
+from quorate._disclosure.tables.stand_ins import find_coarsener
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data
-from quorate.tasks.data_gate._coarse import find_coarsener
 from quorate.tasks.data_gate.people import select_origins
 
 LEAST = 20

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
+from quorate._disclosure.tables import site_checks
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks._table_facts import TableFacts
@@ -19,7 +20,6 @@ from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
 from quorate.tasks.records import Records
-from quorate.tasks.tabular import _site_checks
 from quorate.tasks.tabular._events import merge_other_classes
 from quorate.tasks.tabular._facts import collect_facts
 from quorate.tasks.tabular._formula_inputs import choose_inputs, sort_codes
@@ -145,27 +145,27 @@ def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_
     Until the sites have agreed, it fits provisional ones on the whole table, so that its decision does not depend on
     whether a column varies in the selected rows.
     """
-    gate = _site_checks.get_site_gate()
+    gate = site_checks.get_site_gate()
     table = rows.unfiltered
     if gate is None or table is None:
         return given
     if given:
-        _site_checks.require_features(gate, table, given)
-        _site_checks.require_target(table, given[-1], roles.conditions)
+        site_checks.require_features(gate, table, given)
+        site_checks.require_target(table, given[-1], roles.conditions)
         return given
-    outcome = _site_checks.apply_own_conditions(table[roles.target], roles.conditions)
+    outcome = site_checks.apply_own_conditions(table[roles.target], roles.conditions)
     target = fit_target(ByName({**table, table.resolve_name(roles.target): outcome}), roles)
-    _site_checks.require_target(table, target, roles.conditions)
+    site_checks.require_target(table, target, roles.conditions)
     features = fit_features(table, roles, target, None, is_linear)
     for each in features[:-1]:
         if each.kind == "category" and table[each.name].kind == "number":  # the recipe lists its codes
-            _site_checks.require_few_levels(gate, table[each.name])
+            site_checks.require_few_levels(gate, table[each.name])
     return features
 
 
 def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) -> None:
     """At a site with rules, refuse a study for which too few people have complete training rows."""
-    gate = _site_checks.get_site_gate()
+    gate = site_checks.get_site_gate()
     if gate is None or not gate.rules.needs_complete_rows:
         return
     columns = train.selection.columns
@@ -174,7 +174,7 @@ def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) 
         needed = [columns[name] for name in (roles.target, *roles.predictors)]
     if roles.time:
         needed.append(columns[roles.time])
-    _site_checks.require_people(gate, needed, gate.rules.min_people, train.rows)
+    site_checks.require_people(gate, needed, gate.rules.min_people, train.rows)
 
 
 def _adapt_to_model(features: Sequence[Feature], roles: Roles, is_linear: bool) -> Sequence[Feature]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
+from quorate._disclosure.tables import site_checks
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
@@ -25,7 +26,6 @@ from quorate.tasks.data_gate import DataGate, get_gate
 from quorate.tasks.data_gate._uses import is_key, require_countable
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.records import Integers
-from quorate.tasks.tabular import _site_checks
 from quorate.tasks.tabular._formula_inputs import require_defined
 from quorate.tasks.tabular.conditions import Condition, apply_conditions
 
@@ -183,7 +183,7 @@ def select_rows(
     notes = list(rows.notes)
     for name in filter(None, (*roles.predictors, roles.time, roles.entry)):
         columns[columns.resolve_name(name)] = keys_as_numbers(columns[name])
-    gate = _site_checks.get_site_gate()
+    gate = site_checks.get_site_gate()
     unfiltered = None
     if gate is not None:
         columns = _judge_whole_table(gate, columns, roles, notes)
@@ -217,7 +217,7 @@ def select_rows(
     elif training is None:
         _require_enough_people(gate, selection, roles)
     elif roles.conditions:
-        _site_checks.require_people(gate, [columns[roles.target]], gate.rules.group_size)
+        site_checks.require_people(gate, [columns[roles.target]], gate.rules.group_size)
     return selection
 
 
@@ -226,18 +226,18 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     counted = [each.column for each in roles.conditions]
     optional = [name for name in (roles.owner, *roles.categories) if columns.has(name)]
     named = filter(None, (roles.target, roles.time, roles.entry, *roles.predictors, *counted, *optional))
-    columns = _site_checks.withhold_keys(gate, columns, named, notes)
+    columns = site_checks.withhold_keys(gate, columns, named, notes)
     for name in optional:
-        _site_checks.require_few_levels(gate, columns[name])
+        site_checks.require_few_levels(gate, columns[name])
     for name in filter(None, (*counted, roles.owner, roles.group)):
         if not is_key(gate, name):
             require_countable(gate, name)
     judged = ByName(columns)
     for name in map(columns.resolve_name, counted):
-        judged[name] = _site_checks.blank_excluded(columns[name], roles.conditions)
+        judged[name] = site_checks.blank_excluded(columns[name], roles.conditions)
     for column in (*roles.list_predictors(columns), roles._get_target(columns)):
         if column.kind != columns[column.name].kind:
-            _site_checks.require_few_levels(gate, column)
+            site_checks.require_few_levels(gate, column)
     _require_kinds(judged, roles)
     return columns
 
@@ -269,7 +269,7 @@ def _fix_kinds(columns: ByName[Column], roles: Roles) -> ByName[Column]:
         if found.has(name):
             found[found.resolve_name(name)] = found[name].with_categories(categories)
     target = found[roles.target]
-    is_quantity = holds_quantities(_site_checks.apply_own_conditions(target, roles.conditions))
+    is_quantity = holds_quantities(site_checks.apply_own_conditions(target, roles.conditions))
     found[found.resolve_name(roles.target)] = replace(target, is_quantity=is_quantity)
     return found
 
@@ -279,8 +279,8 @@ def _require_enough_people(gate: DataGate, rows: Selection, roles: Roles) -> Non
     needed = [roles.target]
     if gate.rules.needs_complete_rows:
         needed += filter(None, (roles.time, roles.entry, *roles.predictors))
-    _site_checks.require_people(gate, [rows.columns[name] for name in needed], gate.rules.min_people)
-    _site_checks.require_groups(gate, rows.unfiltered or rows.columns, rows.columns, roles.group)
+    site_checks.require_people(gate, [rows.columns[name] for name in needed], gate.rules.min_people)
+    site_checks.require_groups(gate, rows.unfiltered or rows.columns, rows.columns, roles.group)
 
 
 def _read_table_rows(source: Source, files: str | Sequence[str], roles: Roles) -> Rows:
@@ -328,7 +328,7 @@ def _find_selected(columns: ByName[Column], roles: Roles) -> tuple[pl.Series, li
                 f"`rows` can't choose by `{each.column}`, which identifies people", "choose rows by other columns"
             )
     mask, notes = apply_conditions(columns, roles.conditions)
-    gate = _site_checks.get_site_gate()
+    gate = site_checks.get_site_gate()
     if gate is not None:
         gate.has_filtered = True
     if not mask.any():

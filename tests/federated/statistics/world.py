@@ -6,6 +6,7 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support
 from quorate.core.settings import PrivacySettings
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
@@ -16,7 +17,6 @@ from quorate.federated.statistics.site import SiteStatistics
 from quorate.privacy import Privacy
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.statistics import Contribution, Query
-from quorate.statistics._support import Support
 from tests.federated.homes import clients, training
 
 SCALES = np.array([1e-8, -1.0, 1e15])

@@ -5,15 +5,15 @@ from functools import partial
 
 import numpy as np
 
+from quorate._disclosure.answers.support import identify_records
+from quorate._disclosure.screening.scope import Scope
+from quorate._disclosure.screening.screened import add_screening
 from quorate.core.prng import Rand
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._complete_sums import SURVIVED
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 from quorate.statistics import Disclosure, Site, cohort, run_locally
 from quorate.statistics._screening.procedure import screen
-from quorate.statistics._screening.scope import Scope
-from quorate.statistics._screening.screened import add_screening
-from quorate.statistics._support import identify_records
 from quorate.statistics.regression.fit import fit_regression
 from quorate.statistics.regression.plan import plan_regression
 from quorate.statistics.regression.summary import summarize_fit

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from quorate.tasks.data_gate._coarse import MISSING, RARE, Coarsener
+from quorate._disclosure.tables.stand_ins import MISSING, RARE, Coarsener
 
 COARSENER = Coarsener(np.arange(300), 5, "secret")
 

@@ -36,7 +36,7 @@ class Seen:
         """The screening's recoding of each predictor, by name."""
         for query in self.transcript.queries:
             if "screened.recoding" in query.arguments:
-                from quorate.statistics._screening.recoding import Recoding  # not in release 0.4
+                from quorate._disclosure.screening.recoding import Recoding  # not in release 0.4
 
                 schema = query.statistic.scope.schema
                 recoding = Recoding.decode(schema, query.arguments["screened.recoding"])

@@ -16,21 +16,10 @@ import math
 
 import numpy as np
 
-from quorate.statistics import Disclosure
-from quorate.statistics._support import count_people_by_cell, list_distinct
+from quorate._disclosure.people.counting import count_people, find_first_rows
 from quorate.tasks.records import Floats, Integers
 
 _MAX_VALUES = 2000  # that a large site keeps apart
-
-
-def find_group_size(limits: Disclosure) -> int:
-    """Return the smallest number of people in a group; 1 if the site's answers are exact."""
-    return limits.min_cell if limits.has_rules else 1
-
-
-def list_group_sizes(limits: Disclosure) -> tuple[int, ...]:
-    """Return the sizes by which a site coarsens, one after the other; none if its answers are exact."""
-    return order_group_sizes(limits.own_min_cell, limits.min_cell) if limits.has_rules else ()
 
 
 def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
@@ -42,25 +31,6 @@ def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
     return tuple(sorted(each for each in {of_rules, max(of_rules, of_recipe)} if each > 1))
 
 
-def count_distinct(people: Integers) -> int:
-    """Return the number of different ids (n,)."""
-    return len(list_distinct(people))
-
-
-def number_cells(*columns: Floats) -> Integers:
-    """Return a number (n,) from 0 for each row, which is the same for rows that agree in all columns (n,)."""
-    return np.unique(np.column_stack(columns), axis=0, return_inverse=True)[1].reshape(-1)
-
-
-def count_sharing(people: Integers, *columns: Floats) -> list[int]:
-    """Return the number of people who share each combination of values that occurs in the columns (n,)."""
-    if not len(people):
-        return []
-    cells = number_cells(*columns)
-    counts: list[int] = count_people_by_cell(people, cells, int(cells.max()) + 1).tolist()
-    return counts
-
-
 def coarsen_values(values: Floats, people: Integers, size: int) -> Floats:
     """Replace finite values (n,) by the rounded median of at least `size` neighbours; equal values stay together.
 
@@ -68,14 +38,14 @@ def coarsen_values(values: Floats, people: Integers, size: int) -> Floats:
         people: The id (n,) of each row's person. There must be at least `size` different ones.
     """
     order = np.argsort(values, kind="stable")
-    bounds = _cut_groups(people[order], max(size, count_distinct(people) // _MAX_VALUES), values[order])
+    bounds = _cut_groups(people[order], max(size, count_people(people) // _MAX_VALUES), values[order])
     groups = np.split(order, bounds[1:-1])
     medians = np.array([_find_median(values[rows], people[rows]) for rows in groups])
     gaps = np.diff(medians, prepend=-np.inf, append=np.inf)
     coarse = np.empty(len(values))
     for rows, median, gap in zip(groups, medians, np.minimum(gaps[:-1], gaps[1:]), strict=True):
         distances = np.abs(values[rows] - median)
-        if count_distinct(people[rows][distances == 0]) >= size:
+        if count_people(people[rows][distances == 0]) >= size:
             coarse[rows] = median
             continue
         others = np.sort(distances[distances > 0])
@@ -116,14 +86,14 @@ def find_quantiles(values: Floats, people: Integers, is_member: np.ndarray, leng
         is_member: The mask (n,) of the members' rows.
         lengths: The relative sizes (g,) of the parts.
     """
-    if count_distinct(people[is_member]) >= size:
+    if count_people(people[is_member]) >= size:
         values = values[is_member]
         people = people[is_member]
     order = np.argsort(values, kind="stable")
     shares = (np.cumsum(lengths) - lengths / 2) / lengths.sum()
     # The ends are counted in people, of whom one may have many extreme rows.
-    lowest = _skip_people(people[order], (size - 1) // 2)
-    highest = len(order) - 1 - _skip_people(people[order[::-1]], (size - 1) // 2)
+    lowest = find_first_rows(people[order])[(size - 1) // 2]
+    highest = len(order) - 1 - find_first_rows(people[order[::-1]])[(size - 1) // 2]
     ranks = np.rint(shares * len(order) - 0.5).astype(np.int64)
     return np.asarray(values[order[ranks.clip(lowest, highest)]])
 
@@ -138,11 +108,6 @@ def coarsen_accuracy(accuracy: float, count: int, size: int) -> float:
     rarer = round(min(accuracy, 1 - accuracy) * count)
     share = min((rarer // size + 0.5) * size / count, 0.5)
     return share if accuracy < 0.5 else 1 - share
-
-
-def _skip_people(people: Integers, count: int) -> int:
-    """Return the first position whose person is none of the first `count` people."""
-    return int(np.sort(np.unique(people, return_index=True)[1])[count])
 
 
 def _find_median(ascending: Floats, people: Integers) -> float:
@@ -162,13 +127,14 @@ def _cut_groups(people: Integers, size: int, ascending: Floats | None = None) ->
     may_end = np.ones(rows, dtype=bool)
     if ascending is not None:
         may_end[:-1] = np.diff(ascending) > 0
-    if may_end.all() and count_distinct(people) == rows:
+    if may_end.all() and count_people(people) == rows:
         count = rows // size
         return (np.arange(count + 1) * rows + count // 2) // count
     bounds = [0]
     members = set[int]()
     for row, person in enumerate(people.tolist()):
-        members.add(person)
+        if person >= 0:
+            members.add(person)
         if len(members) >= size and may_end[row]:
             bounds.append(row + 1)
             members.clear()

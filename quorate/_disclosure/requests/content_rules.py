@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, Supported, get_people
+from quorate._disclosure.people.counting import count_people
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.statistics.messages import Reason
 from quorate.sites.site.rules import Rules
 from quorate.statistics import Statistic
-from quorate.statistics._support import Support, Supported, get_people
 
 
 def find_support(clients: Client, task: ClientTask, statistic: Statistic) -> Support | None:
@@ -27,7 +28,7 @@ def judge_support(support: Support | None, rules: Rules) -> Reason | None:
     if support.sums_by_term:
         if support.screened is None:
             return Reason.UNSCREENED
-        people = len(np.unique(get_people(support.screened.train)))
+        people = count_people(get_people(support.screened.train))
         if people < rules.min_people:  # a site without rows would count in `min_sites`, and hide nobody
             return Reason.MIN_PEOPLE
         if people < rules.people_per_term * support.terms:

@@ -23,11 +23,11 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import BaseModel, Field
 
+from quorate._disclosure.overlaps.filters import Filter, list_earlier_filters
+from quorate._disclosure.overlaps.sets import Role
 from quorate.core.errors import DataError
 from quorate.core.files import sync_folder, write_atomically
 from quorate.core.locks import lock_file
-from quorate.sites.site._overlaps.filters import Filter, list_earlier_filters
-from quorate.sites.site._overlaps.sets import Role
 from quorate.sites.site.site import Site
 from quorate.tasks.records import Integers
 

@@ -12,6 +12,19 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from quorate._disclosure.overlaps import sets
+from quorate._disclosure.overlaps.differences import Sets, count_isolated, find_near_pairs
+from quorate._disclosure.overlaps.filters import (
+    FUNCTIONS,
+    Filter,
+    find_other_filters,
+    normalize_filter,
+    normalize_transformations,
+)
+from quorate._disclosure.overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
+from quorate._disclosure.overlaps.sets import RowSet
+from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
+from quorate._disclosure.requests.study_rows import read_whole_table
 from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
 from quorate.federated import Request
@@ -19,20 +32,7 @@ from quorate.federated.client import Client, ClientTask
 from quorate.federated.statistics import MASKS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._approval import Overlap
-from quorate.sites.site._overlaps import sets
-from quorate.sites.site._overlaps.differences import Sets, count_isolated, find_near_pairs
-from quorate.sites.site._overlaps.filters import (
-    FUNCTIONS,
-    Filter,
-    find_other_filters,
-    normalize_filter,
-    normalize_transformations,
-)
-from quorate.sites.site._overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
-from quorate.sites.site._overlaps.sets import RowSet
-from quorate.sites.site._refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site._request import format_approval
-from quorate.sites.site._study_rows import read_whole_table
 from quorate.sites.site.records import Training
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site

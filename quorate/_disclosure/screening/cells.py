@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from quorate.statistics.suppression import Mask
-from quorate.tasks.records import Floats, Integers, Records, Schema
+from quorate.tasks.records import Floats, Records, Schema
 
 
 def mark_cells(schema: Schema, records: Records, study: Records, table: Records) -> Mask:
@@ -55,22 +55,3 @@ def mark_unusual(values: Floats, usual: int) -> Mask:
         distinct, counts = np.unique(column[marks[:, index]], return_counts=True)
         marks[:, index] &= ~np.isin(column, distinct[np.argsort(-counts, kind="stable")[:usual]])
     return marks
-
-
-def count_people(people: Integers, cells: Mask) -> Integers:
-    """Return the number of different people (c,) in each cell, given the person (n,) and cells (n, c) of each row."""
-    return count_shared_people(people, cells, np.ones((len(people), 1), dtype=bool))[:, 0]
-
-
-def count_shared_people(people: Integers, first: Mask, second: Mask) -> Integers:
-    """Return the number of people (a, b) with a row that is in one of the first (n, a) and second (n, b) cells."""
-    if len(np.unique(people)) == len(people):
-        return (first.T.astype(np.float32) @ second.astype(np.float32)).astype(np.int64)
-    order = np.argsort(people, kind="stable")
-    counts = np.zeros((first.shape[1], second.shape[1]), dtype=np.int64)
-    for index, cell in enumerate(second.T):
-        rows = order[cell[order]]
-        if len(rows):
-            starts = np.unique(people[rows], return_index=True)[1]
-            counts[:, index] = np.logical_or.reduceat(first[rows], starts, axis=0).sum(axis=0)
-    return counts

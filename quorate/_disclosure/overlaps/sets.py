@@ -10,12 +10,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate._disclosure.answers.support import get_people
+from quorate._disclosure.requests.study_rows import identify_people, request_whole_columns
 from quorate.core.errors import QuorateError
 from quorate.federated.client import Client
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site._study_rows import identify_people, request_whole_columns
-from quorate.statistics._support import get_people
 from quorate.tasks import Data
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.kinds import Column

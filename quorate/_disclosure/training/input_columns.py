@@ -13,7 +13,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from quorate.statistics._support import count_people_by_cell
+from quorate._disclosure.people.counting import count_people, count_people_by_cell, find_range
 from quorate.tasks.columns.encoding import _FAR, LIMIT, Feature
 from quorate.tasks.records import Floats, Integers
 
@@ -53,7 +53,7 @@ def coarsen_columns(rows: Rows, reference: Rows, features: Sequence[Feature], mi
         merged = _merge_levels(reference.y.astype(np.int64), reference.people, classes, min_cell)
         y = merged[rows.y.astype(np.int64)].astype(np.float64)
     else:
-        y = rows.y.clip(*_find_range(reference.y, reference.people, min_cell))
+        y = rows.y.clip(*find_range(reference.y, reference.people, min_cell))
     return Rows(x, y, rows.people)
 
 
@@ -62,7 +62,7 @@ def has_common_target(rows: Rows, target: Feature, min_cell: int) -> bool:
     if target.categories:
         counts = count_people_by_cell(rows.people, rows.y.astype(np.int64), len(target.categories))
         return bool(counts.max() >= min_cell)
-    low, high = _find_range(rows.y, rows.people, min_cell)
+    low, high = find_range(rows.y, rows.people, min_cell)
     return low <= high
 
 
@@ -91,14 +91,14 @@ def _coarsen_number(x: Floats, reference: Floats, people: Integers, feature: Fea
     """Return a number's inputs with clipped tails, and with the median in place of rare missing values."""
     is_known = ~_find_missing(reference, feature)
     known = reference[is_known, 0]
-    low, high = _find_range(known, people[is_known], min_cell)
+    low, high = find_range(known, people[is_known], min_cell)
     coarse = np.zeros_like(x)
     if low > high or _is_threshold(known, feature):
         coarse[:, 1:] = 1
         return coarse
     coarse[:, 0] = x[:, 0].clip(low, high)
     is_missing = _find_missing(x, feature)
-    if len(np.unique(people[~is_known])) >= min_cell:
+    if count_people(people[~is_known]) >= min_cell:
         coarse[is_missing] = x[is_missing]
     else:
         coarse[is_missing, 0] = np.quantile(known.clip(low, high), 0.5, method="lower")
@@ -116,17 +116,3 @@ def _is_threshold(values: Floats, feature: Feature) -> bool:
     """Return whether most inputs are at their limit. Two such steps would single out the people between them."""
     limit = LIMIT if feature.limited else _FAR
     return bool(np.median(np.abs(values)) > _SATURATED * limit)
-
-
-def _find_range(values: Floats, people: Integers, min_cell: int) -> tuple[float, float]:
-    """Return the lowest and the highest value that `min_cell` people reach; the first is larger if they are too few."""
-    return _find_lowest(values, people, min_cell), -_find_lowest(-values, people, min_cell)
-
-
-def _find_lowest(values: Floats, people: Integers, min_cell: int) -> float:
-    """Return the lowest value at or below which `min_cell` people have a row; infinity if there is none."""
-    order = np.argsort(values)
-    first_rows = np.sort(np.unique(people[order], return_index=True)[1])
-    if len(first_rows) < min_cell:
-        return np.inf
-    return float(values[order[first_rows[min_cell - 1]]])

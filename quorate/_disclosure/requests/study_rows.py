@@ -12,11 +12,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate._disclosure.answers.support import identify_records
 from quorate.federated.client import Client
 from quorate.federated.statistics.records import find_test_rows
 from quorate.runs.recipe.recipe import Recipe
 from quorate.statistics import Site
-from quorate.statistics._support import identify_records
 from quorate.tasks import Data
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.counting import own_columns

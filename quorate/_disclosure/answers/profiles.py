@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate.statistics._coarsening import coarsen_values, count_distinct
-from quorate.statistics._support import count_people_by_cell
+from quorate._disclosure.people.counting import count_people, count_people_by_cell
+from quorate._disclosure.people.grouping import coarsen_values
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Integers
 
@@ -75,11 +75,11 @@ class Profiler:
 
     def has_enough(self, people: Integers) -> bool:
         """Return whether rows of these people (n,) may be described."""
-        return count_distinct(people) >= self._least
+        return count_people(people) >= self._least
 
     def is_common(self, people: Integers) -> bool:
         """Return whether a finding about these people (n,) may be reported."""
-        count = count_distinct(people)
+        count = count_people(people)
         if count >= self._size:
             self.support.append(count)
         return count >= self._size
@@ -107,7 +107,7 @@ class Profiler:
             return profile
         distinct, cells, rows = np.unique(values, return_inverse=True, return_counts=True)
         varying = self.estimate_share(cells != rows.argmax(), people)
-        profile = profile._replace(people=_round_down(count_distinct(people)), varying=varying)
+        profile = profile._replace(people=_round_down(count_people(people)), varying=varying)
         if not is_number:
             return profile
         is_code = count_people_by_cell(people, cells, len(distinct)) >= self._size
@@ -125,15 +125,15 @@ class Profiler:
             values = values[sample]
             people = people[sample]
         for size in self._sizes:
-            values = coarsen_values(values, people, max(size, count_distinct(people) // _GROUPS))
+            values = coarsen_values(values, people, max(size, count_people(people) // _GROUPS))
         low, high = np.quantile(values, [0.1, 0.9], method="nearest")
-        self.support += [count_distinct(people[values == each]) for each in (low, high)]
+        self.support += [count_people(people[values == each]) for each in (low, high)]
         profile = profile._replace(low=low, high=high)
         is_counted = values != 0
         if not self.has_enough(people[is_counted]):
             return profile
         lower, middle, upper = np.quantile(np.log(np.abs(values[is_counted])), [0.25, 0.5, 0.75], method="nearest")
-        uncertainty = (upper - lower) / math.sqrt(_round_down(count_distinct(people[is_counted])))
+        uncertainty = (upper - lower) / math.sqrt(_round_down(count_people(people[is_counted])))
         if self.estimate_share(np.isclose(np.abs(values), math.exp(middle))[is_counted], people[is_counted]) > 0.1:
             uncertainty += 0.15 * (math.exp(middle) < 4.5)  # the median of small counts jumps, as from 1 to 2
         return profile._replace(magnitude=round(middle, 2), uncertainty=round(uncertainty, 2))

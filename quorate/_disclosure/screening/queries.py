@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support
+from quorate._disclosure.screening.counting import count_for_tests
+from quorate._disclosure.screening.recoding import Recoding, count_numbers
+from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import Forbidden
 from quorate.privacy import _threshold_tests as threshold_tests
 from quorate.statistics import Arrays, Contribution, Shapes, Site
-from quorate.statistics._screening.counting import count_for_tests
-from quorate.statistics._screening.recoding import Recoding, count_numbers
-from quorate.statistics._screening.scope import CELLS, Scope
-from quorate.statistics._support import Support
 from quorate.tasks.records import Floats
 
 if TYPE_CHECKING:

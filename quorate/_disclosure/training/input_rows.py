@@ -10,9 +10,10 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
-from quorate.sites.site._input_columns import Rows, coarsen_columns, has_common_target, locate_inputs
-from quorate.sites.site._refusals import refuse_selection
-from quorate.statistics._leverage import ISOLATED, find_isolated_rows
+from quorate._disclosure.people.counting import count_people
+from quorate._disclosure.people.leverage import ISOLATED, find_isolated_rows
+from quorate._disclosure.requests.refusals import refuse_selection
+from quorate._disclosure.training.input_columns import Rows, coarsen_columns, has_common_target, locate_inputs
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.records import Floats, Integers
 
@@ -72,7 +73,7 @@ def _replace_exceptions(rows: Rows, features: Sequence[Feature], min_cell: int) 
     if len(ordinary) < 2:
         return rows
     is_exception = np.zeros(len(rows.y), dtype=bool)
-    for columns in _choose_columns(np.hstack(ordinary), len(np.unique(rows.people))):
+    for columns in _choose_columns(np.hstack(ordinary), count_people(rows.people)):
         is_exception[find_isolated_rows(columns, rows.people, min_cell, ISOLATED)] = True
     if is_exception.mean() > 0.5:  # `repair_rows` then clears columns
         return rows
@@ -82,12 +83,12 @@ def _replace_exceptions(rows: Rows, features: Sequence[Feature], min_cell: int) 
 def _replace_isolated(rows: Rows, features: Sequence[Feature], min_cell: int, max_leverage: float) -> Rows | None:
     """Replace coarsened rows until none is singled out; None if fewer than half of the people would remain."""
     target = features[-1]
-    people = len(np.unique(rows.people))
+    people = count_people(rows.people)
     while True:
         isolated = _find_isolated(rows, target, min_cell, max_leverage)
         if not len(isolated):
             return rows
-        if 2 * len(np.unique(np.delete(rows.people, isolated))) < people:
+        if 2 * count_people(np.delete(rows.people, isolated)) < people:
             return None
         rows = _replace_rows(rows, isolated)
         if not has_common_target(rows, target, min_cell):
@@ -103,7 +104,7 @@ def _find_isolated(rows: Rows, target: Feature, min_cell: int, max_leverage: flo
     matrix = np.column_stack([rows.x, outcome])
     matrix = matrix[:, np.ptp(matrix, axis=0) > 0]
     is_isolated = np.zeros(len(matrix), dtype=bool)
-    for columns in _choose_columns(matrix, len(np.unique(rows.people))):
+    for columns in _choose_columns(matrix, count_people(rows.people)):
         is_isolated[find_isolated_rows(columns, rows.people, min_cell, max_leverage)] = True
     return np.flatnonzero(is_isolated)
 

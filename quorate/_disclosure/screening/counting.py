@@ -8,20 +8,14 @@ from operator import attrgetter
 
 import numpy as np
 
+from quorate._disclosure.answers.support import get_people
+from quorate._disclosure.people.counting import count_people_in, count_shared_people
+from quorate._disclosure.people.leverage import ISOLATED
+from quorate._disclosure.screening.cells import choose_basis, mark_cells, mark_numbers, mark_unusual
+from quorate._disclosure.screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
+from quorate._disclosure.screening.recoding import RecodedSite
+from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.privacy._threshold_tests import Counts
-from quorate.statistics._leverage import ISOLATED
-from quorate.statistics._screening.cells import (
-    choose_basis,
-    count_people,
-    count_shared_people,
-    mark_cells,
-    mark_numbers,
-    mark_unusual,
-)
-from quorate.statistics._screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
-from quorate.statistics._screening.recoding import RecodedSite
-from quorate.statistics._screening.scope import CELLS, Scope
-from quorate.statistics._support import get_people
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Integers, Records
 
@@ -116,17 +110,17 @@ class _Census:
     def count_cells(self) -> dict[str, Counts]:
         """Count the people with each outcome, in each cell, and in each cell by outcome."""
         least = self._recoding.min_cell
-        in_cells = count_people(self._people, self._cells)
+        in_cells = count_people_in(self._people, self._cells)
         by_outcome = count_shared_people(self._people, self._cells, self._outcomes)
         is_crossed = np.outer(self._is_used, self._is_outcome_used) & (self._scope.design is not None)
-        varied = count_people(self._people, mark_unusual(self._rows.values, 1))
+        varied = count_people_in(self._people, mark_unusual(self._rows.values, 1))
         outcomes = np.hstack([self._outcomes, mark_unusual(self._rows.target[:, None], 1)])
         is_number = self._is_outcome_used.all() and self._scope.classes != 2
         # Under a filter, one person must not decide whether this site counts.
         contributes = in_cells > int(self._site.read_unfiltered is not None)
         return {
             "outcomes": self._require(
-                count_people(self._people, outcomes), least, np.append(self._is_outcome_used, is_number)
+                count_people_in(self._people, outcomes), least, np.append(self._is_outcome_used, is_number)
             ),
             "varied": self._require(varied, least, self._is_tested_number),
             "cells": self._require(in_cells, least, self._is_used),
@@ -142,19 +136,19 @@ class _Census:
             for records in (self._site.train, self._site.test):
                 is_incomplete = ~np.isin(records.position, self._scope.select_complete(records).position)
                 cells = np.column_stack([is_incomplete, self._mark_outcomes(records) & is_incomplete[:, None]])
-                counts += count_people(get_people(records), cells)
+                counts += count_people_in(get_people(records), cells)
         return Counts(counts, self._recoding.min_cell, counts > 0)
 
     def count_combinations(self) -> dict[str, Counts]:
         """Count the people in pairs of cells and in the cohort's table, and look for columns that single people out."""
         scope = self._scope
         recoding = self._recoding
-        in_cells = count_people(self._people, self._cells)
+        in_cells = count_people_in(self._people, self._cells)
         is_readable = scope.separates_sites or self._site.get_participant is None
         is_small_here = (in_cells > 0) & (in_cells < self._site.disclosure.min_pair) & self._is_used
 
         # The sum of squares, minus a multiple of the sum, leaves the people who have a third value.
-        with_third_value = count_people(self._people, mark_unusual(self._rows.values, 2))
+        with_third_value = count_people_in(self._people, mark_unusual(self._rows.values, 2))
         has_third_value = mark_unusual(self._table.values, 2).any(axis=0) & self._is_tested_number
 
         classes = self._rows.target[:, None] == np.arange(scope.classes)
@@ -165,7 +159,7 @@ class _Census:
             "third_values": self._require(with_third_value, recoding.min_pair, has_third_value),
             "own_cells": _object(is_small_here & is_readable),
             "pairs": self._count_pairs(),
-            "classes": self._require(count_people(self._people, classes), recoding.min_cell, is_described),
+            "classes": self._require(count_people_in(self._people, classes), recoding.min_cell, is_described),
             "cell_classes": self._require(by_class, recoding.min_cell, self._is_used[:, None] & is_described),
         }
 
@@ -204,7 +198,7 @@ class _Census:
         limits = self._site.disclosure
         is_unsafe = any(has_isolating_terms(scope, recoding, each, limits) for each in (self._table, self._rows))
         if scope.separates_sites or self._site.get_participant is None:
-            in_cells = count_people(self._people, own)
+            in_cells = count_people_in(self._people, own)
             is_unsafe |= bool(((in_cells > 0) & (in_cells < limits.min_pair) & is_used).any())
         counts = {
             "term_pairs": self._require(count_shared_people(self._people, own, partners), recoding.min_pair, is_paired),

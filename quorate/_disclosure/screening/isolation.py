@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import numpy as np
 
+from quorate._disclosure.answers.support import get_people
+from quorate._disclosure.people.counting import count_people, count_people_in
+from quorate._disclosure.people.leverage import find_isolating_columns
+from quorate._disclosure.screening.cells import mark_numbers
+from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.scope import Scope
 from quorate.statistics import Disclosure
-from quorate.statistics._leverage import find_isolating_columns
-from quorate.statistics._screening.cells import count_people, mark_numbers
-from quorate.statistics._screening.recoding import Recoding
-from quorate.statistics._screening.scope import Scope
-from quorate.statistics._support import get_people
 from quorate.tasks.records import Floats, Integers, Records
 
 
@@ -54,7 +55,7 @@ def has_isolating_terms(scope: Scope, recoding: Recoding, records: Records, limi
 
 def has_enough_people(recoding: Recoding, records: Records, limits: Disclosure) -> bool:
     """Return whether some rows have more people than a model's terms and a cell together."""
-    return len(np.unique(get_people(records))) > recoding.count_terms() + limits.min_cell
+    return count_people(get_people(records)) > recoding.count_terms() + limits.min_cell
 
 
 def _build_columns(scope: Scope, recoding: Recoding, records: Records) -> dict[int, Floats]:
@@ -102,7 +103,7 @@ def _stand_in_for_other_sites(matrix: Floats, variable: Integers, people: Intege
     mean = matrix.mean(axis=0)
     for column, values in enumerate(matrix.T):
         cells = mark_numbers(values, values)
-        in_small_cell = cells[:, count_people(people, cells) < min_cell].any(axis=1)
+        in_small_cell = cells[:, count_people_in(people, cells) < min_cell].any(axis=1)
         rows = np.where(variable == variable[column], matrix[in_small_cell], mean)
         added.append(np.repeat(rows, min_cell, axis=0))
     return np.vstack(added)

@@ -11,13 +11,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from quorate._disclosure.requests.study_rows import read_whole_table
+from quorate._disclosure.training.even_batches import find_row_weights, use_even_batches
+from quorate._disclosure.training.input_columns import Rows, coarsen_columns, locate_inputs
+from quorate._disclosure.training.input_rows import repair_rows, require_common_target
+from quorate._disclosure.training.update_rules import find_min_cell, uses_dp_sgd
 from quorate.federated.client import Client
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.site._even_batches import find_row_weights, use_even_batches
-from quorate.sites.site._input_columns import Rows, coarsen_columns, locate_inputs
-from quorate.sites.site._input_rows import repair_rows, require_common_target
-from quorate.sites.site._study_rows import read_whole_table
-from quorate.sites.site._update_rules import find_min_cell, uses_dp_sgd
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.violations import describe_site_sums
 from quorate.tasks import Data, Task

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate.statistics._screening.recoding import count_levels
-from quorate.statistics._screening.terms import TermCells
+from quorate._disclosure.screening.recoding import count_levels
+from quorate._disclosure.screening.terms import TermCells
 from quorate.statistics.cohort_counts import Layout
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.models import Models

@@ -12,8 +12,8 @@ from itertools import product
 import numpy as np
 from torch import Tensor
 
-from quorate.statistics._screening.cells import choose_basis, mark_numbers
-from quorate.statistics._screening.recoding import Recoding
+from quorate._disclosure.screening.cells import choose_basis, mark_numbers
+from quorate._disclosure.screening.recoding import Recoding
 from quorate.statistics.suppression import Mask
 from quorate.tasks._formula.matrix import Matrix, compute_term
 from quorate.tasks._formula.splines import list_supports

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, fields
 from typing import NamedTuple, Protocol, runtime_checkable
 
-import numpy as np
-
+from quorate._disclosure.people.grouping import order_group_sizes
 from quorate.statistics import Arrays, Disclosure, Site
 from quorate.tasks.records import Integers, Records
 
@@ -34,16 +33,6 @@ def get_people(records: Records) -> Integers:
     if isinstance(records, IdentifiedRecords):
         return records.origin
     return records.person
-
-
-def list_distinct(ids: Integers) -> Integers:
-    """Return the different ids. With counts, NumPy sorts them, which is many times faster than its hash table."""
-    return np.unique(ids, return_counts=True)[0]
-
-
-def count_people_by_cell(people: Integers, cells: Integers, size: int) -> Integers:
-    """Return the number of different people (size,) in each cell, given the person and the cell (n,) of each row."""
-    return np.bincount(list_distinct(people * size + cells) % size, minlength=size)
 
 
 def round_down(count: int, limits: Disclosure) -> int:
@@ -78,3 +67,13 @@ class Supported(Protocol):
 
     def find_support(self, site: Site, arguments: Arrays) -> Support:
         """Count, from the site's rows, the people behind the answer that `compute` gives for these arguments."""
+
+
+def find_group_size(limits: Disclosure) -> int:
+    """Return the smallest number of people in a group; 1 if the site's answers are exact."""
+    return limits.min_cell if limits.has_rules else 1
+
+
+def list_group_sizes(limits: Disclosure) -> tuple[int, ...]:
+    """Return the sizes by which a site coarsens, one after the other; none if its answers are exact."""
+    return order_group_sizes(limits.own_min_cell, limits.min_cell) if limits.has_rules else ()

@@ -8,14 +8,14 @@ from typing import Literal, TypeAlias
 
 import numpy as np
 
+from quorate._disclosure.answers.support import Support, Supported, round_down
+from quorate._disclosure.screening import queries
+from quorate._disclosure.screening.counting import count_for_tests
+from quorate._disclosure.screening.recoding import RecodedSite, Recoding, count_numbers
+from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
 from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
 from quorate.statistics._base import Wrapper
 from quorate.statistics._quartiles import CountsBelow
-from quorate.statistics._screening import queries
-from quorate.statistics._screening.counting import count_for_tests
-from quorate.statistics._screening.recoding import RecodedSite, Recoding, count_numbers
-from quorate.statistics._screening.scope import CELLS, COMBINATIONS, Scope
-from quorate.statistics._support import Support, Supported, round_down
 from quorate.statistics.cohort_counts import CohortCells, CohortSums
 
 PREFIX = "screened."

@@ -12,8 +12,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from quorate.sites.site._overlaps.memory import Answer, KnownSet, Memory
-from quorate.sites.site._overlaps.sets import CELLS
+from quorate._disclosure.overlaps.memory import Answer, KnownSet, Memory
+from quorate._disclosure.overlaps.sets import CELLS
 from quorate.tasks.records import Floats
 
 _MOST_COMBINED = 600  # the latest different sets, whose span is searched; pairs are compared without a limit

@@ -1,19 +1,14 @@
-"""The rows from which a site with rules computes an evaluation; see `quorate.statistics._coarsening`."""
+"""The rows from which a site with rules computes an evaluation; see `quorate._disclosure.people.grouping`."""
 
 from __future__ import annotations
 
 import numpy as np
 from scipy import special
 
+from quorate._disclosure.answers.support import list_group_sizes
+from quorate._disclosure.people.counting import count_people, count_sharing, number_cells
+from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate.statistics import Disclosure
-from quorate.statistics._coarsening import (
-    coarsen_by_class,
-    coarsen_values,
-    count_distinct,
-    count_sharing,
-    list_group_sizes,
-    number_cells,
-)
 from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.evaluation.slope import compute_logits
 from quorate.tasks.records import Floats, Integers
@@ -31,7 +26,7 @@ def coarsen_rows(rows: Rows, outcome: Outcome, limits: Disclosure) -> Rows:
 def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
     """Return rows whose values are those of groups of at least `size` people; no rows if there are fewer people."""
     people = rows._people
-    if count_distinct(people) < size:
+    if count_people(people) < size:
         return Rows(rows.target[:0], rows.predicted[:0], rows.person[:0], rows.time[:0])
     if outcome == "binary":
         target, logits = coarsen_by_class(rows.target, compute_logits(rows.predicted), people, size)
@@ -69,7 +64,7 @@ def _coarsen_numbers(rows: Rows, size: int) -> Rows:
     """Coarsen predictions and errors separately, which keeps the spread of the errors."""
     people = rows._people
     levels = coarsen_values(rows.target, people, size)
-    if max(count_sharing(people, levels)) >= max(_FREQUENT * count_distinct(people), 2 * size):
+    if max(count_sharing(people, levels)) >= max(_FREQUENT * count_people(people), 2 * size):
         # The sum of a bin would tell whether nobody or one person in it differs from the frequent value.
         target, predicted = coarsen_by_class(levels, rows.predicted, people, size)
         return rows._replace(target=target, predicted=predicted)

@@ -1,0 +1,1 @@
+"""The gate between the rows of a site and its statistics."""

@@ -1,0 +1,1 @@
+"""Decides whether a recipe runs at a site, waits for its operator, or is refused."""
