@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -56,6 +56,27 @@ class Expression:
             return [self.column]
         return list(dict.fromkeys(name for each in self.operands for name in each.columns))
 
+    @property
+    def number(self) -> float | None:
+        """The value, if the expression is a constant with or without a sign."""
+        if self.operation == "USub" and self.operands[0].operation == "constant":
+            return -self.operands[0].constant
+        return self.constant if self.operation == "constant" else None
+
+    def split_constant(self) -> tuple[Expression, float | None]:
+        """Return the other operand and the constant of an operation with a constant; otherwise itself and None."""
+        if len(self.operands) == 2:
+            for variable, constant in (self.operands, self.operands[::-1]):
+                if constant.number is not None:
+                    return variable, constant.number
+        return self, None
+
+    def walk(self) -> Iterator[Expression]:
+        """Yield the expression and all of its parts."""
+        yield self
+        for operand in self.operands:
+            yield from operand.walk()
+
     def compute(self, columns: Mapping[str, Tensor]) -> Tensor:
         """Return the float64 values (n,); they are not finite where an operand is missing or out of range."""
         if self.column:
@@ -72,11 +93,21 @@ class Expression:
 
 @dataclass(frozen=True)
 class Spline:
-    """B-splines, or a restricted cubic spline. `knots` ascend, and include the bounds of B-splines."""
+    """A piecewise polynomial with several columns.
 
-    kind: Literal["bs", "rcs"]
+    Args:
+        kind: The function in the formula; "cut_left" is `cut` with intervals that include their lower end.
+        knots: The ascending knots, with the bounds of `bs` and the outer breaks of `cut`; none for `poly`.
+    """
+
+    kind: Literal["bs", "rcs", "poly", "cut", "cut_left"]
     knots: tuple[float, ...]
     degree: int = 3
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether the columns are indicators of intervals."""
+        return self.kind in ("cut", "cut_left")
 
     @property
     def width(self) -> int:
@@ -146,3 +177,15 @@ def name_term(term: tuple[Atom, ...]) -> str:
 def is_plain(term: tuple[Atom, ...]) -> bool:
     """Return whether a term is one unchanged column."""
     return len(term) == 1 and bool(term[0].column)
+
+
+def split_product(term: Sequence[Atom]) -> list[Atom]:
+    """Return the factors of a term, which are the same for `a:b` and `I(a * b)`."""
+    factors = []
+    for atom in term:
+        operands = atom.expression.operands
+        if atom.spline is None and atom.expression.operation == "Mult" and all(each.columns for each in operands):
+            factors += split_product([Atom(atom.label, each) for each in operands])
+        else:
+            factors.append(atom)
+    return factors
