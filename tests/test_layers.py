@@ -238,6 +238,7 @@ ORDER = (
 DISCLOSURE = {
     **dict.fromkeys(("people", "tables"), "tasks"),
     **dict.fromkeys(("screening", "answers"), "statistics"),
+    "measures": "federated",
     **dict.fromkeys(("requests", "overlaps", "training"), "sites"),
 }
 """The layer of each part of `_disclosure`, which is one folder so that it can be audited."""

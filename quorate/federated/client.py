@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
+from quorate._disclosure.measures import MeasuredRows
 from quorate.core.errors import QuorateError, RunError, _RunDiverged
 from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
@@ -30,7 +31,6 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
-from quorate.federated._coarse_measures import MeasuredRows
 from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
 from quorate.federated.algorithms.fed_avg import FedAvg

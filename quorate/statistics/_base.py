@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from quorate._disclosure.answers.support import Support, Supported
+from quorate._disclosure.answers.gate import drop_own
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
 
 T = TypeVar("T")
@@ -86,14 +86,9 @@ class Renamed(Wrapper):
         return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        return self.statistic.compute(self._select_rows(site), arguments)._replace(own={})
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        assert isinstance(self.statistic, Supported)
-        return self.statistic.find_support(self._select_rows(site), arguments)
-
-    def _select_rows(self, site: Site) -> Site:
-        return site if self.view is None else self.view(site)
+        if self.view is not None:
+            site = self.view(site)
+        return drop_own(self.statistic.compute(site, arguments))
 
 
 def add_prefix(procedure: Procedure[T], prefix: str, added: Arrays | None = None) -> Procedure[T]:

@@ -7,17 +7,20 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
-from quorate._disclosure.answers.support import Support
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate._disclosure.answers.cohort_rows import (
+    RecordsView,
+    UnscreenedView,
+)
+from quorate._disclosure.answers.gate import GatedStatistic
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._risk_sets import RiskSets
-from quorate.statistics.cohort_counts import join_records
 from quorate.statistics.results import HypothesisTest
-from quorate.tasks.records import Schema
+from quorate.tasks.records import Records, Schema
 
 
 @dataclass(frozen=True)
-class LogRankSums(SingleQuery):
+class LogRankSums(SingleQuery, GatedStatistic[Records]):
     """Observed minus expected events in the categories of the predictor `group`, and their covariance.
 
     Args:
@@ -35,10 +38,13 @@ class LogRankSums(SingleQuery):
         levels = len(self.schema.predictors[self.group].categories)
         return {"rows": (levels,), "excess": (levels,), "covariance": (levels, levels)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    @property
+    def _view(self) -> RecordsView:
+        return RecordsView(self.schema) if self.is_screened else UnscreenedView(self.schema)
+
+    def _summarize(self, records: Records, arguments: Arrays) -> Contribution:
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
         levels = len(summed["rows"])
-        records = join_records(site, self.schema)
         rows = records.select(np.isfinite(records.time) & (records.values[:, self.group] < levels))
         x = (rows.values[:, [self.group]] == np.arange(levels)).astype(np.float64)
         is_event = rows.target == self.schema.event
@@ -48,9 +54,6 @@ class LogRankSums(SingleQuery):
             summed["excess"] = sets.compute_residuals().sum(axis=0)
             summed["covariance"] = sets.sum_variances((sets.total - sets.tied) / np.maximum(sets.total - 1, 1))
         return Contribution(summed, {}, records.count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support(() if self.is_screened else (1,), sums_by_term=True)
 
 
 def compare_curves(schema: Schema, group: int) -> Procedure[HypothesisTest | None]:

@@ -6,27 +6,27 @@ and NumPy. A site with rules counts the values of groups of people.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, get_people, list_group_sizes
-from quorate._disclosure.people.counting import count_people, count_sharing
-from quorate._disclosure.people.grouping import coarsen_by_class
+from quorate._disclosure.answers.cohort_rows import (
+    GroupedColumns,
+    GroupedColumnsView,
+)
+from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
-from quorate.statistics.cohort_counts import Layout, join_records
+from quorate.statistics.cohort_counts import Layout
 from quorate.tasks.columns import ByName
-from quorate.tasks.records import Floats, Integers
+from quorate.tasks.records import Floats
 
 _BINS = 16
 _QUERIES = 8
 _SHARES = np.array([0.25, 0.5, 0.75])
 _SIGN = 1 << 31
-_MAX_GROUPS = 200
 
 
 def choose_variables(layout: Layout, settings: StudySettings) -> tuple[int, ...]:
@@ -42,7 +42,7 @@ def choose_variables(layout: Layout, settings: StudySettings) -> tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class CountsBelow(SingleQuery):
+class CountsBelow(SingleQuery, GatedStatistic[GroupedColumns]):
     """For each pooled column, variable and searched value, the rows below the end of each bin."""
 
     layout: Layout
@@ -59,34 +59,19 @@ class CountsBelow(SingleQuery):
     def summed_shapes(self) -> Shapes:
         return {"below": (*self.argument_shapes["start"], _BINS)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    @property
+    def _view(self) -> GroupedColumnsView:
+        return GroupedColumnsView(self.layout, self.variables)
+
+    def _summarize(self, data: GroupedColumns, arguments: Arrays) -> Contribution:
         ends = arguments["start"][..., None] + arguments["width"] * np.arange(1, _BINS + 1)
         below = np.zeros(ends.shape)
-        for place, (_, classes, values) in enumerate(self._list_values(site)):
+        for place, (_, classes, values) in enumerate(data.columns):
             keys = _encode(values)
             for column in range(len(below)):
                 chosen = keys[classes == column - 1] if column else keys
                 below[column, place] = np.searchsorted(np.sort(chosen), ends[column, place])
-        return Contribution({"below": below}, {}, join_records(site, self.layout.schema).count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support([count for each in self._list_values(site) for count in count_sharing(*each)])
-
-    def _list_values(self, site: Site) -> Iterator[tuple[Integers, Floats, Floats]]:
-        """Yield the people, classes and values (n,) that are counted for each variable."""
-        records = join_records(site, self.layout.schema)
-        sizes = list_group_sizes(site.disclosure)
-        for index in self.variables:
-            values = self.layout.list_values(records)[index]
-            is_counted = np.isfinite(values)
-            count = count_people(get_people(records)[is_counted])
-            is_counted &= count >= max(sizes, default=0)
-            people = get_people(records)[is_counted]
-            values = values[is_counted]
-            classes = records.target[is_counted] if self.layout.outcomes else np.zeros(len(values))
-            for size in sizes if len(values) else ():
-                classes, values = coarsen_by_class(classes, values, people, max(size, count // _MAX_GROUPS))
-            yield people, classes, values
+        return Contribution({"below": below}, {}, data.people)
 
 
 def find_quartiles(layout: Layout, variables: tuple[int, ...], min_cell: int) -> Procedure[dict[int, Floats]]:

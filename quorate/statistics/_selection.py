@@ -7,9 +7,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, list_group_sizes
-from quorate._disclosure.people.counting import count_people
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate._disclosure.answers.gate import GatedStatistic
+from quorate._disclosure.answers.left_out import Exclusions, ExclusionsView
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
 from quorate.statistics.cohort_counts import LEFT_OUT
 from quorate.statistics.results import Cohort, Exclusion
@@ -23,7 +23,7 @@ def name_for_criteria(name: str, schema: Schema) -> str:
 
 
 @dataclass(frozen=True)
-class Removed(SingleQuery):
+class Removed(SingleQuery, GatedStatistic[Exclusions]):
     """Counts the rows that fail each criterion and pass the earlier ones. A site with rules rounds down."""
 
     schema: Schema
@@ -37,26 +37,12 @@ class Removed(SingleQuery):
     def summed_shapes(self) -> Shapes:
         return {"rows": (len(self.schema._criteria),)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        return Contribution({"rows": self._count(site)[:, 0].astype(np.float64)}, {}, site.train.count_people())
+    @property
+    def _view(self) -> ExclusionsView:
+        return ExclusionsView(len(self.schema._criteria))
 
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support(self._count(site)[:, 1].tolist())
-
-    def _count(self, site: Site) -> np.ndarray:
-        """Return the reported rows of each criterion, and the people behind them (c, 2)."""
-        counts = np.zeros((len(self.schema._criteria), 2), dtype=np.int64)
-        if site._read_facts is None:
-            return counts
-        facts = site._read_facts()
-        sizes = list_group_sizes(site.disclosure)
-        for index in range(len(counts)):
-            people = facts.person[facts.removed_by == index]
-            if count_people(people) >= min(sizes, default=0):
-                counts[index] = len(people), count_people(people)
-        for size in sizes:
-            counts[:, 0] -= counts[:, 0] % size
-        return counts
+    def _summarize(self, data: Exclusions, arguments: Arrays) -> Contribution:
+        return Contribution({"rows": data.rows}, {}, data.people)
 
 
 def count_exclusions(schema: Schema, cohort: Cohort) -> Procedure[tuple[Exclusion, ...]]:

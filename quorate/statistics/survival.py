@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, find_group_size, get_people, list_group_sizes
+from quorate._disclosure.answers.support import Support, find_group_size, list_group_sizes
+from quorate._disclosure.people.identities import get_people
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic

@@ -16,7 +16,8 @@ class TableFacts:
 
     Args:
         owner: The key (n,) of each row's owner.
-        person: The person (n,) of each row by a site's rules; without them, each row has its own.
+        origin: The person (n,) of each row by a site's rules; without them, each row has its own.
+        person: The origin (n,), or the recipe's `group` unless a site has the rule `person`; -1 if it is blank.
         removed_by: The first criterion (n,) that each row fails, or -1. A criterion is all conditions on one column.
         criteria: The values (n, c) of the criteria's columns; for texts, 1 if they pass and else 0. NaN if missing.
         has_listed: Whether each row has each value (n, v) that criteria list; always for excluded numbers.
@@ -28,6 +29,7 @@ class TableFacts:
     """
 
     owner: NDArray[np.int64]
+    origin: NDArray[np.int64]
     person: NDArray[np.int64]
     removed_by: NDArray[np.int64]
     criteria: NDArray[np.float64]

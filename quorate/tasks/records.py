@@ -76,7 +76,8 @@ class Records:
         values: The predictors (n, p); NaN where a value is missing.
         target: The outcome (n,): the index of a class, or a number.
         time: The values (n,) of `Schema.time`; NaN where they are missing, or if there is no such column.
-        person: The group id (n,) of each row; without groups, each row has its own.
+        person: The group id (n,) of each row; without groups, each row has its own. So has a row whose group is
+            blank, but its id is negative.
         position: The position (n,) of each row in the task's training data or test data.
         entry: The values (n,) of `Schema.entry`, or NaN. A row that lacks its entry, or is never at risk, has no time.
     """

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import torch
 
-from quorate.federated._coarse_measures import MeasuredRows
+from quorate._disclosure.measures import MeasuredRows
 from quorate.federated.pooled_measures import list_pooled_measures
 from quorate.tasks.records import Schema, Variable
 

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from scipy import special, stats
 
-from quorate._disclosure.answers.support import identify_records
 from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
+from quorate._disclosure.people.identities import identify_records
 from quorate.core.prng import Rand
 from quorate.core.settings import StudySettings
 from quorate.statistics import Disclosure, Site, evaluation, run_locally, survival

@@ -33,7 +33,7 @@ class GatedAnswer(Contribution):
     count_support: Callable[[], Support]
 
     @classmethod
-    def _make(cls, iterable: object) -> Contribution:  # type: ignore[misc, override]
+    def _make(cls, iterable: object) -> Contribution:  # type: ignore[override]
         return Contribution._make(iterable)  # type: ignore[arg-type]
 
 
@@ -43,6 +43,14 @@ def attach_support(contribution: Contribution, view: type, count_support: Callab
     answer.view = view
     answer.count_support = count_support
     return answer
+
+
+def drop_own(answer: Contribution) -> Contribution:
+    """Return an answer without its numbers about the site alone, and with its support."""
+    sums = answer._replace(own={})
+    if isinstance(answer, GatedAnswer):
+        return attach_support(sums, answer.view, answer.count_support)
+    return sums
 
 
 class GatedStatistic(Generic[T]):

@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate._disclosure.answers.support import get_people
+from quorate._disclosure.people.identities import get_origins
 from quorate._disclosure.requests.study_rows import identify_people, request_whole_columns
 from quorate.core.errors import QuorateError
 from quorate.federated.client import Client
@@ -105,9 +105,9 @@ def list_study_sets(clients: Client, number: int, shard: Tensor, with_cells: boo
     train = _select_complete(site.train, schema)
     test = _select_complete(site.test, schema)
     found = [
-        RowSet("all", "the complete rows", np.concatenate([get_people(train), get_people(test)])),
-        RowSet("screened", "the training rows", get_people(train)),
-        RowSet("test", "the test rows", get_people(test)),
+        RowSet("all", "the complete rows", np.concatenate([get_origins(train), get_origins(test)])),
+        RowSet("screened", "the training rows", get_origins(train)),
+        RowSet("test", "the test rows", get_origins(test)),
     ]
     if with_cells:
         found += list_cells(train, schema, "cell")
@@ -147,7 +147,7 @@ def find_origins(data: Data, positions: Tensor | None) -> Integers:
 
 def list_fitted_sets(train: Records, schema: Schema, fold: Integers | None) -> list[RowSet]:
     """Return the sets behind a regression's sums, given its screened rows and the fold (n,) of each."""
-    people = get_people(train)
+    people = get_origins(train)
     found = [RowSet("train", "the training rows", people), *list_cells(train, schema, "cell")]
     if fold is not None and len(np.unique(fold)) > 1:
         found += [RowSet("fold", f"fold {each + 1}", people[fold == each]) for each in np.unique(fold)]
@@ -156,7 +156,7 @@ def list_fitted_sets(train: Records, schema: Schema, fold: Integers | None) -> l
 
 def list_cells(records: Records, schema: Schema, role: Role) -> Iterator[RowSet]:
     """Yield the rows of each category, class and value of a two-valued number, and those that have or lack a value."""
-    people = get_people(records)
+    people = get_origins(records)
     for variable, values in _list_columns(records, schema):
         is_missing = np.isnan(values)
         levels = np.unique(values[~is_missing])
@@ -179,7 +179,7 @@ def list_numbers(records: Records, schema: Schema) -> list[RowSet]:
             continue
         bits = (np.nan_to_num(values).astype(np.float64) + 0.0).view(np.uint64)
         weights = (bits % _HASH_PRIME).astype(np.int64)
-        found.append(RowSet("values", f"the values of `{variable.name}`", get_people(records), VALUES, weights))
+        found.append(RowSet("values", f"the values of `{variable.name}`", get_origins(records), VALUES, weights))
     return found
 
 
@@ -197,7 +197,7 @@ def list_table_cells(table: Records, schema: Schema, role: Role, rows: str) -> l
 
     As with `list_unfiltered`, a hold must not tell whether the one person who changes category meets the filter.
     """
-    cells = [RowSet("all", "the rows", get_people(table)), *list_cells(table, schema, role)]
+    cells = [RowSet("all", "the rows", get_origins(table)), *list_cells(table, schema, role)]
     return [
         [each._replace(label=f"{each.label} (whole table)", scope=f"{kind} before {rows}") for each in group]
         for kind, group in (("cells", cells), (VALUES, list_numbers(table, schema)))

@@ -13,6 +13,7 @@ Groups get medians. A mean would reveal an extreme member, and the exact counts 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -22,23 +23,39 @@ from quorate.tasks.records import Floats, Integers
 _MAX_VALUES = 2000  # that a large site keeps apart
 
 
-def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
-    """Return the sizes above 1 by which a site with rules coarsens, given both values of `min_cell`.
+def raise_group_size(of_rules: int, of_recipe: int) -> int:
+    """Return the size of a site's groups, given both values of `min_cell`: the next multiple of the site's own.
 
-    A recipe's higher `min_cell` is applied to the result of the site's own. Groups of 5 true rows in one run, and of 6
-    in the next, would differ by one person.
+    In steps of one, recipes could search for an exact count.
     """
-    return tuple(sorted(each for each in {of_rules, max(of_rules, of_recipe)} if each > 1))
+    return of_rules * math.ceil(of_recipe / of_rules)
 
 
-def coarsen_values(values: Floats, people: Integers, size: int) -> Floats:
+def order_group_sizes(of_rules: int, of_recipe: int) -> tuple[int, ...]:
+    """Return the sizes above 1 by which a site with rules coarsens, one after the other.
+
+    A larger size is applied to the result of the site's own. Groups of the true rows could differ by one person.
+    """
+    return tuple(sorted({of_rules, raise_group_size(of_rules, of_recipe)} - {1}))
+
+
+def round_rows(people: Integers, sizes: Sequence[int]) -> int:
+    """Return the number of rows (n,), rounded down to whole groups; 0 if their people are fewer than one group."""
+    size = max(sizes, default=1)
+    if size > 1 and count_people(people) < size:
+        return 0
+    return len(people) - len(people) % size
+
+
+def coarsen_values(values: Floats, people: Integers, size: int, chance: np.random.Generator | None = None) -> Floats:
     """Replace finite values (n,) by the rounded median of at least `size` neighbours; equal values stay together.
 
     Args:
         people: The id (n,) of each row's person. There must be at least `size` different ones.
+        chance: Makes groups up to twice as large, so that their number does not count the people.
     """
     order = np.argsort(values, kind="stable")
-    bounds = _cut_groups(people[order], max(size, count_people(people) // _MAX_VALUES), values[order])
+    bounds = _cut_groups(people[order], max(size, count_people(people) // _MAX_VALUES), values[order], chance)
     groups = np.split(order, bounds[1:-1])
     medians = np.array([_find_median(values[rows], people[rows]) for rows in groups])
     gaps = np.diff(medians, prepend=-np.inf, append=np.inf)
@@ -117,7 +134,9 @@ def _find_median(ascending: Floats, people: Integers) -> float:
     return float(ascending[np.searchsorted(below, below[-1] / 2)])
 
 
-def _cut_groups(people: Integers, size: int, ascending: Floats | None = None) -> Integers:
+def _cut_groups(
+    people: Integers, size: int, ascending: Floats | None = None, chance: np.random.Generator | None = None
+) -> Integers:
     """Return the bounds (g + 1,) of consecutive groups of rows with at least `size` people each.
 
     Args:
@@ -127,16 +146,22 @@ def _cut_groups(people: Integers, size: int, ascending: Floats | None = None) ->
     may_end = np.ones(rows, dtype=bool)
     if ascending is not None:
         may_end[:-1] = np.diff(ascending) > 0
-    if may_end.all() and count_people(people) == rows:
+    if chance is None and may_end.all() and count_people(people) == rows:
         count = rows // size
         return (np.arange(count + 1) * rows + count // 2) // count
+    further = np.zeros(rows, dtype=np.int64) if chance is None else chance.integers(size, size=rows)
     bounds = [0]
     members = set[int]()
     for row, person in enumerate(people.tolist()):
         if person >= 0:
             members.add(person)
-        if len(members) >= size and may_end[row]:
+        if len(members) < size or not may_end[row]:
+            continue
+        start = bounds[-1]
+        has_one_value = ascending is not None and ascending[start] == ascending[row]
+        if has_one_value or len(members) >= size + further[start]:
             bounds.append(row + 1)
             members.clear()
-    bounds[-1] = rows
-    return np.array(bounds)
+    if len(members) < size:  # the rest joins the last group
+        bounds.pop()
+    return np.array([*bounds, rows])

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from quorate._disclosure.people.grouping import raise_group_size
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.exit_gate import Describe
 from quorate.runs.recipe.recipe import Recipe
@@ -25,14 +26,11 @@ _LEAST_COUNT_NOISE = 2.0  # below which the noise does not hide a count of one
 
 def limit_selection(allowed: DataRules, recipe: Recipe, rules: Rules) -> DataRules:
     """Return the data gate's rules with the limits on the rows and columns that a recipe selects."""
-    group_size = rules.min_cell
-    while group_size < recipe.study.min_cell:  # in steps of one, recipes could search for an exact count
-        group_size = max(LEAST, 2 * group_size)
     return replace(
         allowed,
         min_people=rules.min_people,
         min_cell=max(rules.min_cell, recipe.study.min_cell),
-        group_size=group_size,
+        group_size=raise_group_size(rules.min_cell, recipe.study.min_cell),
         max_levels=rules.max_levels,
         exact_counts=rules.exact_counts if rules.limits_epsilon else None,
         needs_complete_rows=not recipe.plan(recipe.workers).trains,

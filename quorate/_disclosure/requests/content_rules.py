@@ -4,21 +4,50 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, Supported, get_people
+from quorate._disclosure.answers.cohort_rows import (
+    CohortView,
+    GroupedColumnsView,
+    OwnColumnView,
+    RecordsView,
+)
+from quorate._disclosure.answers.data_checks import ProfilesView
+from quorate._disclosure.answers.first_round import FirstRoundView
+from quorate._disclosure.answers.gate import GatedAnswer
+from quorate._disclosure.answers.left_out import ExclusionsView
+from quorate._disclosure.answers.model_rows import ModelView
+from quorate._disclosure.answers.predictions import ComparisonView, PredictionsView
+from quorate._disclosure.answers.support import Support
 from quorate._disclosure.people.counting import count_people
-from quorate.federated.client import Client, ClientTask
+from quorate._disclosure.people.identities import get_people
+from quorate._disclosure.screening.queries import ScreeningQuery
 from quorate.federated.statistics.messages import Reason
 from quorate.sites.site.rules import Rules
-from quorate.statistics import Statistic
+from quorate.statistics import Contribution
+
+VIEWS: set[type] = {
+    ScreeningQuery,  # verdicts
+    # Screened rows
+    FirstRoundView,
+    ModelView,
+    RecordsView,
+    CohortView,
+    OwnColumnView,
+    # Grouped values
+    GroupedColumnsView,
+    PredictionsView,
+    ComparisonView,
+    ProfilesView,
+    ExclusionsView,
+}
+"""All ways in which statistics may read the rows of a site with rules."""
 
 
-def find_support(clients: Client, task: ClientTask, statistic: Statistic) -> Support | None:
-    """Count the people behind an answer from the site's rows; None if the statistic has no such check."""
-    if not isinstance(statistic, Supported):
+def find_support(answer: Contribution) -> Support | None:
+    """Count the people behind an answer; None unless it was computed from one of `VIEWS`."""
+    if not isinstance(answer, GatedAnswer) or answer.view not in VIEWS:
         return None
-    site = clients.build_site(task.client, task.shard, task.memory)
     with np.errstate(all="ignore"):  # the server chooses the arguments
-        return statistic.find_support(site, clients.statistics.read_arguments(task.request))
+        return answer.count_support()
 
 
 def judge_support(support: Support | None, rules: Rules) -> Reason | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from quorate._disclosure.answers.support import identify_records
+from quorate._disclosure.people.identities import get_origins, identify_records
 from quorate.federated.client import Client
 from quorate.federated.statistics.records import find_test_rows
 from quorate.runs.recipe.recipe import Recipe
@@ -21,18 +21,41 @@ from quorate.tasks import Data
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.encoding import Feature, original_values
+from quorate.tasks.data_gate import DataRules
+from quorate.tasks.data_gate.people import UNKNOWN
 from quorate.tasks.records import Floats, Records
 from quorate.tasks.tabular._events import merge_other_classes
 from quorate.tasks.tabular._formula_inputs import sort_codes
 from quorate.tasks.tabular.conditions import apply_conditions, parse_conditions
 
 
-def make_site_completion(recipe: Recipe, data: Path, clients: Client, shard: Tensor) -> Callable[[Site], Site]:
-    """Return the function `Client.complete_site` of a site with rules, given its settled recipe and data folder."""
-    read_unfiltered = None
-    if recipe.task_properties.reads_table and recipe.tables["task"].get("rows"):
-        read_unfiltered = cache(partial(read_whole_table, recipe, data))
-    return lambda site: replace(identify_people(clients, shard, site), read_unfiltered=read_unfiltered)
+def make_site_completion(recipe: Recipe, rules: DataRules, clients: Client, shard: Tensor) -> Callable[[Site], Site]:
+    """Return the function `Client.complete_site` of a site with rules, given its settled recipe."""
+    known = clients.training.task.records
+    counts_groups = known is not None and known.schema.has_groups and not rules.person
+    has_filter = recipe.task_properties.reads_table and recipe.tables["task"].get("rows")
+
+    @cache
+    def read_unfiltered() -> Records:
+        table = read_whole_table(recipe, rules.folder)
+        if not counts_groups or known is None or known._facts is None:
+            return table
+        groups = dict(zip(known._facts.origin.tolist(), known._facts.person.tolist(), strict=True))
+        origins = get_origins(table)
+        return identify_records(table, origins, np.array([groups.get(each, UNKNOWN) for each in origins.tolist()]))
+
+    def complete(site: Site) -> Site:
+        site = identify_people(clients, shard, site)
+        if counts_groups:
+            site = replace(site, train=_count_groups(site.train), test=_count_groups(site.test))
+        return replace(site, read_unfiltered=read_unfiltered if has_filter else None)
+
+    return complete
+
+
+def _count_groups(records: Records) -> Records:
+    """Return records in which each of the recipe's groups counts as one person."""
+    return identify_records(records, get_origins(records), records.person)
 
 
 def identify_people(clients: Client, shard: Tensor, site: Site) -> Site:

@@ -8,8 +8,8 @@ from operator import attrgetter
 
 import numpy as np
 
-from quorate._disclosure.answers.support import get_people
 from quorate._disclosure.people.counting import count_people_in, count_shared_people
+from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import ISOLATED
 from quorate._disclosure.screening.cells import choose_basis, mark_cells, mark_numbers, mark_unusual
 from quorate._disclosure.screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms

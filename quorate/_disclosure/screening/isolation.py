@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.answers.support import get_people
 from quorate._disclosure.people.counting import count_people, count_people_in
+from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import find_isolating_columns
 from quorate._disclosure.screening.cells import mark_numbers
 from quorate._disclosure.screening.recoding import Recoding

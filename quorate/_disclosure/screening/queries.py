@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers.gate import attach_support
 from quorate._disclosure.answers.support import Support
 from quorate._disclosure.screening.counting import count_for_tests
 from quorate._disclosure.screening.recoding import Recoding, count_numbers
@@ -66,7 +67,7 @@ def _get_participant(site: Site) -> Participant:
 
 
 @dataclass(frozen=True)
-class _ScreeningStatistic:
+class ScreeningQuery:
     """A `Statistic` whose answer has no small count that the server could read at a site with rules."""
 
     scope: Scope
@@ -84,8 +85,11 @@ class _ScreeningStatistic:
     def own_shapes(self) -> Shapes:
         return {}
 
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support()
+    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+        return attach_support(self._answer(site, arguments), ScreeningQuery, Support)
+
+    def _answer(self, site: Site, arguments: Arrays) -> Contribution:
+        raise NotImplementedError
 
     def _count_people(self, site: Site) -> int:
         """Return `Contribution.people`. A site with rules and no complete row withholds like one with a single row."""
@@ -94,7 +98,7 @@ class _ScreeningStatistic:
         return site.train.count_people()
 
 
-class Limits(_ScreeningStatistic):
+class Limits(ScreeningQuery):
     """The first query. Its sum fixes the study's sites, and each site names its limits and offers a public key."""
 
     name = "screening.limits"
@@ -109,7 +113,7 @@ class Limits(_ScreeningStatistic):
     def own_shapes(self) -> Shapes:
         return {"limits": (4,), "offer": (OFFER_BYTES,)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _answer(self, site: Site, arguments: Arrays) -> Contribution:
         offer = np.zeros(OFFER_BYTES)
         if site.get_participant is not None:
             from quorate.privacy.secure_aggregation._study_key import make_offer
@@ -120,7 +124,7 @@ class Limits(_ScreeningStatistic):
         return Contribution({"sites": np.ones(())}, {"limits": limits, "offer": offer}, self._count_people(site))
 
 
-class Envelopes(_ScreeningStatistic):
+class Envelopes(ScreeningQuery):
     """The key of the sealed tests, which the first site encrypts for each of the others."""
 
     name = "screening.key"
@@ -135,7 +139,7 @@ class Envelopes(_ScreeningStatistic):
     def own_shapes(self) -> Shapes:
         return {"envelopes": (self.scope.sites, ENVELOPE_BYTES)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _answer(self, site: Site, arguments: Arrays) -> Contribution:
         from quorate.privacy.secure_aggregation._study_key import make_envelopes
 
         envelopes = np.zeros(self.own_shapes["envelopes"])
@@ -146,7 +150,7 @@ class Envelopes(_ScreeningStatistic):
 
 
 @dataclass(frozen=True)
-class SealedTests(_ScreeningStatistic):
+class SealedTests(ScreeningQuery):
     """The tests of a stage, of which the server learns only the verdicts."""
 
     stage: int
@@ -170,7 +174,7 @@ class SealedTests(_ScreeningStatistic):
             for name, tests in self.scope.list_tests(self.stage).items()
         }
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _answer(self, site: Site, arguments: Arrays) -> Contribution:
         from quorate.privacy.secure_aggregation._complete_sums import list_study_sites
         from quorate.privacy.secure_aggregation._study_key import open_envelope
 
@@ -196,7 +200,7 @@ class SealedTests(_ScreeningStatistic):
 
 
 @dataclass(frozen=True)
-class OpenTests(_ScreeningStatistic):
+class OpenTests(ScreeningQuery):
     """The tests of a stage as plain sums, for sites without rules or without secure aggregation.
 
     For each test, a site adds the share of the threshold that it reaches, and whether it requires the threshold.
@@ -218,7 +222,7 @@ class OpenTests(_ScreeningStatistic):
     def summed_shapes(self) -> Shapes:
         return {name: (2, *tests.shape) for name, tests in self.scope.list_tests(self.stage).items()}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _answer(self, site: Site, arguments: Arrays) -> Contribution:
         has_rules = site.disclosure.has_rules
         recoding = Recoding.decode(self.scope.schema, arguments["recoding"])
         if has_sealed_tests(site) or (has_rules and not recoding.respects(site.disclosure)):

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Literal, TypeAlias
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, Supported, round_down
+from quorate._disclosure.answers.gate import GatedAnswer, attach_support
+from quorate._disclosure.answers.left_out import round_left_out
+from quorate._disclosure.answers.support import Support
 from quorate._disclosure.screening import queries
 from quorate._disclosure.screening.counting import count_for_tests
 from quorate._disclosure.screening.recoding import RecodedSite, Recoding, count_numbers
@@ -51,12 +54,14 @@ class Unscreened(Wrapper):
     part: Part
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        return self.statistic.compute(self._select_rows(site, arguments), arguments)
+        answer = self.statistic.compute(self._select_rows(site, arguments), arguments)
+        if not isinstance(answer, GatedAnswer):
+            return answer
+        return attach_support(answer, answer.view, partial(self._count_support, answer, site, arguments))
 
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        """Return the statistic's own support, and for sums by term the rows that have passed the screening."""
-        assert isinstance(self.statistic, Supported)
-        support = self.statistic.find_support(self._select_rows(site, arguments), arguments)
+    def _count_support(self, answer: GatedAnswer, site: Site, arguments: Arrays) -> Support:
+        """Return the view's support, and for sums by term the rows that have passed the screening."""
+        support = answer.count_support()
         recoded = self._find_passed_rows(site, arguments) if support.sums_by_term else None
         if recoded is None:
             return support
@@ -72,7 +77,7 @@ class Unscreened(Wrapper):
 
     def _select_rows(self, site: Site, arguments: Arrays) -> Site:
         """Return the site from which the answer is computed."""
-        return site
+        return round_left_out(site)
 
     def _find_passed_rows(self, site: Site, arguments: Arrays) -> RecodedSite | None:
         """Return the site's rows if they pass all tests without the help of other sites; otherwise None."""
@@ -119,13 +124,7 @@ class Screened(Unscreened):
         rows = self.scope.select_complete(recoded.train)
         if self.part == "counts" and not recoded.recoding.has_outcome_columns:
             rows = replace(rows, target=np.zeros(len(rows)))
-        return replace(
-            recoded,
-            train=rows,
-            test=rows.select(np.zeros(0, dtype=np.int64)),
-            without_target=round_down(site.without_target, recoded.disclosure),
-            not_selected=round_down(site.not_selected, recoded.disclosure),
-        )
+        return replace(round_left_out(recoded), train=rows, test=rows.select(np.zeros(0, dtype=np.int64)))
 
     def _find_passed_rows(self, site: Site, arguments: Arrays) -> RecodedSite | None:
         """Return the recoded rows if the query's proof is valid; otherwise None."""

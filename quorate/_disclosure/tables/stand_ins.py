@@ -15,23 +15,21 @@ import math
 from dataclasses import dataclass
 
 import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
+from quorate._disclosure.people.counting import count_people, count_people_by_cell, find_range
+from quorate._disclosure.people.grouping import coarsen_values
 from quorate.tasks.data_gate.gate import get_gate
+from quorate.tasks.records import Floats, Integers
 
 MISSING = -1
 """The code of a missing value."""
 RARE = -2
 """The code that all rare categories share."""
-_GROUPS = 400  # of numbers that are not frequent, at most
-
-Integers = NDArray[np.int64]
-Floats = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
-class Coarsener:
+class StandIns:
     """Makes stand-ins for the columns of some rows.
 
     Args:
@@ -55,65 +53,35 @@ class Coarsener:
     def coarsen_numbers(self, name: str, numbers: Floats) -> Floats:
         """Return a stand-in for the numbers (n,) of a column, with NaN for missing ones unless they are few."""
         is_present = np.isfinite(numbers)
-        order = np.flatnonzero(is_present)[np.argsort(numbers[is_present], kind="stable")]
-        values, sizes = self._group_numbers(name, numbers[order], self.people[order])
+        values, sizes = self._group_numbers(name, numbers[is_present], self.people[is_present])
         if self._has_enough(self.people[~is_present]):
             values.append(math.nan)
-            sizes.append(len(numbers) - len(order))
+            sizes.append(int((~is_present).sum()))
         return np.repeat(np.array(values), self._blur(name, np.array(sizes, dtype=np.int64)))
 
     def _list_frequent(self, codes: Integers) -> Integers:
         """Return the codes that enough people have."""
-        is_known = self.people >= 0
-        pairs = np.unique(np.stack([codes[is_known], self.people[is_known]]), axis=1)
-        values, counts = np.unique(pairs[0], return_counts=True)
-        return np.asarray(values[counts >= self.min_cell])
+        values, cells = np.unique(codes, return_inverse=True)
+        return np.asarray(values[count_people_by_cell(self.people, cells, len(values)) >= self.min_cell])
 
     def _has_enough(self, people: Integers) -> bool:
         """Return whether some rows belong to at least `min_cell` people."""
-        return self._count_needed_rows(people) <= len(people)
-
-    def _count_needed_rows(self, people: Integers) -> int:
-        """Return how many of the first rows are needed for `min_cell` people; more than all if there are too few."""
-        seen = set[int]()
-        for count, person in enumerate(people, 1):
-            if person >= 0:
-                seen.add(person)
-            if len(seen) == self.min_cell:
-                return count
-        return len(people) + 1
+        return count_people(people) >= self.min_cell
 
     def _group_numbers(self, name: str, numbers: Floats, people: Integers) -> tuple[list[float], list[int]]:
-        """Return the value and the size of each group of ascending numbers; the tails count, but shift no value."""
+        """Return the value and the size of each group of numbers; the tails count, but shift no value."""
         if not self._has_enough(people):
             return [], []
-        low = numbers[self._count_needed_rows(people) - 1]
-        high = numbers[-self._count_needed_rows(people[::-1])]
-        start = int(np.searchsorted(numbers, low))
-        stop = int(np.searchsorted(numbers, high, side="right"))
-        if not self._has_enough(people[start:stop]):  # too few without the tails: only the magnitude is told
+        low, high = find_range(numbers, people, self.min_cell)
+        is_inner = (numbers >= low) & (numbers <= high)
+        if not self._has_enough(people[is_inner]):  # too few without the tails: only the magnitude is told
             return [float(f"{np.median(numbers):.1g}")], [len(numbers)]
-        generator = self._create_generator(f"groups of {name}")
-        values = list[float]()
-        ends = [0]
-        while self._has_enough(people[start:stop]):
-            last = start + self._count_needed_rows(people[start:stop]) - 1
-            if numbers[last] != numbers[start]:  # with a fixed size, the number of groups would count the rows
-                last += len(numbers) // _GROUPS + int(generator.integers(self.min_cell))
-            end = int(np.searchsorted(numbers, numbers[min(last, stop - 1)], side="right"))
-            values.append(self._choose_value(numbers[start:end], people[start:end]))
-            ends.append(end)
-            start = end
-        ends[-1] = len(numbers)
-        return values, np.diff(ends).tolist()
-
-    def _choose_value(self, numbers: Floats, people: Integers) -> float:
-        """Return the median of a group if enough people have it, or else the mean, rounded to the group's width."""
-        median = float(numbers[len(numbers) // 2])
-        if self._has_enough(people[numbers == median]):
-            return median
-        digits = -math.floor(math.log10(numbers[-1] - numbers[0]) + 1e-6)
-        return round(float(numbers.mean()), digits)
+        chance = self._create_generator(f"groups of {name}")
+        coarse = coarsen_values(numbers[is_inner], people[is_inner], self.min_cell, chance)
+        values, sizes = np.unique(coarse, return_counts=True)
+        sizes[0] += (numbers < low).sum()
+        sizes[-1] += (numbers > high).sum()
+        return values.tolist(), sizes.tolist()
 
     def _blur(self, name: str, sizes: Integers) -> Integers:
         """Return the sizes of groups with noise, as positive multiples of `min_cell`."""
@@ -133,12 +101,12 @@ class Coarsener:
         return np.random.default_rng(list(digest))
 
 
-def find_coarsener(origins: Tensor | None, rows: int) -> Coarsener | None:
-    """Return the coarsener of some rows with their origins (rows, k); None unless a site's rules ask for one."""
+def find_stand_ins(origins: Tensor | None, rows: int) -> StandIns | None:
+    """Return the stand-ins of some rows with their origins (rows, k); None unless a site's rules ask for one."""
     gate = get_gate()
     if gate is None or gate.rules.group_size == 1:
         return None
     people = np.arange(rows)
     if origins is not None:
         people = origins.amax(dim=1).numpy()
-    return Coarsener(people, gate.rules.group_size, gate.secret)
+    return StandIns(people, gate.rules.group_size, gate.secret)

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Iterator, Mapping
 
+from quorate._disclosure.people.grouping import raise_group_size
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.folds import FOLD, LEFT_OUT
 from quorate.federated.local import LocalWork
@@ -40,7 +40,7 @@ def find_min_cell(recipe: Recipe, rules: Rules) -> int:
     if program.get("audits"):  # see `find_model_violations`
         return 1
     # Tails of 5 people in one run and of 6 in the next would differ by one person.
-    return rules.min_cell * math.ceil(recipe.study.min_cell / rules.min_cell)
+    return raise_group_size(rules.min_cell, recipe.study.min_cell)
 
 
 def find_model_violations(recipe: Recipe, rules: Rules) -> Iterator[str]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
+from quorate._disclosure.measures import MeasuredRows
 from quorate._disclosure.overlaps.guard import OverlapChecks
 from quorate._disclosure.people.grouping import order_group_sizes
 from quorate._disclosure.requests.column_uses import describe_columns
@@ -27,7 +28,6 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
 from quorate.federated import InMemoryReply
-from quorate.federated._coarse_measures import MeasuredRows
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
@@ -182,7 +182,7 @@ class SiteGate(ExitGate):
             disclosure=self._find_disclosure,
             group_sizes=order_group_sizes(rules.min_cell, clients.study.min_cell),
             on_contribution=self._note_contribution,
-            complete_site=make_site_completion(recipe, self._data.rules.folder, clients, shard),
+            complete_site=make_site_completion(recipe, self._data.rules, clients, shard),
         )
         self._clients = clients = self._withhold_measures(clients, number, shard)
         return clients
@@ -254,7 +254,11 @@ class SiteGate(ExitGate):
             raise RuleBroken(violations.describe_expiry(self._rules))
         if is_query(kind):
             return self._release_statistic(task, compute)
-        return self._release_update(task, compute) if kind == "train" else self._release_measure(task, compute)
+        if kind == "train":
+            return self._release_update(task, compute)
+        if kind in ("evaluate", "alone"):
+            return self._release_measure(task, compute)
+        raise RuleBroken("the server asks for a kind of reply that this site's rules don't cover")
 
     def _release_statistic(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         """Return the answer to a query, or else a reply that only names the rule that withholds it."""
@@ -300,7 +304,7 @@ class SiteGate(ExitGate):
         # A withheld answer counts, too, so that a server can't search for the limits.
         if not self._queries.add(statistic, hash_query(request.kind, request.tensors)):
             return Reason.MAX_QUERIES
-        support = find_support(self._clients, task, statistic)
+        support = find_support(contribution)
         reason = judge_support(support, rules)
         if reason is None and support is not None and support.screened is not None:
             assert self._clients.schema is not None

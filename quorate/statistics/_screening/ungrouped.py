@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support
 from quorate._disclosure.people.counting import count_people_in
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, cohort
@@ -39,9 +38,6 @@ class Ungrouped(SingleQuery):
         is_event = (records.target == self.schema.event)[:, None]
         people = count_people_in(records.person, np.hstack([is_missing & is_event, is_missing & ~is_event]))
         return Contribution({"people": people.astype(np.float64)}, {}, records.count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support((1,))
 
 
 def leave_out_ungrouped(screening: Screening, study: StudySettings) -> Procedure[Screening]:

@@ -12,7 +12,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate.statistics import Answers, Arrays, Contribution, Procedure, Shapes, Site
+from quorate._disclosure.answers.predictions import Evaluated
+from quorate.statistics import Answers, Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation import curves, disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.histogram import (
@@ -59,9 +60,9 @@ class Ranks(EvaluationStatistic):
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
     queries = 10
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's prediction histogram, its calibration derivatives, and its disclosure screening."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         settings = self.read_settings(arguments)
         line, logits = Line(*settings["line"]), compute_logits(rows.predicted)
         counts = disclosure.count_people(rows, "binary", float(settings["threshold"]))
@@ -96,9 +97,9 @@ class BinaryMeasures(EvaluationStatistic):
         "squared_influences": (2,),
     }
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled binary metrics and curves, and its own report."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         settings = self.read_settings(arguments)
         is_event, is_positive = rows.target == 1, rows.predicted >= settings["threshold"]
         cells = [is_event & is_positive, is_event & ~is_positive, ~is_event & is_positive, ~is_event & ~is_positive]

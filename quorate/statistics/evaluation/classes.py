@@ -6,7 +6,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate._disclosure.answers.predictions import Evaluated
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
@@ -30,9 +31,9 @@ class ClassMeasures(EvaluationStatistic):
     settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled accuracy and Brier score, and its own report."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         settings = self.read_settings(arguments)
         moments = Moments.from_rows([np.ones_like(rows.target), *rows._score_classes()], rows._clusters)
         counts = disclosure.count_people(rows, self.source.outcome)

@@ -13,7 +13,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate._disclosure.answers.predictions import Evaluated
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.histogram import make_auc_interval
@@ -79,9 +80,9 @@ class Concordance(EvaluationStatistic):
     settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums of concordant and comparable pairs, and its own report."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         settings = self.read_settings(arguments)
         moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows._clusters)
         counts = disclosure.count_people(rows, self.source.outcome)

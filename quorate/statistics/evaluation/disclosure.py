@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
 from quorate._disclosure.answers.support import find_group_size
-from quorate.statistics import Answers, Arrays, Disclosure, Shapes, Site
+from quorate.statistics import Answers, Arrays, Disclosure, Shapes
 from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
@@ -51,6 +51,16 @@ COVERS_SHAPE = (len(TIERS), len(_CONFUSION))
 """The shape of the array of site numbers that withhold each tier to protect other sites; -1 means none."""
 REPORT_SUMMED: Shapes = {"counts": (len(COUNTS),), "incomplete": ()}
 REPORT_OWN: Shapes = {"counts": (len(COUNTS),), "measures": (len(MEASURES), 3), "limits": (2,)}
+
+
+class _Sender(Protocol):
+    """What a report needs of a `Site`."""
+
+    @property
+    def number(self) -> int: ...
+
+    @property
+    def disclosure(self) -> Disclosure: ...
 
 
 class Report(NamedTuple):
@@ -164,7 +174,7 @@ def choose_covers(answers: Answers) -> Floats:
 
 
 def encode_report(
-    site: Site, rows: Rows, counts: Mapping[str, float], measures: Mapping[str, Estimate | None], covers: Floats
+    site: _Sender, rows: Rows, counts: Mapping[str, float], measures: Mapping[str, Estimate | None], covers: Floats
 ) -> tuple[dict[str, Floats], Arrays]:
     """Return a site's parts of `REPORT_SUMMED` and `REPORT_OWN`."""
     if _has_few_groups(counts, find_group_size(site.disclosure)):

@@ -12,10 +12,8 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate._disclosure.answers.predictions import coarsen_rows
-from quorate._disclosure.answers.support import find_group_size, list_group_sizes
-from quorate._disclosure.people.grouping import coarsen_values
-from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate._disclosure.answers.predictions import ComparisonView, Evaluated
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
@@ -24,7 +22,6 @@ from quorate.statistics.evaluation.intervals import Moments, make_interval, sum_
 from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows
 from quorate.statistics.evaluation.statistic import EvaluationStatistic
 from quorate.statistics.results import Estimate, Gain, Validation
-from quorate.tasks.records import Floats
 
 MEASURES: dict[Outcome, str] = {
     "binary": "auc",
@@ -77,42 +74,14 @@ class PairedDifference(EvaluationStatistic):
         """The shapes of both predictors' arguments."""
         return {**self.source.predictor.argument_shapes, **self.baseline.argument_shapes}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    @property
+    def _view(self) -> ComparisonView:
+        return ComparisonView(self.source, self.baseline, estimate_difference)
+
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's difference between the two models with its interval; NaN if it has too few people."""
-        outcome = self.source.outcome
-        federated, own = self._read_pair(site, arguments)
-        size = find_group_size(site.disclosure)
-        if size > 1:
-            return Contribution({}, {"difference": self._compare_coarsely(site, federated, own)}, own.people)
-        is_allowed = disclosure.allows_measures(disclosure.count_people(own, outcome), site.disclosure)
-        difference = estimate_difference(federated, own, outcome) if is_allowed else None
-        numbers = disclosure.encode_estimate(difference)
-        # The exact fraction of a difference of AUCs would reveal the number of events, which the site may withhold.
-        return Contribution({}, {"difference": numbers.round(3) if outcome == "binary" else numbers}, own.people)
-
-    def _read_pair(self, site: Site, arguments: Arrays) -> list[Rows]:
-        """Return the exact rows with the federated model's predictions, and with those of the site's own model."""
-        records, predicted = self.source.predictor.predict(site, arguments)
-        return self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
-
-    def _compare_coarsely(self, site: Site, federated: Rows, own: Rows) -> Floats:
-        """Return the rounded difference and its bounds (3,) at a site with rules; NaN if it has too few groups."""
-        outcome = self.source.outcome
-        size = site.disclosure.min_cell
-        models = [coarsen_rows(each, outcome, site.disclosure) for each in (federated, own)]
-        counts = disclosure.count_people(models[1], outcome)
-        if disclosure._has_few_groups(counts, size) or not disclosure.allows_measures(counts, site.disclosure):
-            return disclosure.encode_estimate(None)
-        if outcome in ("binary", "survival"):  # a paired comparison needs the same outcomes for both models
-            models = [federated, own]
-            for step in list_group_sizes(site.disclosure):
-                models = [
-                    each._replace(predicted=coarsen_values(each.predicted, each._people, step)) for each in models
-                ]
-        numbers = disclosure.encode_estimate(estimate_difference(models[0], models[1], outcome))
-        if outcome in ("number", "count"):
-            return np.array([float(f"{each:.2g}") for each in numbers])
-        return numbers.round(2)
+        assert site.difference is not None
+        return Contribution({}, {"difference": site.difference}, site.rows.people)
 
 
 def judge(measure: str, difference: Estimate | None) -> Gain:

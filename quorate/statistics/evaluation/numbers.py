@@ -12,7 +12,8 @@ from typing import Any, ClassVar
 import numpy as np
 from scipy import special
 
-from quorate.statistics import Arrays, Contribution, Procedure, Shapes, Site
+from quorate._disclosure.answers.predictions import Evaluated
+from quorate.statistics import Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation import curves, disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
@@ -42,12 +43,12 @@ class Spread(EvaluationStatistic):
     summed: ClassVar[Shapes] = {**disclosure.SCREENING_SUMMED, "powers": (2, 3)}
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's counts, sums and sums of squares of standardized targets and predictions.
 
         The site's screening is also returned.
         """
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         values = np.stack(_standardize(rows, self.read_settings(arguments)["unit"]))
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed | {"powers": (values[:, :, None] ** np.arange(3)).sum(axis=1)}, own, rows.people)
@@ -67,9 +68,9 @@ class NumberMeasures(EvaluationStatistic):
     }
     summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (9, 9), "curve": curves.CURVE_SHAPE}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled regression metrics and calibration curve, and its own report."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         settings = self.read_settings(arguments)
         outcome, has_rows = self.source.outcome, len(rows.target) > 0
         counts = disclosure.count_people(rows, outcome)

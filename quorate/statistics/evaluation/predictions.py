@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 
-from quorate._disclosure.answers.support import get_people
+from quorate._disclosure.people.identities import get_people
 from quorate.statistics import Arrays, Shapes, Site
 from quorate.tasks.records import Floats, Integers, Records, Schema
 

@@ -7,9 +7,12 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate._disclosure.answers.predictions import coarsen_rows, count_support
-from quorate._disclosure.answers.support import Support
-from quorate.statistics import Arrays, Contribution, Query, Shapes, Site
+from quorate._disclosure.answers.gate import GatedStatistic, View
+from quorate._disclosure.answers.predictions import (
+    Evaluated,
+    PredictionsView,
+)
+from quorate.statistics import Arrays, Contribution, Query, Shapes
 from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.predictions import Rows, Source
 from quorate.tasks.records import Floats
@@ -19,8 +22,8 @@ _NO_SUMS = -2.0  # in place of the covering sites, of which none is needed witho
 
 
 @dataclass(frozen=True)
-class EvaluationStatistic:
-    """The base of a `Statistic` about predictions. A subclass sets the class variables, and defines `compute`."""
+class EvaluationStatistic(GatedStatistic[Evaluated]):
+    """The base of a `Statistic` about predictions. A subclass sets the class variables, and `_summarize`."""
 
     source: Source
 
@@ -78,14 +81,9 @@ class EvaluationStatistic:
         """Return the statistic's own arguments of a query."""
         return {name: arguments[_PREFIX + name] for name in self.settings}
 
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        """Count the people in each set of rows that no query can divide."""
-        return Support(count_support(self._read_rows(site, arguments), self.source.outcome))
-
-    def _read_rows(self, site: Site, arguments: Arrays) -> Rows:
-        """Return the rows from which a site answers, which are coarsened if it has rules."""
-        rows = self.source.read(site, arguments)
-        return coarsen_rows(rows, self.source.outcome, site.disclosure)
+    @property
+    def _view(self) -> View[Evaluated]:
+        return PredictionsView(self.source)
 
     def _contribute(self, summed: Arrays, own: Arrays, rows: Rows, covers: Floats) -> Contribution:
         """Return the answer with a site's report; its sums are 0 if the server has found too few sites with rows."""
@@ -110,9 +108,9 @@ class Screening(EvaluationStatistic):
     summed: ClassVar[Shapes] = disclosure.SCREENING_SUMMED
     own: ClassVar[Shapes] = disclosure.SCREENING_OWN
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's number of people, and flags for the counts that it will withhold."""
-        rows = self._read_rows(site, arguments)
+        rows = site.rows
         summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed, own, rows.people)
 

@@ -12,9 +12,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, get_people, list_group_sizes
+from quorate._disclosure.answers.support import Support, list_group_sizes
 from quorate._disclosure.people.counting import count_people
 from quorate._disclosure.people.grouping import _cut_groups
+from quorate._disclosure.people.identities import get_people
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._risk_sets import RiskSets
 from quorate.statistics.regression._proportional_hazards import CoxStatistic

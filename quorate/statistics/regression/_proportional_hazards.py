@@ -12,6 +12,8 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
+from quorate._disclosure.answers.gate import GatedStatistic
+from quorate._disclosure.answers.model_rows import ModelRows, ModelView
 from quorate._disclosure.answers.support import Support
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
 from quorate.statistics._base import SingleQuery
@@ -55,9 +57,19 @@ class CoxStatistic(SingleQuery):
         return records, RiskSets(x, event, records.time, records.entry, eta, design.settings.ties == "efron")
 
 
-class TimeTrends(CoxStatistic):
+def build_risk_sets(rows: ModelRows, design: Design) -> RiskSets | None:
+    """Return the risk sets of a site's rows at a query's coefficients; None without an event."""
+    if not rows.y.any():
+        return None
+    records = rows.records
+    return RiskSets(rows.x, rows.y, records.time, records.entry, rows.etas[0], design.settings.ties == "efron")
+
+
+@dataclass(frozen=True)
+class TimeTrends(SingleQuery, GatedStatistic[ModelRows]):
     """The gradient with the events' times as weights, and the information with their powers 0, 1 and 2."""
 
+    design: Design
     name = "regression.time_trends"
     description = "the Cox regression's gradient and Hessian, weighted by time"
 
@@ -65,14 +77,22 @@ class TimeTrends(CoxStatistic):
     def summed_shapes(self) -> Shapes:
         return {"gradient": (self.design.width,), "information": (3, count_triangle(self.design.width))}
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
+    @property
+    def argument_shapes(self) -> Shapes:
+        return {"coefficients": (self.design.width,)}
+
+    @property
+    def _view(self) -> ModelView:
+        return ModelView(self.design, weighs_by_time=True)
+
+    def _summarize(self, data: ModelRows, arguments: Arrays) -> Contribution:
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
-        records, sets = self.build_risk_sets(site, arguments)
+        sets = build_risk_sets(data, self.design)
         if sets is not None:
-            times = records.time[sets.events]
+            times = data.records.time[sets.events]
             summed["gradient"] = times @ sets.compute_residuals()
             summed["information"] = np.stack([pack(sets.sum_variances(times**power)) for power in range(3)])
-        return Contribution(summed, {}, records.count_people())
+        return Contribution(summed, {}, data.people)
 
 
 def check_proportional_hazards(fit: Fit) -> Procedure[list[HypothesisTest]]:

@@ -39,13 +39,16 @@ class Derivatives(NamedTuple):
     pearson: float = 0.0
 
 
-def differentiate_glm(family: Family, x: Floats, y: Floats, eta: Floats, with_scores: bool = False) -> Derivatives:
+def differentiate_glm(
+    family: Family, x: Floats, y: Floats, eta: Floats, with_scores: bool = False, _least_mean: float = 0.0
+) -> Derivatives:
     """Return the derivatives of linear, logistic or Poisson regression.
 
     Args:
         x: The design matrix (n, d).
         y: The outcome (n,).
         eta: The linear predictor (n,), with the offset.
+        _least_mean: The smallest denominator in Pearson's statistic.
     """
     pearson = 0.0
     if family == "linear":
@@ -60,7 +63,7 @@ def differentiate_glm(family: Family, x: Floats, y: Floats, eta: Floats, with_sc
         weight = np.exp(eta)
         residual = y - weight
         objective = (residual - xlogy(y, y / weight)).sum()
-        pearson = float((residual**2 / np.maximum(weight, 1e-12)).sum())
+        pearson = float((residual**2 / np.maximum(weight, max(_least_mean, 1e-12))).sum())
     scores = x * residual[:, None] if with_scores else None
     return Derivatives(float(objective), residual @ x, (x.T * weight) @ x, scores, pearson)
 

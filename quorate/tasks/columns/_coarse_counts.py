@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import polars as pl
 
-from quorate._disclosure.tables.stand_ins import MISSING, RARE, Coarsener, find_coarsener
+from quorate._disclosure.tables.stand_ins import MISSING, RARE, StandIns, find_stand_ins
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, as_text
 from quorate.tasks.columns.kinds import Column
@@ -27,28 +27,28 @@ _RARE_NAME = "(rare categories)"
 def coarsen_columns(columns: ByName[Column], agreed: Sequence[SharedColumn]) -> ByName[Column]:
     """Return stand-ins for the columns at a site with rules, whose rows don't correspond; elsewhere, the columns."""
     first = next(iter(columns.values()))
-    coarsener = find_coarsener(first.origins, len(first.values))
-    if coarsener is None:
+    stand_ins = find_stand_ins(first.origins, len(first.values))
+    if stand_ins is None:
         return columns
     categories = ByName({each.name: each.categories for each in agreed if each.kind == "category"})
     found = ByName[Column]()
     for name, column in columns.items():
         if categories.has(name):
-            values = _coarsen_texts(coarsener, column.with_categories(categories[name]))
+            values = _coarsen_texts(stand_ins, column.with_categories(categories[name]))
         elif column.kind in ("number", "date"):
-            values = pl.Series(coarsener.coarsen_numbers(name, column.values.to_numpy()), nan_to_null=True)
+            values = pl.Series(stand_ins.coarsen_numbers(name, column.values.to_numpy()), nan_to_null=True)
         else:
-            values = _coarsen_texts(coarsener, column)
+            values = _coarsen_texts(stand_ins, column)
         found[name] = replace(column, values=values, origins=None, markers=None)
     return found
 
 
-def _coarsen_texts(coarsener: Coarsener, column: Column) -> pl.Series:
+def _coarsen_texts(stand_ins: StandIns, column: Column) -> pl.Series:
     """Return a stand-in for a column's categories."""
     text = as_text(column)
     codes = text.rank("dense").cast(pl.Int64).fill_null(MISSING).to_numpy()
     names = {MISSING: None, RARE: _RARE_NAME, **dict(enumerate(text.drop_nulls().unique().sort(), 1))}
-    return pl.Series([names[code] for code in coarsener.coarsen_codes(column.name, codes).tolist()], dtype=pl.String)
+    return pl.Series([names[code] for code in stand_ins.coarsen_codes(column.name, codes).tolist()], dtype=pl.String)
 
 
 def mark_as_coarse(shared: Sequence[SharedColumn]) -> list[SharedColumn]:

@@ -14,7 +14,7 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor
 
-from quorate._disclosure.tables.stand_ins import find_coarsener
+from quorate._disclosure.tables.stand_ins import find_stand_ins
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data
 from quorate.tasks.data_gate.people import select_origins
@@ -127,10 +127,10 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
 
 def _coarsen(name: str, numbers: Tensor, origins: Tensor | None) -> Tensor:
     """Return a column (n,); at a site with rules, a stand-in without the values of a few people."""
-    coarsener = find_coarsener(origins, len(numbers))
-    if coarsener is None:
+    stand_ins = find_stand_ins(origins, len(numbers))
+    if stand_ins is None:
         return numbers
-    return torch.from_numpy(coarsener.coarsen_numbers(name, numbers.double().numpy(force=True)))
+    return torch.from_numpy(stand_ins.coarsen_numbers(name, numbers.double().numpy(force=True)))
 
 
 def _summarize_column(name: str, numbers: Tensor, least: int) -> Column:

@@ -40,7 +40,9 @@ def fold_person(text: str) -> str:
 
 def count_distinct(origins: Tensor) -> int:
     """Return the number of different people in some origins (n, k); blank ones don't count."""
-    return len(origins[origins >= 0].unique())
+    from quorate._disclosure.people.counting import count_people  # which only a site needs
+
+    return count_people(origins.cpu().numpy())
 
 
 def count_most_frequent(origins: Tensor) -> int:

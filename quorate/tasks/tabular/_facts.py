@@ -10,8 +10,9 @@ import polars as pl
 
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns.encoding import Feature, format_value, original_values
+from quorate.tasks.data_gate import get_gate
 from quorate.tasks.tabular.conditions import Condition, apply_conditions
-from quorate.tasks.tabular.people import _list_id_columns
+from quorate.tasks.tabular.people import _list_id_columns, _read_groups
 from quorate.tasks.tabular.selection import Roles, Selection
 
 _MOST_LISTED = 50
@@ -66,7 +67,11 @@ def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bo
     outcome = np.full(len(whole), np.nan)
     outcome[is_selected] = original_values(rows.columns[target.name], target)
     origins = whole.columns[target.name].origins
-    person = np.arange(len(whole)) if origins is None else origins.amax(dim=1).numpy()
+    origin = np.arange(len(whole)) if origins is None else origins.amax(dim=1).numpy()
+    gate = get_gate()
+    person = _read_groups(whole, roles)
+    if person is None or (gate is not None and gate.rules.person):
+        person = origin
     lacks_group = np.zeros(len(whole), dtype=bool)
     if roles.group and rows.columns.has(roles.group):
         lacks_group[is_selected] = rows.columns[roles.group].values.is_null().to_numpy()
@@ -79,5 +84,5 @@ def collect_facts(rows: Selection, roles: Roles, target: Feature, has_people: bo
         if repeats.sum() >= least:
             repeats_id[is_selected] |= repeats
     return TableFacts(
-        whole.owner, person, removed_by, criteria, has_listed, outcome, lacks_group, repeats_id, rows._units
+        whole.owner, origin, person, removed_by, criteria, has_listed, outcome, lacks_group, repeats_id, rows._units
     )

@@ -73,6 +73,13 @@ def number_people(selections: Sequence[Selection], roles: Roles, by_owner: bool)
     return first[inverse], notes
 
 
+def _read_groups(rows: Selection, roles: Roles) -> Integers | None:
+    """Return the id (n,) of each row's `group`, or -1 if it is blank; None unless that is a column of the rows."""
+    if not roles.group or is_person_of_site(roles.group):
+        return None
+    return _number_ids(as_text(rows.columns[roles.group]))
+
+
 def _number_ids(text: pl.Series) -> Integers:
     """Map textual ids to integers (n,), equal for all spellings of an id, and -1 for a blank one."""
     numbers, spellings = {"": -1}, text.drop_nulls().unique()

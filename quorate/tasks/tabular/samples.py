@@ -19,6 +19,7 @@ from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.records import DeferredRecords, Floats, Integers, Records, Schema, Variable
 from quorate.tasks.tabular._facts import describe_criteria, split_lists
+from quorate.tasks.tabular.people import _read_groups
 from quorate.tasks.tabular.selection import Roles, Source, select_rows
 from quorate.tasks.tabular.splitting import Part
 
@@ -82,13 +83,22 @@ class RecordBuilder:
         others = (
             target,
             np.broadcast_to(np.nan, len(rows)) if time is None else time,
-            part.person if part.person is not None else rows + self.first_person if self.first_person else rows,
+            self._number_people(part),
             np.arange(len(rows)),
         )
         # A site's gate may be closed by the time that the values are needed.
         if len(part.selection) * len(self.features) <= KEPT_CELLS or get_table_gate() is not None:
             return Records(self._read_values(columns, rows), *others, entry=entry)
         return DeferredRecords.create(partial(self._read_again, rows, target, len(part.selection)), *others, entry)
+
+    def _number_people(self, part: Part) -> Integers:
+        """Return `Records.person`."""
+        if part.person is None:
+            return part.rows + self.first_person if self.first_person else part.rows
+        groups = _read_groups(part.selection, self.roles)
+        if groups is None:
+            return part.person
+        return np.where(groups[part.rows] < 0, -1 - part.person, part.person)
 
     def _read_target(self, columns: ByName[Column], rows: Integers) -> Floats:
         """Return the target column's original values for the given rows."""

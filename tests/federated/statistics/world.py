@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support
 from quorate.core.settings import PrivacySettings
 from quorate.engines.federated_simulator.simulator import FederationSimulator
 from quorate.exchange.exchange import Exchange
@@ -38,9 +37,6 @@ class Parts:
     argument_shapes = property(lambda self: {"factor": ()})
     summed_shapes = property(lambda self: {"parts": (3,)})
     own_shapes = property(lambda self: {"rows": (1,)})
-
-    def find_support(self, site, arguments):
-        return Support()
 
     def compute(self, site, arguments):
         rows = 0 if site.number in self.empty else site.train.count_people()

@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 import torch
 
-from quorate._disclosure.answers.support import IdentifiedRecords
 from quorate._disclosure.overlaps.guard import Held, OverlapGuard
 from quorate._disclosure.overlaps.memory import SLOTS
+from quorate._disclosure.people.identities import IdentifiedRecords
 from quorate._disclosure.requests.refusals import FIXED_TEXT
 from quorate.core.errors import DataError
 from quorate.federated import Request
@@ -47,7 +47,7 @@ def answer(ward, people, *columns, sites=(), **rules):
         recipe, data = attempt.admit()
         rows = np.arange(count)
         origins = data.number_people(map(str, people))[:, 0].numpy()
-        records = IdentifiedRecords(values, rows * 1.0, np.full(count, np.nan), rows, rows, origins)
+        records = IdentifiedRecords(values, rows * 1.0, np.full(count, np.nan), rows, rows, origins, origins)
         guard = OverlapGuard(ward.site, rules, training, recipe, data)
         guard.admit_screened(records, schema)
         if sites:

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 import torch
 
+from quorate._disclosure.answers.cohort_rows import CohortView
+from quorate._disclosure.answers.gate import attach_support
 from quorate._disclosure.answers.support import Support
 from quorate.engines.grpc.client_runtime import compute_reply
 from quorate.engines.grpc.client_storage import ClientStore
@@ -25,12 +27,19 @@ from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_tabl
 pytestmark = pytest.mark.integration
 
 
+class CheckedParts(Parts):
+    support = ()
+
+    def compute(self, site, arguments):
+        return attach_support(super().compute(site, arguments), CohortView, lambda: Support(self.support))
+
+
 @pytest.fixture
 def query(ward, monkeypatch):
     """Return a function that sends a site queries for `Parts`, and returns the reason for each that it withholds."""
 
     def query(id, factors, sites=3.0, statistic=None, **rules):
-        statistic, replies = statistic or Parts(), []
+        statistic, replies = statistic or CheckedParts(), []
         monkeypatch.setattr(federated_client, "build_statistics", lambda *arguments: [statistic])
 
         class Connection:
@@ -82,23 +91,19 @@ def test_the_rules_withhold_an_answer(query, privacy, settings, reason):
     assert query(query.ward.offer(privacy), [1.0], **settings) == [reason]
 
 
-class Unchecked(Parts):
-    find_support = None
+class OfTwoPeople(CheckedParts):
+    support = (0, 2, 100)
 
 
-class OfTwoPeople(Parts):
-    def find_support(self, site, arguments):
-        return Support([0, 2, 100])
-
-
-@pytest.mark.parametrize(("statistic", "reason"), [(Unchecked(), Reason.UNCHECKED), (OfTwoPeople(), Reason.MIN_CELL)])
+@pytest.mark.parametrize(("statistic", "reason"), [(Parts(), Reason.UNCHECKED), (OfTwoPeople(), Reason.MIN_CELL)])
 def test_an_answer_leaves_only_if_its_entries_are_known_to_rest_on_enough_people(query, statistic, reason):
     assert query(query.ward.offer(), [1.0], statistic=statistic) == [reason]
 
 
 class OfTestRows(Parts):
     def compute(self, site, arguments):
-        return super().compute(site, arguments)._replace(people=site.test.count_people())
+        answer = super().compute(site, arguments)._replace(people=site.test.count_people())
+        return attach_support(answer, CohortView, Support)
 
 
 @pytest.mark.parametrize(("person", "reason"), [("", None), ("patient", Reason.MIN_PEOPLE)])

@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from quorate._disclosure.requests.content_rules import judge_support
+from quorate._disclosure.requests.content_rules import find_support, judge_support
 from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.errors import Forbidden
 from quorate.federated.statistics.messages import Reason
@@ -26,7 +26,7 @@ def wards():
 def judge(wards, name="screened.regression.moments", screening=None, rules=(), **arguments):
     screening = screening or wards.screening
     arguments |= {"screened.recoding": screening.recoding.encode(), "screened.proof": np.array(screening.proof)}
-    support = wards.statistics[name].find_support(wards.sites[0], arguments)
+    support = find_support(wards.statistics[name].compute(wards.sites[0], arguments))
     return judge_support(support, Rules(tasks=("table",), **dict(rules)))
 
 

@@ -5,7 +5,7 @@ from functools import partial
 
 import numpy as np
 
-from quorate._disclosure.answers.support import identify_records
+from quorate._disclosure.people.identities import identify_records
 from quorate._disclosure.screening.scope import Scope
 from quorate._disclosure.screening.screened import add_screening
 from quorate.core.prng import Rand
