@@ -12,6 +12,7 @@ from quorate._disclosure.people.counting import count_people_in, count_shared_pe
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import ISOLATED
 from quorate._disclosure.screening.cells import choose_basis, mark_cells, mark_numbers, mark_unusual
+from quorate._disclosure.screening.decimals import mark_finer
 from quorate._disclosure.screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import CELLS, Scope
@@ -157,11 +158,17 @@ class _Census:
         return {
             "leverage": _object(self._find_isolating()),
             "third_values": self._require(with_third_value, recoding.min_pair, has_third_value),
+            "decimals": self._count_finer(),
             "own_cells": _object(is_small_here & is_readable),
             "pairs": self._count_pairs(),
             "classes": self._require(count_people_in(self._people, classes), recoding.min_cell, is_described),
             "cell_classes": self._require(by_class, recoding.min_cell, self._is_used[:, None] & is_described),
         }
+
+    def _count_finer(self) -> Counts:
+        """Count the people whose numbers need more decimals, wherever somebody in the whole table does."""
+        counts = count_people_in(self._people, mark_finer(self._rows))
+        return self._require(counts, self._recoding.min_pair, np.asarray(mark_finer(self._table).any(axis=0)))
 
     def count_term_cells(self) -> dict[str, Counts]:
         """Count the people in each cell of the formula: all, and by outcome."""

@@ -29,12 +29,12 @@ def find_isolating_variables(scope: Scope, recoding: Recoding, records: Records,
     if not has_enough_people(recoding, records, limits):
         return found
     target = len(scope.schema.predictors)
-    remaining = {index: each for index, each in columns.items() if index <= target and index not in found}
+    remaining = {index: each for index, each in columns.items() if index not in found}
     while remaining:
         involved = _find_combination(remaining, people, limits)
         if not involved:
             break
-        blamed = max(involved - {target}, default=target)
+        blamed = max(involved - {target, target + 1}, default=max(involved))
         found.add(blamed)
         del remaining[blamed]
     return found
@@ -48,9 +48,8 @@ def has_isolating_terms(scope: Scope, recoding: Recoding, records: Records, limi
     if scope.design._outcome is not None:
         added.append(scope.design.read_outcome(records)[:, None])
     columns = _build_columns(scope, recoding, records)
-    time = len(scope.schema.predictors) + 1
-    columns.pop(time, None)
-    return bool(added and _find_combination(columns | dict(enumerate(added, time)), get_people(records), limits))
+    after_time = len(scope.schema.predictors) + 2
+    return bool(added and _find_combination(columns | dict(enumerate(added, after_time)), get_people(records), limits))
 
 
 def has_enough_people(recoding: Recoding, records: Records, limits: Disclosure) -> bool:
@@ -76,6 +75,10 @@ def _build_columns(scope: Scope, recoding: Recoding, records: Records) -> dict[i
         columns[target] = scope.design.read_outcome(records)[:, None]
     if schema.time is not None:
         columns[target + 1] = records.time[:, None]
+    if schema.time is not None and scope.design is not None and scope.design.family == "poisson":
+        # The likelihood sums the products of the counts with this offset.
+        exposure = records.time - np.nan_to_num(records.entry)
+        columns[target + 1] = np.column_stack([records.time, np.log(np.where(exposure > 0, exposure, np.nan))])
     return columns
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import astuple, dataclass, field, fields, replace
 
 import numpy as np
 
+from quorate._disclosure.screening.decimals import EXACT, round_records
 from quorate.statistics import Disclosure, Site
 from quorate.tasks.records import Floats, Records, Schema
 
@@ -29,6 +30,7 @@ class Recoding:
         has_folds: Whether the folds of a cross-validation are used.
         has_outcome_columns: Whether the cohort is described by outcome.
         describes_all_rows: Whether the cohort includes incomplete and held-out rows.
+        decimals: The decimals to which the predictors, the target and the time are rounded, or `EXACT`.
     """
 
     levels: tuple[tuple[int, ...], ...]
@@ -39,6 +41,7 @@ class Recoding:
     has_folds: bool = True
     has_outcome_columns: bool = True
     describes_all_rows: bool = True
+    decimals: tuple[int, ...] = field(default=(), kw_only=True)
 
     @staticmethod
     def begin(schema: Schema, limits: Disclosure) -> Recoding:
@@ -46,7 +49,7 @@ class Recoding:
         levels = tuple(tuple(range(count)) for count in count_levels(schema))
         recoding = Recoding(levels, limits.has_rules, limits.min_cell, limits.min_sites, limits.min_pair)
         # Sums over all rows, minus those over the complete ones, would be the sums of the incomplete ones.
-        return replace(recoding, describes_all_rows=not limits.has_rules)
+        return replace(recoding, describes_all_rows=not limits.has_rules, decimals=(EXACT,) * (len(levels) + 2))
 
     def list_kept(self, predictor: int) -> list[int]:
         """Return the levels of a predictor that remain."""
@@ -87,7 +90,9 @@ class Recoding:
     def encode(self) -> Floats:
         """Return the recoding as the argument of a query."""
         settings = [getattr(self, name) for name in (*_FLAGS, *_LIMITS)]
-        return np.array([*settings, *(level for each in self.levels for level in each)], dtype=np.float64)
+        return np.array(
+            [*settings, *(level for each in self.levels for level in each), *self.decimals], dtype=np.float64
+        )
 
     @staticmethod
     def decode(schema: Schema, numbers: Floats) -> Recoding:
@@ -96,10 +101,12 @@ class Recoding:
         has_rules, *flags = (bool(next(remaining)) for _ in _FLAGS)
         min_cell, min_sites, min_pair = (max(1, next(remaining)) for _ in _LIMITS)
         levels = [tuple(min(next(remaining), count - 1) for _ in range(count)) for count in count_levels(schema)]
-        return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags)
+        decimals = tuple(min(each, EXACT) for each in remaining)
+        return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags, decimals=decimals)
 
     def recode(self, schema: Schema, records: Records) -> Records:
         """Return the recoded records. Missing values stay, so that the complete rows don't depend on the recoding."""
+        records = round_records(records, self.decimals)
         changed = [index for index, each in enumerate(self.levels) if each != tuple(range(len(each)))]
         if not changed:
             return records
@@ -139,4 +146,4 @@ def count_levels(schema: Schema) -> list[int]:
 
 def count_numbers(schema: Schema) -> int:
     """Return the length of an encoded recoding."""
-    return len(_FLAGS) + len(_LIMITS) + sum(count_levels(schema))
+    return len(_FLAGS) + len(_LIMITS) + sum(count_levels(schema)) + len(schema.predictors) + 2

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.recoding import count_levels
 from quorate._disclosure.screening.terms import TermCells
 from quorate.statistics.cohort_counts import Layout
@@ -124,6 +125,7 @@ class Scope:
         tests = {
             "leverage": Tests((predictors + 2,), 0),
             "third_values": Tests((predictors,), _PAIR_STEPS),
+            "decimals": Tests(((predictors + 2) * EXACT,), _PAIR_STEPS),
             "own_cells": Tests((cells,), 0),
             "pairs": Tests((len(self.pairs),), _PAIR_STEPS),
             "classes": Tests((self.classes,), _CELL_STEPS),

@@ -11,8 +11,10 @@ WITH_SCREENING = 2.0
 """The value of the fact `STATISTICS` since version 0.5. Clients of 0.4 report 1, and those of 0.3 nothing."""
 WITH_DETAILS = 3.0
 """The value of clients that also answer `quorate.statistics._details`."""
+WITH_VIEWS = 4.0
+"""The value since version 0.6, whose screening and curves have other messages than those of 0.5."""
 
 
 def read_version(facts: Mapping[str, float]) -> float:
     """Return a client's value of `STATISTICS`; 0 if it answers no query. A simulated client reports no facts."""
-    return facts.get(STATISTICS, 0.0 if CONNECTIONS in facts else WITH_DETAILS)
+    return facts.get(STATISTICS, 0.0 if CONNECTIONS in facts else WITH_VIEWS)

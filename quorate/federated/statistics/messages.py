@@ -63,7 +63,7 @@ REASONS = {
     Reason.UNCHECKED: "the statistic can't tell how many people are behind its entries, as its rule `min_cell` needs",
     Reason.MIN_CELL: (
         "an entry would rest on fewer people than its rules `min_cell` and `max_leverage` allow; if predictors almost"
-        " determine the outcome, set `ridge = 1.0` in [program]"
+        " determine the outcome, set `ridge = 1.0` in [program], and exclude extreme times or exposures with `rows`"
     ),
     Reason.UNSCREENED: (
         "sums may rest on fewer people than its rules `min_cell`, `min_pair` and `max_leverage` allow; rare categories"

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.statistics._versions import WITH_DETAILS, WITH_SCREENING, read_version
+from quorate.federated.statistics._versions import WITH_DETAILS, WITH_SCREENING, WITH_VIEWS, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -85,6 +85,7 @@ class StatisticsRounds:
         self._is_fixed, self._has_begun = bool(noted), bool(noted)
         self._screens: bool = noted.get("screens", False)
         self._has_details: bool = noted.get("details", False)
+        self._outdated = list[int]()
         self._asked: dict[str, set[str]] = {name: set() for name in self._formats}
         self._failure: RunError | None = None
         self._restored = self._committed = 0
@@ -111,9 +112,18 @@ class StatisticsRounds:
             self._server.commit(self._committed, loss, {"parameters": parameters}, (), metrics)
 
     async def can_screen(self) -> bool:
-        """Wait for the study's sites, and return whether all of them answered a screening when the study began."""
+        """Wait for the study's sites, and return whether all of them answered a screening when the study began.
+
+        Raises:
+            StatisticsUnavailable: If a site screens as version 0.5 does.
+        """
         if not (self._has_begun or self._sums.has_noise):
             await self._gather_sites()
+        if self._screens and self._outdated:
+            raise StatisticsUnavailable(
+                f"client {self._outdated[0]} has version 0.5 of quorate, which checks small groups in another way",
+                "upgrade all sites, and run the study again",
+            )
         return self._screens
 
     async def run(self, procedure: Procedure[T]) -> T:
@@ -183,6 +193,7 @@ class StatisticsRounds:
             await server.arrivals(ready if ready is not None and len(able) >= self._least else until)
         self.sites, self._has_begun = able, True
         self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
+        self._outdated = [client for client in able if read_version(server.facts(client)) < WITH_VIEWS]
         self._has_details = all(read_version(server.facts(client)) >= WITH_DETAILS for client in able)
         self._note_left_out(sorted(set(range(server.size)).difference(present)), "not connected")
         self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")

@@ -28,7 +28,7 @@ from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
 from quorate.federated.statistics import STATISTICS, is_query
-from quorate.federated.statistics._versions import WITH_DETAILS
+from quorate.federated.statistics._versions import WITH_VIEWS
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
@@ -330,7 +330,7 @@ async def run_with_task(
         known
         | buffer_protection_facts(clients)
         | base_model_fingerprints(training.base_model)
-        | {STATISTICS: WITH_DETAILS}
+        | {STATISTICS: WITH_VIEWS}
     )
     problem = _too_few_samples_error(samples, recipe) or _non_finite_sample_error(training, shard)
     facts = {

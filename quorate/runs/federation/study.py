@@ -17,7 +17,7 @@ from quorate.federated import Server
 from quorate.federated.client import Client
 from quorate.federated.round_log import read_rounds
 from quorate.federated.statistics.messages import Sums
-from quorate.federated.statistics.rounds import StatisticsRounds
+from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnavailable
 from quorate.federated.validation.comparison import sample_clients
 from quorate.runs import run_folder
 from quorate.runs.federation._withheld_measures import align_with_test_metrics
@@ -93,12 +93,17 @@ async def conduct_study(
             return None
 
     if _describes_cohort(recipe, clients):
-        if await rounds.can_screen():
-            describing = screen_and_describe(Scope(schema, clients.size), recipe.study, rounds._has_details)
+        try:
+            can_screen = await rounds.can_screen()
+        except StatisticsUnavailable as error:
+            notes.append(f"the cohort is not described: {error.problem}; {error.hint}")
         else:
-            describing = cohort.describe(schema, recipe.study, clients.size)
-        description = await attempt("the cohort's description", describing)
-        found |= {} if description is None else description._asdict()
+            if can_screen:
+                describing = screen_and_describe(Scope(schema, clients.size), recipe.study, rounds._has_details)
+            else:
+                describing = cohort.describe(schema, recipe.study, clients.size)
+            description = await attempt("the cohort's description", describing)
+            found |= {} if description is None else description._asdict()
     folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part
     of_folds = [await attempt("the validation", each) for each in folds.list_evaluations(schema, parameters)]
     if is_evaluated(recipe, clients, isinstance(server, FederationSimulator)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
@@ -18,7 +19,13 @@ NOT_SCREENED = (
 
 
 def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> Iterator[str]:
-    """Yield a warning for each predictor that was dropped or has merged categories."""
+    """Yield a warning for each column that was rounded or dropped, or has merged categories."""
+    for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
+        if column is not None and decimals < EXACT:
+            yield (
+                f"`{column.name}` is rounded up to steps of {10.0**-decimals:g}, because fewer than {recoding.min_pair}"
+                " people have finer values, whom the decimals of a sum would show (the sites' rule `min_pair`)."
+            )
     for index, reasons in sorted(causes.items()):
         variable = schema.predictors[index]
         because = ", and ".join(reasons)

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.recoding import Recoding
 from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import DataError
@@ -108,11 +109,18 @@ class Remedies:
             self._merge_pairs(failed["pairs"])
         elif failed["leverage"].any():
             self._drop_isolating(failed["leverage"])
+        elif failed["decimals"].any():
+            self._round(failed["decimals"].reshape(-1, EXACT))
         else:
             if failed["classes"].any() or failed["cell_classes"].any():
                 self.recoding = replace(self.recoding, has_outcome_columns=False)
             if any(each.any() for name, each in failed.items() if name.startswith("fold_")):
                 self.recoding = replace(self.recoding, has_folds=False)
+
+    def _round(self, has_failed: Mask) -> None:
+        """Round each column to the fewest decimals (columns, EXACT) that too few people exceed."""
+        decimals = np.where(has_failed.any(axis=1), has_failed.argmax(axis=1), self.recoding.decimals)
+        self.recoding = replace(self.recoding, decimals=tuple(decimals.tolist()))
 
     def _drop_isolating(self, is_isolating: Mask) -> None:
         schema = self._scope.schema
