@@ -201,7 +201,9 @@ def select_rows(
     whole = None
     if roles.conditions:
         mask, unmatched = _find_selected(columns, roles)
-        named = map(columns.resolve_name, (roles.target, *(each.column for each in roles.conditions)))
+        named = [columns.resolve_name(name) for name in (roles.target, *(each.column for each in roles.conditions))]
+        if roles.group and columns.has(roles.group):
+            named.append(columns.resolve_name(roles.group))
         whole = Selection(ByName({name: columns[name] for name in named}), owner, names, {}, [])
         kept = mask.arg_true()
         not_selected = count_by_owner(owner[~mask.to_numpy()])
