@@ -130,7 +130,7 @@ class Cells:
             shown = self.numbers.cast(pl.String)
             text = text.fill_null(pl.select(pl.when(is_whole).then(whole.cast(pl.String)).otherwise(shown)).to_series())
         if self.dates is not None:
-            days = self.dates.clip(-_MOST_DAYS, _MOST_DAYS)
+            days = self.dates.clip(-_MOST_DAYS, _MOST_DAYS).floor()  # a cast would round times before 1970 up
             text = text.fill_null(days.cast(pl.Int32, strict=False).cast(pl.Date).cast(pl.String))
         return text
 

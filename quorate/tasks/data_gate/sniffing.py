@@ -19,6 +19,7 @@ from quorate.tasks.readers.tables import SEPARATORS
 _SUFFIXES = (
     *(".csv", ".tsv", ".tab", ".psv", ".xlsx", ".xlsm", ".xlsb", ".xls", ".ods", ".parquet", ".pq"),
     *(".json", ".jsonl", ".ndjson", ".xml", ".arff", ".arrow", ".feather", ".orc", ".avro"),
+    ".por",
     *(".sav", ".zsav", ".dta", ".sas7bdat", ".sas7bcat", ".xpt", ".rds", ".rdata", ".dbf", ".db", ".sqlite", ".sql"),
 )
 _BINARY_TABLE = re.compile(

@@ -27,7 +27,9 @@ _ENCODINGS = {
 """Patterns for the first bytes of texts that are not UTF-8: a byte-order mark, or two wide ASCII characters."""
 _EXPORT = "open it, and export the table as CSV, or the text as plain text"
 _STATISTICAL = rb"<stata_dta>|[n-s][\x01\x02]\x01\0|\$FL[23]@|\0{12}\xc2\xea\x81|HEADER RECORD\*{7}LIB"
+_PORTABLE = rb"(?s).{40}ASCII SPSS PORT FILE"  # after the same words in EBCDIC
 _NO_TEXT = {
+    _PORTABLE: ("an SPSS portable file (.por), which can't be read", "open it in SPSS or PSPP, and save it as .sav"),
     _STATISTICAL: (
         "a file of Stata, SPSS or SAS",
         "read it as a table, uncompressed and with its usual suffix: .dta, .sav, .sas7bdat or .xpt",

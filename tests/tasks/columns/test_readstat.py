@@ -1,6 +1,7 @@
 import struct
 from datetime import date
 
+import pandas as pd
 import polars as pl
 import pytest
 
@@ -8,6 +9,7 @@ from quorate.core import extras
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import _readstat
 from quorate.tasks.columns.description import describe_column
+from quorate.tasks.columns.files import read
 from quorate.tasks.columns.tables import read_rows
 from quorate.tasks.data_gate import DataRefused, DataRules
 from quorate.tasks.data_gate.guard import guard_data
@@ -107,3 +109,15 @@ def test_a_missing_library_names_its_extra(tmp_path, monkeypatch):
     with pytest.raises(RecipeError, match="Stata files need pyreadstat") as caught:
         read_rows(tmp_path, "a.dta")
     assert "[studies]" in caught.value.hint
+
+
+def test_a_time_before_1970_keeps_its_day(tmp_path):
+    times = pd.to_datetime(["1959-12-31 23:00", "1970-01-01 23:00"])
+    pd.DataFrame({"seen": times}).to_stata(tmp_path / "t.dta", write_index=False)
+    assert read(tmp_path / "t.dta").columns["seen"].as_text().to_list() == ["1959-12-31", "1970-01-01"]
+
+
+def test_a_portable_file_is_refused_with_the_name_of_its_format(tmp_path):
+    pyreadstat.write_por(pd.DataFrame({"AGE": [50.0, 60.0]}), str(tmp_path / "t.por"))
+    with pytest.raises(DataError, match="SPSS portable file"):
+        read(tmp_path / "t.por")
