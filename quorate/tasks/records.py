@@ -36,6 +36,8 @@ class Variable:
     center: float = 0.0
     scale: float = 1.0
     is_date: bool = False
+    _order: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """The order of the categories, if they have one; see `quorate.tasks.columns._order`."""
 
 
 @dataclass(frozen=True)

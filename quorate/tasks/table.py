@@ -102,7 +102,8 @@ def table(
         encoding: the encoding of a text file, such as "cp1250"; "": it is detected.
         site: the name of the file, in the table's folder or above it, in which the table's owner describes columns.
         categories: the known categories of some columns, by column name; needed with differential privacy, where no
-            site of a federation discloses the names of rare ones. None: they are taken from the data.
+            site of a federation discloses the names of rare ones. A study merges a rare one with its neighbour in the
+            list. None: they are taken from the data.
         features: the encoding of each input column and, last, of the target; (): derived from the data, and stored with
             the run.
         predictors: the columns from which the target is predicted; None: all that a model can use.

@@ -16,6 +16,7 @@ from quorate._disclosure.screening.decimals import mark_finer
 from quorate._disclosure.screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import CELLS, Scope
+from quorate._disclosure.screening.strays import Strays
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Integers, Records
@@ -46,7 +47,7 @@ class _Census:
         self._recoding = site.recoding
         self._rows = scope.select_complete(site.train)
         self._people = get_people(self._rows)
-        self._cells = mark_cells(scope.schema, self._rows, self._rows, self._table)
+        self._cells = self._mark_cells(self._rows)
         self._outcomes = self._mark_outcomes(self._rows)
 
     @cached_property
@@ -61,6 +62,26 @@ class _Census:
         if self._site.read_unfiltered is None:
             return self._site.train
         return self._site.read_unfiltered()
+
+    @cached_property
+    def _strays(self) -> Strays:
+        site = self._site.original
+        table = site.train if site.read_unfiltered is None else site.read_unfiltered()
+        return Strays(self._scope.schema, self._recoding, table)
+
+    @cached_property
+    def _paired_rows(self) -> Records:
+        """The complete rows as they count in pairs of cells."""
+        return self._strays.hide(self._scope.select_complete(self._site.original.train))
+
+    def _mark_cells(self, records: Records) -> Mask:
+        return mark_cells(self._scope.schema, records, self._rows, self._table)
+
+    def _mark_term_pairs(self, records: Records) -> tuple[Mask, Mask]:
+        """Return the cells (n, t) of the formula, and all cells (n, t + cells) with which they form pairs."""
+        assert self._scope.terms is not None
+        own = self._scope.terms.mark(records, self._rows, self._table, self._recoding)
+        return own, np.hstack([own, self._mark_cells(records)])
 
     @cached_property
     def _is_tested_number(self) -> Mask:
@@ -192,20 +213,19 @@ class _Census:
         if scope.terms is None:
             return {}
         recoding = self._recoding
-        own, of_table = (
-            scope.terms.mark(each, self._rows, self._table, recoding) for each in (self._rows, self._table)
-        )
-        partners = np.hstack([own, self._cells])
-        table_partners = np.hstack([of_table, mark_cells(scope.schema, self._table, self._rows, self._table)])
+        own, partners = self._mark_term_pairs(self._paired_rows)
         is_used = scope.terms.find_used(recoding)
         is_modelled = np.isin([index for index, _ in scope.cells], scope.terms.predictors)
         is_paired = np.outer(is_used, np.append(is_used, self._is_used & is_modelled))
-        is_paired &= count_shared_people(np.arange(len(of_table)), of_table, table_partners) > 0
+        occurs = np.zeros_like(is_paired)
+        for table in self._strays.list_possible_tables(self._table):
+            occurs |= count_shared_people(np.arange(len(table)), *self._mark_term_pairs(table)) > 0
+        is_paired &= occurs
 
         limits = self._site.disclosure
         is_unsafe = any(has_isolating_terms(scope, recoding, each, limits) for each in (self._table, self._rows))
         if scope.separates_sites or self._site.get_participant is None:
-            in_cells = count_people_in(self._people, own)
+            in_cells = count_people_in(self._people, self._mark_term_pairs(self._rows)[0])
             is_unsafe |= bool(((in_cells > 0) & (in_cells < limits.min_pair) & is_used).any())
         counts = {
             "term_pairs": self._require(count_shared_people(self._people, own, partners), recoding.min_pair, is_paired),
@@ -238,10 +258,12 @@ class _Census:
 
     def _count_pairs(self) -> Counts:
         """Count the people behind each entry of the Hessian, whose weights are functions of all their predictors."""
-        table_cells = mark_cells(self._scope.schema, self._table, self._rows, self._table)
-        occurs = self._count_in_pairs(np.arange(len(table_cells)), table_cells) > 0
+        occurs = np.zeros(len(self._scope.pairs), dtype=bool)
+        for table in self._strays.list_possible_tables(self._table):
+            occurs |= self._count_in_pairs(np.arange(len(table)), self._mark_cells(table)) > 0
         is_used = self._is_used[self._scope.pairs].all(axis=1)
-        return self._require(self._count_in_pairs(self._people, self._cells), self._recoding.min_pair, occurs & is_used)
+        counts = self._count_in_pairs(self._people, self._mark_cells(self._paired_rows))
+        return self._require(counts, self._recoding.min_pair, occurs & is_used)
 
     def count_folds(self, pairs: Counts, leverage: Counts) -> dict[str, Counts]:
         """Count the people in each fold, whose sums are the difference of two models', and in each model's pairs."""

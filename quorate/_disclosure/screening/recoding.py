@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import astuple, dataclass, field, fields, replace
 
 import numpy as np
@@ -63,6 +64,12 @@ class Recoding:
         """Return whether a level is counted with another one."""
         return self.levels[predictor][level] != level
 
+    def list_members(self, schema: Schema, predictor: int, level: int) -> list[str]:
+        """Return the listed categories that are counted with a level, in their order."""
+        variable = schema.predictors[predictor]
+        hosts = dict(zip(variable.categories, self.levels[predictor], strict=False))
+        return [name for name in variable._order or variable.categories if hosts.get(name) == level]
+
     def count_terms(self) -> int:
         """Return the number of a regression's terms, with the intercept."""
         return 1 + sum(len(set(each)) - 1 for each in self.levels)
@@ -70,13 +77,15 @@ class Recoding:
     def merge(self, predictor: int, level: int, into: int) -> Recoding:
         """Return the recoding that counts a level, and those merged with it, with another one."""
         before = self.levels[predictor]
-        after = tuple(before[into] if each == before[level] else each for each in before)
-        return replace(self, levels=(*self.levels[:predictor], after, *self.levels[predictor + 1 :]))
+        return self.with_levels(predictor, [before[into] if each == before[level] else each for each in before])
 
     def drop(self, predictor: int) -> Recoding:
         """Return the recoding without a predictor."""
-        constant = (0,) * len(self.levels[predictor])
-        return replace(self, levels=(*self.levels[:predictor], constant, *self.levels[predictor + 1 :]))
+        return self.with_levels(predictor, [0] * len(self.levels[predictor]))
+
+    def with_levels(self, predictor: int, levels: Sequence[int]) -> Recoding:
+        """Return the recoding with other `levels` for one predictor."""
+        return replace(self, levels=(*self.levels[:predictor], tuple(levels), *self.levels[predictor + 1 :]))
 
     def respects(self, limits: Disclosure) -> bool:
         """Return whether the recoding is tested at least as strictly as a site with rules requires."""
@@ -129,14 +138,15 @@ class Recoding:
         read_unfiltered = site.read_unfiltered
         if read_unfiltered is not None:
             parts["read_unfiltered"] = lambda: self.recode(schema, read_unfiltered())
-        return RecodedSite(**parts, recoding=self)
+        return RecodedSite(**parts, recoding=self, original=site)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RecodedSite(Site):
-    """A site whose rows are recoded."""
+    """A site whose rows are recoded, and the `original` site."""
 
     recoding: Recoding
+    original: Site
 
 
 def count_levels(schema: Schema) -> list[int]:

@@ -51,6 +51,12 @@ class TermCells:
         factor = self._matrix.find_factor(atom)
         return range(2 if factor < 0 else len(self._matrix.predictors[factor].categories) + 1)
 
+    def list_levels(self, cell: int) -> list[tuple[int, int]]:
+        """Return the predictor and the level of each category that is part of a cell."""
+        term, places = self._cells[cell]
+        levels = zip(map(self._matrix.find_factor, term), places, strict=True)
+        return [(factor, place) for factor, place in levels if factor >= 0]
+
     def find_used(self, recoding: Recoding) -> Mask:
         """Return whether the study has sums for each cell, beyond those of single predictors."""
         is_used = []

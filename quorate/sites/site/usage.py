@@ -65,7 +65,7 @@ def drop_personal_categories(
             column = columns[each.name]
             text = as_text(column)
             kept = [name for name in each.categories if _count_people(data, column, text.eq_missing(name)) >= least]
-            each = each.model_copy(update={"categories": tuple(kept)})
+            each = each._keep_categories(kept)
         found.append(each)
     return found
 

@@ -10,7 +10,8 @@ from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.results import Cohort, CohortRow
-from quorate.tasks.records import Schema
+from quorate.tasks.columns.settings import toml_key
+from quorate.tasks.records import Schema, Variable
 
 NOT_SCREENED = (
     "A site has version 0.4, or the run began with it, so rare categories were not merged: coefficients may reveal"
@@ -30,7 +31,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
-            yield f"`{variable.name}` is left out, because {because}."
+            yield f"`{variable.name}` is left out, because {because}. {_suggest_keeping(variable)}"
             continue
         names = (*variable.categories, cohort.OTHER)
         merges = []
@@ -38,7 +39,26 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
             joined = [name for level, name in enumerate(names) if level != kept == recoding.levels[index][level]]
             if joined:
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
-        yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}."
+        hint = _suggest_merging(variable)
+        yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
+
+
+def _suggest_keeping(variable: Variable) -> str:
+    if len(variable.categories) > 2:
+        return (
+            f"To keep it, select categories with `rows = {{{toml_key(variable.name)} = [...]}}` in [task], or let the"
+            " sites join some with `values` in site.toml."
+        )
+    return "Remove it or a column that is named with it, select other `rows`, or lower the limit that is named."
+
+
+def _suggest_merging(variable: Variable) -> str:
+    key = toml_key(variable.name)
+    if variable._order:
+        return f"To exclude categories instead, select the others with `rows = {{{key} = [...]}}` in [task]."
+    return (
+        f"To merge neighbours instead, list all categories in their order as `{key} = [...]` below [task.categories]."
+    )
 
 
 def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
@@ -56,7 +76,10 @@ def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
         if unlisted and recoding.is_merged(index, unlisted) and not recoding.is_dropped(index):
             hosts.append(f"{variable.name}[{variable.categories[recoding.levels[index][unlisted]]}]")
     if hosts:
-        yield f"If a few people have a category that is not shown, they are counted with {list_names(hosts)}."
+        yield (
+            f"If a few people have a category that is not shown, they are counted with {list_names(hosts)}. To count"
+            " them with a neighbour, list all categories in their order below [task.categories]."
+        )
     if recoding.min_cell > 1:
         yield (
             "Incomplete rows are left out. Each site rounds the number of rows that it leaves out down to a multiple of"
@@ -118,11 +141,8 @@ def _relabel_row(row: CohortRow, schema: Schema, recoding: Recoding) -> CohortRo
 
 def _name_merged(schema: Schema, recoding: Recoding, predictor: int, category: str) -> str:
     """Return the listed categories that are counted as one, such as "III or IV"; "" if it is counted as another."""
-    categories = schema.predictors[predictor].categories
-    level = categories.index(category)
-    return " or ".join(
-        name for name, into in zip(categories, recoding.levels[predictor], strict=False) if into == level
-    )
+    level = schema.predictors[predictor].categories.index(category)
+    return " or ".join(recoding.list_members(schema, predictor, level))
 
 
 def _remove_outcomes(table: Cohort, schema: Schema) -> Cohort:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -19,7 +19,7 @@ from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
 from quorate.statistics._base import add_prefix
 from quorate.statistics._screening import notes
-from quorate.statistics._screening.remedies import Remedies
+from quorate.statistics._screening.remedies import LARGE, Remedies
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats
 
@@ -112,7 +112,7 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
         envelopes = yield from _share_key(scope, first)
 
     remedies = Remedies(scope, Recoding.begin(scope.schema, limits))
-    for _ in range(queries.MAX_ATTEMPTS):
+    for _ in range(queries.MAX_ATTEMPTS - 1):  # one is left for the sizes
         stage = CELLS
         verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
         if verdicts.has_passed and limits.has_rules:
@@ -120,6 +120,8 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
             verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
         if verdicts.has_passed:
             return _conclude(scope, remedies, verdicts)
+        if remedies.needs_sizes(stage, verdicts.failed):
+            remedies.is_large = yield from _find_large_cells(scope, limits, envelopes)
         remedies.apply(stage, verdicts.failed)
     raise DataError(
         f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
@@ -174,6 +176,14 @@ def _test(
         failed[name] = ~has_passed.reshape(tests.shape)
         proofs.append(own_proof)
     return _Verdicts(failed, join_proofs(np.array(proofs)).astype(np.float64))
+
+
+def _find_large_cells(scope: Scope, limits: Disclosure, envelopes: Floats | None) -> Procedure[Mask]:
+    """Return whether each cell is large, which the tests of cells tell under a higher `min_cell`."""
+    recoding = Recoding.begin(scope.schema, replace(limits, min_cell=LARGE * limits.min_cell))
+    verdicts = yield from _test(scope, recoding, CELLS, envelopes, np.zeros(queries.PROOF_SHAPE))
+    is_large = ~verdicts.failed["cells"]
+    return is_large if verdicts.has_people is None else is_large & verdicts.has_people
 
 
 def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screening:

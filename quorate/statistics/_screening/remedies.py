@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
+from typing import TypeAlias
 
 import numpy as np
 
@@ -12,11 +13,19 @@ from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.recoding import Recoding
 from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import DataError
+from quorate.statistics._screening.merging import Merges
+from quorate.statistics.regression.labels import list_names
 from quorate.statistics.suppression import Mask
+
+LARGE = 10
+"""A category is large, and is never merged into another, if it has this multiple of `min_cell` people."""
+
+Cell: TypeAlias = tuple[int, int]
+"""A predictor, and one of its levels."""
 
 
 class Remedies:
-    """A recoding that becomes coarser with each failed test.
+    """A recoding that changes with each failed test.
 
     The choices depend on the order of the categories, but not on a regression's `reference`, so that studies of the
     same columns merge alike.
@@ -27,9 +36,24 @@ class Remedies:
         self.recoding = recoding
         self.causes: dict[int, list[str]] = {}
         """Why each predictor was changed, with the rule that decides it."""
+        self.is_large: Mask | None = None
+        """Whether each cell is large before any merge; see `needs_sizes`."""
+        predictors = enumerate(scope.schema.predictors)
+        self._merges = {index: Merges(variable) for index, variable in predictors if variable.categories}
         where = "in [study] and in the sites' rules" if recoding.has_rules else "in [study]"
         self._few = f"fewer than {recoding.min_cell} people"
         self._rule = f"`min_cell` {where}"
+
+    def needs_sizes(self, stage: int, failed: Mapping[str, Mask]) -> bool:
+        """Return whether `is_large` must be set before `apply`, because a category that is not rare has failed."""
+        if self.is_large is not None:
+            return False
+        if stage == CELLS:
+            has_failed = (failed["cell_sites"] | failed["cell_outcomes"].any(axis=1)) & ~failed["cells"]
+        else:
+            has_failed = failed["own_cells"].copy()
+            has_failed[self._scope.pairs[failed["pairs"]]] = True
+        return any(self._list_levels(predictor, has_failed) for predictor in self._merges)
 
     def apply(self, stage: int, failed: Mapping[str, Mask]) -> None:
         """Change the recoding, given which tests of a stage have failed.
@@ -39,11 +63,20 @@ class Remedies:
         """
         causes = {name for name, each in failed.items() if each.any()}
         if all(name.startswith("term_") for name in causes):
-            self._refuse_terms(min(causes), failed[min(causes)])
+            if "term_pairs" not in causes or not self._move_guests(self._list_term_cells(failed["term_pairs"])):
+                self._refuse_terms(min(causes), failed[min(causes)])
         elif stage == CELLS:
             self._mend_cells(failed)
         else:
             self._mend_combinations(failed)
+
+    def _list_term_cells(self, has_failed: Mask) -> set[Cell]:
+        """Return the cells of predictors that are part of the failed pairs (t, t + cells) of the formula."""
+        assert self._scope.terms is not None
+        cells = {self._scope.cells[each] for each in np.flatnonzero(has_failed[:, len(has_failed) :].any(axis=0))}
+        for term_cell in np.flatnonzero(has_failed.any(axis=1)).tolist():
+            cells.update(self._scope.terms.list_levels(term_cell))
+        return cells
 
     def _refuse_terms(self, test: str, has_failed: Mask) -> None:
         assert self._scope.terms is not None
@@ -76,24 +109,34 @@ class Remedies:
             )
         if failed["left_out"].any():
             self.recoding = replace(self.recoding, describes_all_rows=False)
-        few_sites = (
-            f"fewer than {self.recoding.min_sites} sites contribute to one of its values, so that its sums would be"
-            " theirs (the sites' rules `min_sites` and `site_sums`)"
-        )
         for predictor in range(len(self.recoding.levels)):
-            rare = self._list_levels(predictor, failed["cells"])
-            local = self._list_levels(predictor, failed["cell_sites"])
-            one_sided = self._list_levels(predictor, np.asarray(failed["cell_outcomes"].any(axis=1)))
             if failed["varied"][predictor]:
                 also = ", and `site_sums` if it is constant at each site" if self.recoding.min_sites > 1 else ""
                 self._drop(predictor, f"{self._few} differ from their site's usual value ({self._rule}{also})")
-            elif rare:
-                self._merge_rare(predictor, rare)
-            elif local:
-                self._merge(predictor, local, few_sites)
-            elif one_sided:
-                cause = f"one of its values has {self._few} with one of the outcomes ({self._rule})"
-                self._merge(predictor, one_sided, cause)
+            else:
+                self._mend_levels(predictor, failed)
+
+    def _mend_levels(self, predictor: int, failed: Mapping[str, Mask]) -> None:
+        rare = self._list_levels(predictor, failed["cells"])
+        local = self._list_levels(predictor, failed["cell_sites"] & ~failed["cells"])
+        one_sided = self._list_levels(predictor, failed["cell_outcomes"].any(axis=1) & ~failed["cells"])
+        if local:
+            cause = (
+                f"fewer than {self.recoding.min_sites} sites contribute to {self._name_levels(predictor, local)}, so"
+                " that its sums would be theirs (the sites' rules `min_sites` and `site_sums`)"
+            )
+            self._note(predictor, cause)
+        if one_sided:
+            values = self._name_levels(predictor, one_sided)
+            self._note(predictor, f"{values} has {self._few} with one of the outcomes ({self._rule})")
+        self._merge(predictor, sorted({*rare, *local, *one_sided}), rare)
+
+        # Sites with rules don't tell whether anybody has an unlisted category, so its merge is no finding.
+        unlisted = len(self._scope.schema.predictors[predictor].categories)
+        may_be_empty = self.recoding.has_rules and rare == [unlisted]
+        is_unexplained = self.recoding.is_dropped(predictor) and predictor not in self.causes
+        if rare and (is_unexplained or not may_be_empty):
+            self._note(predictor, f"{self._few} have one of its values ({self._rule})")
 
     def _mend_combinations(self, failed: Mapping[str, Mask]) -> None:
         """Mend the first kind of failure, which may also be the cause of the later ones."""
@@ -102,11 +145,14 @@ class Remedies:
         if failed["own_cells"].any() or failed["third_values"].any():
             for predictor in range(len(schema.predictors)):
                 cause = f"the server can derive each site's sums, and one has {few} with a value (its rule `min_pair`)"
-                self._merge(predictor, self._list_levels(predictor, failed["own_cells"]), cause)
+                levels = self._list_levels(predictor, failed["own_cells"])
+                if levels and not self._move_guests({(predictor, level) for level in levels}):
+                    self._note(predictor, cause)
+                    self._merge(predictor, levels)
                 if failed["third_values"][predictor]:
                     self._drop(predictor, f"{few} differ from its two usual values (the sites' rule `min_pair`)")
         elif failed["pairs"].any():
-            self._merge_pairs(failed["pairs"])
+            self._mend_pairs(failed["pairs"])
         elif failed["leverage"].any():
             self._drop_isolating(failed["leverage"])
         elif failed["decimals"].any():
@@ -139,66 +185,76 @@ class Remedies:
         for predictor in np.flatnonzero(is_isolating[:-2]).tolist():
             self._drop(predictor, cause)
 
-    def _merge_pairs(self, has_failed: Mask) -> None:
-        """Merge cells until each failed pair has a changed predictor; drop a predictor only if nothing else helps."""
+    def _mend_pairs(self, has_failed: Mask) -> None:
+        """Try other hosts for merged categories, then merge small ones, and drop a predictor if nothing else helps."""
         cells = self._scope.cells
         pairs = [(cells[first], cells[second]) for first, second in self._scope.pairs[has_failed]]
+        moved = self._move_guests({cell for pair in pairs for cell in pair})
+        pairs = [pair for pair in pairs if moved.isdisjoint(pair)]
         while pairs:
             failures = Counter(cell for pair in pairs for cell in pair)
-            ranked = [(len(self.recoding.list_kept(cell[0])) > 2, count, cell) for cell, count in failures.items()]
-            predictor, level = max(ranked)[2]
-            partner = next(
-                cell[0] for pair in pairs if (predictor, level) in pair for cell in pair if cell[0] != predictor
-            )
-            cause = (
-                f"fewer than {self.recoding.min_pair} people share one of its values with one of"
-                f" `{self._scope.schema.predictors[partner].name}` (the sites' rule `min_pair`)"
-            )
+            small = [cell for cell in failures if self._can_merge(cell)]
+            ranked = sorted(small or failures, key=lambda cell: (failures[cell], cell), reverse=True)
+            predictor = ranked[0][0]
+            partner = next(cell[0] for pair in pairs if ranked[0] in pair for cell in pair if cell[0] != predictor)
             # Among many levels, several are merged at once, so that a few attempts suffice.
-            levels = [cell[1] for _, _, cell in sorted(ranked, reverse=True) if cell[0] == predictor]
-            self._merge(predictor, levels[: 1 + len(levels) // 4], cause)
+            levels = [level for index, level in ranked if index == predictor]
+            levels = levels[: 1 + len(levels) // 4]
+            cause = (
+                f"fewer than {self.recoding.min_pair} people share {self._name_levels(predictor, levels)} with a value"
+                f" of `{self._scope.schema.predictors[partner].name}` (the sites' rule `min_pair`)"
+            )
+            self._note(predictor, cause)
+            self._merge(predictor, levels)
             pairs = [pair for pair in pairs if predictor not in (pair[0][0], pair[1][0])]
+
+    def _move_guests(self, hosts: Collection[Cell]) -> set[Cell]:
+        """Count what was merged into some cells with other hosts, and return the cells that have lost guests."""
+        moved = set()
+        for predictor, level in sorted(hosts):
+            if predictor not in self._merges or self.recoding.is_dropped(predictor):
+                continue
+            if self._merges[predictor].move_guests(level):
+                self.recoding = self.recoding.with_levels(predictor, self._merges[predictor].levels)
+                moved.add((predictor, level))
+        return moved
 
     def _list_levels(self, predictor: int, has_failed: Mask) -> list[int]:
         """Return the levels of a predictor among the failed cells."""
         failed = [self._scope.cells[each] for each in np.flatnonzero(has_failed)]
         return [level for index, level in failed if index == predictor]
 
-    def _merge_rare(self, predictor: int, rare: Sequence[int]) -> None:
-        """Count rare categories with the unlisted ones, or these with the first category that is not rare."""
-        cause = f"{self._few} have one of its values ({self._rule})"
-        unlisted = len(self._scope.schema.predictors[predictor].categories)
-        listed = [level for level in rare if level != unlisted]
-        others = [level for level in self.recoding.list_kept(predictor) if level not in rare]
-        if not unlisted or not others:
-            self._drop(predictor, cause)
-        elif len(listed) > 1 and not self.recoding.is_merged(predictor, unlisted):
-            self._note(predictor, cause)
-            for level in listed:
-                self.recoding = self.recoding.merge(predictor, level, unlisted)
-        elif unlisted in rare:
-            self.recoding = self.recoding.merge(predictor, unlisted, others[0])
-            if self.recoding.is_dropped(predictor) or not self.recoding.has_rules:
-                self._note(predictor, cause)
-        else:
-            self._merge(predictor, listed, cause)
+    def _list_large(self, predictor: int, levels: Collection[int]) -> list[str]:
+        """Return the names of the large categories that are counted with some levels."""
+        if self.is_large is None:
+            return []
+        large = self._list_levels(predictor, self.is_large)
+        categories = enumerate(self._scope.schema.predictors[predictor].categories)
+        return [
+            name for level, name in categories if level in large and self.recoding.levels[predictor][level] in levels
+        ]
 
-    def _merge(self, predictor: int, levels: Sequence[int], cause: str) -> None:
-        """Count each level with its neighbour, as suits ordered categories; one that has just grown is tested again."""
-        unlisted = len(self._scope.schema.predictors[predictor].categories)
-        grown = set[int]()
-        for level in sorted(levels, reverse=True):
-            if level in grown:
-                continue
-            others = [each for each in self.recoding.list_kept(predictor) if each != level]
-            if len(others) < 2:
-                self._drop(predictor, cause)
+    def _name_levels(self, predictor: int, levels: Collection[int]) -> str:
+        """Return words for failed levels. Large ones are named, since no merge shows which ones to exclude."""
+        large = self._list_large(predictor, levels)
+        if len(large) > 1:
+            return f"each of {list_names(large)}"
+        return list_names(large) or "one of its values"
+
+    def _can_merge(self, cell: Cell) -> bool:
+        predictor, level = cell
+        return len(self.recoding.list_kept(predictor)) > 2 and not self._list_large(predictor, [level])
+
+    def _merge(self, predictor: int, levels: Sequence[int], rare: Collection[int] = ()) -> None:
+        """Merge failed levels; drop their predictor if one of them is large, or a single level would remain."""
+        if not levels:
+            return
+        if all(self._can_merge((predictor, level)) for level in levels):
+            self._merges[predictor].merge(levels, rare)
+            self.recoding = self.recoding.with_levels(predictor, self._merges[predictor].levels)
+            if not self.recoding.is_dropped(predictor):
                 return
-            before = [each for each in others if each < level]
-            into = before[-1] if before and level != unlisted else others[0]
-            grown.add(into)
-            self.recoding = self.recoding.merge(predictor, level, into)
-            self._note(predictor, cause)
+        self.recoding = self.recoding.drop(predictor)
 
     def _drop(self, predictor: int, cause: str) -> None:
         self.recoding = self.recoding.drop(predictor)

@@ -175,14 +175,11 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
         empty += [column for level, column in factor.columns.items() if not has_rows[level] and level != other]
         if len(levels) == 1:
             yield f"Left out because of having one category in all complete rows: `{name}`."
-        elif factor.reference not in levels:
+        elif not has_rows[factor.reference]:
             wanted, used = (
                 labels.name_level(factor.predictor, each) for each in (factor.reference, labels.find_reference(factor))
             )
-            cause = f"No complete row has `{name}[{wanted}]`"
-            if has_rows[factor.reference]:
-                cause = f"`{name}[{wanted}]` is merged with another category"
-            yield f"{cause}, so the reference is `{name}[{used}]` instead."
+            yield f"No complete row has `{name}[{wanted}]`, so the reference is `{name}[{used}]` instead."
         if other in levels:
             yield (
                 f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are not among the"

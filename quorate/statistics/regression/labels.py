@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from quorate.statistics.regression.design import OTHER, Factor
-from quorate.statistics.regression.problem import Problem, count_levels
+from quorate.statistics.regression.problem import Problem, _find_reference
 from quorate.tasks._formula.matrix import Part
 
 INTERCEPT = "(intercept)"
@@ -37,8 +37,16 @@ class Labels:
 
     def find_reference(self, factor: Factor) -> int:
         """Return the level with which the others are compared: the first with rows, if the chosen one has none."""
-        levels = count_levels(self.problem.products, factor)
-        return factor.reference if factor.reference in levels else min(levels)
+        return _find_reference(self.problem.design, self.problem.products, factor)
+
+    def _name_with_members(self, predictor: int, level: int) -> str:
+        """Return the name of a level and of the categories that are counted with it, such as "III or IV"."""
+        design = self.problem.design
+        if predictor < 0 or design.recoding is None or design.is_dropped(predictor):
+            return self.name_level(predictor, level)
+        names = design.recoding.list_members(design.schema, predictor, level)
+        own = self.name_level(predictor, level)
+        return " or ".join(names if own in names else [*names, own])
 
     def _find_reference_level(self, predictor: int) -> int:
         """Return the reference of a predictor, which may have no main effect."""
@@ -71,9 +79,8 @@ class Labels:
         if term.kind == "number":
             return {"term": variable, "variable": variable}
         factor = next(each for each in design.factors if each.predictor == term.predictor)
-        category, reference = (
-            self.name_level(term.predictor, each) for each in (term.level, self.find_reference(factor))
-        )
+        category = self.name_level(term.predictor, term.level)
+        reference = self._name_with_members(term.predictor, self.find_reference(factor))
         return {"term": f"{variable}[{category}]", "variable": variable, "category": category, "reference": reference}
 
     def list_terms(self, columns: Iterable[int]) -> str:

@@ -72,6 +72,13 @@ def count_levels(products: Floats, factor: Factor) -> dict[int, tuple[int, float
     return {level: (round(rows), float(total)) for level, (rows, total) in sorted(sums.items()) if rows > 0.5}
 
 
+def _find_reference(design: Design, products: Floats, factor: Factor) -> int:
+    """Return the level with which the chosen reference is counted; if that has no rows, the first one that has."""
+    levels = count_levels(products, factor)
+    host = design.find_merged_level(factor.predictor, factor.reference)
+    return host if host in levels else min(levels)
+
+
 def find_obstacle(design: Design, products: Floats) -> str:
     """Return why no model can be fitted to rows with these products; "" if one can."""
     rows, total = round(products[0, 0]), products[0, -1]
@@ -130,8 +137,9 @@ def _find_constant_terms(design: Design, products: Floats, gram: Floats) -> dict
         levels = count_levels(products, factor)
         found |= {column: Redundancy("empty") for level, column in factor.columns.items() if level not in levels}
         if factor.reference not in levels:
-            found[factor.columns[min(levels)]] = Redundancy("reference")
-            replacements.add((factor.predictor, min(levels)))
+            reference = _find_reference(design, products, factor)
+            found[factor.columns[reference]] = Redundancy("reference")
+            replacements.add((factor.predictor, reference))
     for column in range(1, design.width):
         squares = products[column, column]
         parts = design._get_parts(column)

@@ -81,6 +81,8 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell:
             is_absent = term.kind == "site" and term.level not in fit.sites
             if left_out.reason == "reference" or (left_out.reason == "empty" and (is_other or is_absent)):
                 continue
+            if _is_part_of_reference(design, column, labels):
+                continue
             values["note"] = _NOTES[left_out.reason]
         elif column in withheld:
             values["note"] = "withheld"
@@ -98,6 +100,14 @@ def _list_coefficients(fit: Fit, inference: Inference, labels: Labels, min_cell:
         if recoded and (left_out is not None or "note" not in values):
             values["note"] = recoded
         yield Coefficient.model_validate(labels.describe(column) | values)
+
+
+def _is_part_of_reference(design: Design, column: int, labels: Labels) -> bool:
+    """Return whether a term's category is merged into the reference, whose name then includes it."""
+    term = design.terms[column]
+    if term.kind != "category" or design.is_dropped(term.predictor):
+        return False
+    return design.find_merged_level(term.predictor, term.level) == labels._find_reference_level(term.predictor)
 
 
 def _describe_recoding(design: Design, column: int, labels: Labels) -> str:

@@ -18,12 +18,14 @@ class Variable:
         labels: The value labels, by their codes as `Cells.as_text` writes them.
         notes: What was assumed. They become notes on the table only after a site has dropped its forbidden columns.
         raw_name: The name with surrogates for its bytes, if its encoding is uncertain; otherwise "".
+        levels: The categories of an ordered type, in their order.
     """
 
     title: str = ""
     labels: Mapping[str, str] = field(default_factory=dict)
     notes: Sequence[str] = ()
     raw_name: str = ""
+    levels: Sequence[str] = ()
 
 
 def join_first(items: Sequence[str]) -> str:

@@ -43,7 +43,7 @@ def suppress_small_counts(agreed: Sequence[SharedColumn], total: np.ndarray) -> 
     """
     columns, found = list[SharedColumn](), list[float]()
     for each, own in split_counts_by_column(agreed, np.round(total)):
-        if each.edges:
+        if each.edges and each.kind != "category":
             edges, own = _merge_small_bins(each.edges, own)
             each = each.model_copy(update={"edges": edges})
         columns.append(each)

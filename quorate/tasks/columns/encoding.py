@@ -21,6 +21,7 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._order import restrict_order
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
 from quorate.tasks.columns.spellings import find_similar, fold_spelling
@@ -60,6 +61,7 @@ class Feature(BaseModel):
         missing: whether an extra input indicates missing numbers.
         limited: whether scaled numbers are limited smoothly to the range from -3 to 3.
         merged: further names that count as the first category.
+        order: the categories in the order that the tables declare, with "" for each one that is not among them.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -72,6 +74,7 @@ class Feature(BaseModel):
     missing: bool = False
     limited: bool = True
     merged: tuple[str, ...] = ()
+    order: tuple[str, ...] = ()
 
     @property
     def width(self) -> int:
@@ -86,7 +89,8 @@ def fit_input_feature(column: Column) -> Feature | None:
         names = _distinct_by_frequency(present)
         chosen = tuple(sorted(names[:MOST_CATEGORIES]))
         differs = len(names) > 1 or 0 < len(present) < len(column.values)  # such as a tick, or none
-        return Feature(name=column.name, kind="category", categories=chosen) if differs else None
+        order = restrict_order(column._order, chosen)
+        return Feature(name=column.name, kind="category", categories=chosen, order=order) if differs else None
     if column.kind not in ("number", "date") or not len(present):
         return None
     low, center, high = (cast(float, present.quantile(share, "linear")) for share in (0.25, 0.5, 0.75))

@@ -119,6 +119,8 @@ def _read_parquet(path: Path, is_code: Callable[[str], bool]) -> Table:
     for name, each in found.items():
         if each.dtype == pl.Binary:
             variables[name] = Variable(notes=[_LEFT_OUT])
+        elif isinstance(each.dtype, pl.Enum):
+            variables[name] = Variable(levels=each.dtype.categories.to_list())
         elif each.dtype.is_temporal() and int(columns[name].present().sum()) < each.count():
             variables[name] = Variable(notes=["read dates or durations that stand for infinity as missing"])
     table = Table(path, ByName(columns), lambda row: row + 1, ".", _variables=variables)

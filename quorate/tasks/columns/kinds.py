@@ -18,6 +18,7 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
 from quorate.tasks.columns._bounds import is_measured, list_bounds, replace_bounds, suggest_settings
 from quorate.tasks.columns._earlier_runs import began_before_0_5
+from quorate.tasks.columns._order import read_declared_order
 from quorate.tasks.columns._value_labels import apply_labels, format_labels
 from quorate.tasks.columns._variables import summarize_notes
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
@@ -70,6 +71,8 @@ class Column:
     """The file's variable label and first value labels, for its owner."""
     _assumptions: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """Notes on labels, formats and bounds, which the notes of the table summarize."""
+    _order: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    """The order of the categories that the file or its settings declare."""
 
     @property
     def is_empty(self) -> bool:
@@ -216,7 +219,8 @@ class _Reader:
         if self.settings.kind in ("ignore", "key"):
             notes = []
         labels = "; ".join(filter(None, (variable.title, format_labels(variable.labels))))
-        return replace(column, _labels=labels, _assumptions=tuple(notes))
+        order = read_declared_order(variable, self.settings.values)
+        return replace(column, _labels=labels, _assumptions=tuple(notes), _order=order)
 
     def _refuse_bounds(self, cells: Cells, asked: bool) -> None:
         """Refuse a cell such as `>90` among numbers; `asked` means that the settings declare numbers."""

@@ -18,6 +18,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, histograms, normalize_name
+from quorate.tasks.columns._order import decode_order, encode_order, restrict_order, unite_orders
 from quorate.tasks.columns.encoding import (
     FEW,
     HOLDS,
@@ -60,7 +61,8 @@ class SharedColumn(BaseModel):
 
     Args:
         categories: the categories whose rows are counted.
-        edges: ascending edges of the histogram bins in which numbers are counted.
+        edges: ascending edges of the histogram bins in which numbers are counted. For categories, their encoded
+            order, which earlier versions ignore.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -74,6 +76,15 @@ class SharedColumn(BaseModel):
     def size(self) -> int:
         """The number of counts for this column: one per category or bin, and a last one for missing values."""
         return len(self.categories or self.edges) + 2
+
+    @property
+    def _order(self) -> tuple[str, ...]:
+        """The order of the categories; () if there is none."""
+        return decode_order(self.edges, self.categories)
+
+    def _keep_categories(self, kept: Sequence[str]) -> SharedColumn:
+        """Return a copy that names only some of the categories."""
+        return self.model_copy(update={"categories": tuple(kept), "edges": encode_order(self._order, kept)})
 
 
 def disclose_columns(
@@ -108,7 +119,8 @@ def disclose_columns(
             counts = as_text(columns[name]).drop_nulls().rename("name").value_counts()
             rows = pl.Series(protect(counts["count"].to_numpy(), unknown))
             names = counts["name"].filter(rows >= least(unknown)).sort().to_list()
-            found.append(SharedColumn(name=name, kind="category", categories=tuple(names)))
+            places = () if name == target else encode_order(columns[name]._order, names)
+            found.append(SharedColumn(name=name, kind="category", categories=tuple(names), edges=places))
         elif kind in ("number", "date"):
             found.append(SharedColumn(name=name, kind=kind))
         elif columns[name].is_empty:
@@ -178,6 +190,8 @@ def merge_schemas(
             (kind,) = kinds
             categories = _unite_categories([each.categories for each in own]) if kind == "category" else ()
             edges = () if kind == "category" else _wide_edges(kind) if noisy else _logarithmic_edges()
+            if categories:
+                edges = encode_order(unite_orders([each._order for each in own]), categories)
             found.append(SharedColumn(name=name, kind=kind, categories=categories, edges=edges))
             continue
         held = " or ".join(sorted(HOLDS[kind] for kind in kinds))
@@ -324,10 +338,11 @@ def _build_categories(column: SharedColumn, own: np.ndarray, deviation: float, i
     """Return a categorical column's `Feature`; None if all rows have the same category, or no category is known."""
     if is_target:
         return Feature(name=column.name, kind="category", categories=sort_classes(column.categories))
-    order = np.argsort(-own[: len(column.categories)], kind="stable")
-    names = sorted(column.categories[place] for place in order[:MOST_CATEGORIES])
+    by_size = np.argsort(-own[: len(column.categories)], kind="stable")
+    names = sorted(column.categories[place] for place in by_size[:MOST_CATEGORIES])
     differs = len(names) > 1 or (len(names) == 1 and bool((own[1:] > _CERTAIN * deviation).any()))
-    return Feature(name=column.name, kind="category", categories=tuple(names)) if differs else None
+    order = restrict_order(column._order, names)
+    return Feature(name=column.name, kind="category", categories=tuple(names), order=order) if differs else None
 
 
 def _build_numbers(column: SharedColumn, own: np.ndarray, deviation: float, is_target: bool) -> Feature | None:

@@ -14,6 +14,7 @@ from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._order import choose_order
 from quorate.tasks.columns.encoding import Feature, format_value, inputs, original_values
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.permission import get_table_gate
@@ -31,10 +32,7 @@ demand.
 
 def build_schema(features: Sequence[Feature], roles: Roles, event: int | None, threshold: float) -> Schema:
     """Return the columns of a study, which follow from the recipe and the features alone."""
-    *predictors, target = (
-        Variable(each.name, each.categories * (each.kind == "category"), each.center, each.scale, each.kind == "date")
-        for each in features
-    )
+    *predictors, target = (_build_variable(each, roles) for each in features)
     time = Variable(roles.time) if roles.time else None
     entry = Variable(roles.entry) if roles.entry else None
     criteria = describe_criteria(roles.conditions)
@@ -42,6 +40,14 @@ def build_schema(features: Sequence[Feature], roles: Roles, event: int | None, t
     return Schema(
         tuple(predictors), target, event, time, bool(roles.group), threshold, entry, roles._formula, criteria, listed
     )
+
+
+def _build_variable(feature: Feature, roles: Roles) -> Variable:
+    categories = feature.categories if feature.kind == "category" else ()
+    given = ByName(roles.categories)
+    listed = given[feature.name] if given.has(feature.name) else ()
+    order = choose_order(categories, listed, feature.order)
+    return Variable(feature.name, categories, feature.center, feature.scale, feature.kind == "date", order)
 
 
 def build_data(part: Part, features: Sequence[Feature]) -> Data:

@@ -69,9 +69,10 @@ def test_the_rows_of_one_person_count_once(wards):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_a_category_with_two_deaths_is_merged(wards, mode):
-    pilots = np.flatnonzero(wards.job == PILOT)
+    pilots = np.arange(30)
+    wards.set_pilots(pilots)
     wards.died[pilots] = np.arange(len(pilots)) < 2
-    assert wards.screen(**MODES[mode]).recoding.is_merged(1, PILOT)
+    assert wards.screen(**MODES[mode]).recoding.levels[1][:4] == (0, 1, 2, 2)
 
 
 def is_first(count):
@@ -134,7 +135,8 @@ def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a
 
 @pytest.mark.parametrize(("people", "is_merged"), [(0, False), (1, True), (3, False)])
 def test_a_pair_of_categories_is_empty_or_has_three_people(wards, people, is_merged):
-    pilots = np.flatnonzero(wards.job == PILOT)
+    pilots = np.arange(30)
+    wards.set_pilots(pilots)
     wards.dose = np.arange(ROWS) % 2.0
     wards.dose[pilots] = np.arange(len(pilots)) < people
     assert wards.screen().recoding.is_merged(1, PILOT) == is_merged

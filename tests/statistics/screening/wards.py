@@ -37,13 +37,14 @@ class Wards:
         self.person = np.arange(ROWS)
         self.site = np.arange(ROWS) % 3
         self.is_selected = None
+        self.order = JOBS
 
     def set_pilots(self, rows):
         self.job[self.job == PILOT] = 0
         self.job[rows] = PILOT
 
     def screen(self, rules=RULES, masked=True, program=(), **study):
-        predictors = (Variable("age"), Variable("job", JOBS), Variable("dose"))
+        predictors = (Variable("age"), Variable("job", JOBS, _order=self.order), Variable("dose"))
         schema = Schema(predictors, Variable("died", ("no", "yes")), event=1)
         self.study = StudySettings(**study)
         plan = plan_regression(schema, dict(program), self.study, 3)
