@@ -239,6 +239,7 @@ DISCLOSURE = {
     **dict.fromkeys(("people", "tables"), "tasks"),
     **dict.fromkeys(("screening", "answers"), "statistics"),
     "measures": "federated",
+    "planned_recipes": "runs",
     **dict.fromkeys(("requests", "overlaps", "training"), "sites"),
 }
 """The layer of each part of `_disclosure`, which is one folder so that it can be audited."""

@@ -111,11 +111,20 @@ def approve(
     by: Annotated[
         str, typer.Option(help="Name of the person who decides, for the reports. Default: the current user.")
     ] = "",
+    withdraw: Annotated[
+        bool, typer.Option("--withdraw", help="Withdraw the approval of this training run's analysis plan.")
+    ] = False,
 ) -> None:
     """Approve or refuse this site's participation in a training run that is waiting for manual approval."""
     from quorate.sites.site.site import Site
 
+    if withdraw:
+        write_output(f"studies in the plan of `{Site(home)._withdraw_plan(training, by).name}` wait for approval again")
+        return
     decided = Site(home).decide(training, refuse, why, by)
+    if decided.plan and not refuse:
+        write_output(f"this site takes part in all studies within the analysis plan of `{decided.name}`")
+        return
     write_output(f"this site {'does not take part' if refuse else 'takes part'} in `{decided.name}`")
 
 

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from quorate._disclosure.screening.scope import Scope
+from quorate._disclosure.screening.plan_tests import build_scope
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
@@ -31,6 +31,7 @@ from quorate.statistics import Procedure
 from quorate.statistics._details import OLD_SITES, Details
 from quorate.statistics._log_rank import describe_test
 from quorate.statistics._screening.notes import NOT_SCREENED, list_notes
+from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
 from quorate.statistics._screening.procedure import Screening, screen
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
 from quorate.statistics._selection import count_exclusions
@@ -165,7 +166,7 @@ async def regression(
 
     missing = list[str]()
     rounds.restore(initial)
-    scope = Scope(schema, server.size, design, models)
+    scope = build_scope(design, models)
     screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
     if await rounds.can_screen():
         screening = await rounds.run(screen(scope, study.min_cell))
@@ -173,6 +174,7 @@ async def regression(
         screening = await rounds.run(leave_out_ungrouped(screening, study))
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
+    require_intact_subgroup(scope, recoding)
     design = replace(design, recoding=recoding)
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
@@ -194,11 +196,12 @@ async def regression(
         schemes = [each for each in schemes if each.kind != "cross_validation"]
     validations = [await run_unless_withheld(screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
-    notes = [*rounds.notes, *missing, *details.notes]
+    notes = [*describe_plan(schema), *rounds.notes, *missing, *details.notes]
     if recoding is not None:
         notes += list_notes(schema, recoding)
     parameters = to_parameters(fit.model, details)
-    return FittedStudy(parameters, details.fit, description, found, notes, screening.warnings, min_cell, details)
+    warnings = (*warn_of_subgroup(schema), *screening.warnings)
+    return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details)
 
 
 regression.given = frozenset({"study"})  # type: ignore[attr-defined]  # no key of [program]

@@ -80,6 +80,7 @@ class Site:
     get_participant: Callable[[], Participant] | None = None
     read_unfiltered: Callable[[], Records] | None = None
     _read_facts: Callable[[], TableFacts] | None = None
+    _outcomes: Floats | None = None
 
 
 class Contribution(NamedTuple):

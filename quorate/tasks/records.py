@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
+    from quorate._disclosure.tables.plan import PlannedStudy
     from quorate.tasks._formula.terms import Formula
     from quorate.tasks._table_facts import TableFacts
     from quorate.tasks.data.stratified import Splitter
@@ -68,6 +69,7 @@ class Schema:
     """The columns and values that criteria list."""
     _classes: tuple[str, ...] = ()
     """The target's classes before `event` has merged some."""
+    _planned: PlannedStudy | None = None
 
 
 @dataclass(frozen=True)
@@ -175,3 +177,5 @@ class TaskRecords:
     validation: Records | None = None
     owner_names: dict[int, str] = field(default_factory=dict)
     _facts: TableFacts | None = None
+    _outcomes: Floats | None = None
+    """All outcomes and times (n, k) of an analysis plan that has several, by `Records.position`."""

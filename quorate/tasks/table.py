@@ -16,12 +16,15 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from quorate._disclosure.tables.plan import PlannedStudy, read_plan
+from quorate._disclosure.tables.plan_outcomes import add_outcomes
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
+from quorate.tasks.columns._earlier_runs import began_before_0_5
 from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
@@ -81,6 +84,8 @@ def table(
     preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
     formula: Annotated[str, ADDED] = "",
     entry: Annotated[str, ADDED] = "",
+    subgroup: Annotated[dict[str, str | int | bool] | None, ADDED] = None,
+    plan: Annotated[dict[str, Any] | None, ADDED] = None,
 ) -> Task:
     """Predict a column of a table from the others.
 
@@ -124,6 +129,9 @@ def table(
         formula: the model of a regression, such as "died ~ age + log(creatinine) + arm * sex". In a recipe, it
             replaces `target` and `predictors`.
         entry: for a regression, the column with the time after which a row is at risk, on the scale of `time`.
+        subgroup: the people to whom a regression is fitted, as a value of one of its plan's `subgroups`, such as
+            {sex = "female"}; None: all.
+        plan: the recipe's [plan], which is moved here when the recipe is read.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -134,6 +142,7 @@ def table(
     """
     given = tuple(map(Feature.model_validate, features))
     roles = _build_roles(target, owner, group, time, predictors, rows, categories, entry, event, formula)
+    roles = _add_plan(roles, plan, subgroup)
     _require_settings(roles, given, test, threshold, class_weights)
     old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
     is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
@@ -145,6 +154,7 @@ def table(
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not given:
             raise
+        selected = None
         loaded, owners = build_absent(given, is_linear, error, roles), dict[int, str]()
         fitted = get_fitted() or _describe_absent_table(data, file, site)
     else:
@@ -163,7 +173,7 @@ def table(
         require_two_classes(answer, "threshold")
     index, notes = find_event(answer, event)
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
-    schema = replace(schema, _classes=loaded.stored_features[-1].categories)
+    schema = replace(schema, _classes=loaded.stored_features[-1].categories, _planned=roles._planned)
     if answer.merged:
         notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)
@@ -200,6 +210,9 @@ def table(
             _facts=loaded._facts,
         ),
     )
+    if roles._planned is not None and selected is not None:
+        assert task.records is not None
+        task = replace(task, records=add_outcomes(task.records, roles._planned.plan, selected.columns))
     if class_weights is not None:
         return _weigh_classes(task, loaded, class_weights)
     if answer.categories:
@@ -238,6 +251,7 @@ def shares(
     """
     named = (others.get(key) for key in ("predictors", "rows", "categories", "entry", "event", "formula"))
     roles = _build_roles(target, owner, others.get("group", ""), others.get("time", ""), *named)
+    roles = _add_plan(roles, others.get("plan"), others.get("subgroup"))
     is_old = is_old_reading() or others.get("preprocessing") == "0.3"
     source = Source(data, sheet, encoding, site, is_old_reading(), is_old)
     with source.reading():
@@ -268,6 +282,19 @@ def _build_roles(
     conditions = parse_conditions(rows or {})
     parsed = parse_formula(formula) if formula else None
     return Roles(target, owner, group, time, listed, conditions, categories or {}, entry or "", event, parsed)
+
+
+def _add_plan(roles: Roles, table: Mapping[str, Any] | None, subgroup: Mapping[str, Any] | None) -> Roles:
+    """Return the roles with the study's place in its analysis plan, if it has one."""
+    if table is None and subgroup is None:
+        return roles
+    if table is None or roles._formula is None:
+        raise RecipeError("`subgroup` and `plan` are for a regression with a [plan]", "select people with `rows`")
+    if began_before_0_5():  # a server can claim this, and the site would read other rows
+        raise RecipeError("a study of a plan can't read its table as an earlier release did", "upgrade all sites")
+    plan = read_plan(table)
+    design = plan.formulas[plan.find_outcome(roles._formula, roles.time, roles.entry)]
+    return replace(roles, _planned=PlannedStudy(plan, design, plan.find_subgroup(subgroup)))
 
 
 def _require_settings(

@@ -4,5 +4,6 @@
 - `memory`: the files in the site's home.
 - `filters`: the conditions of `rows` that each table has been asked about.
 - `differences`: the search for combinations of sets that leave only a few people.
+- `plans`: what the studies of one analysis plan must have in common, in place of being compared.
 - `guard`: the checks at admission and at the exit gate, and the operator's approvals.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
 from typing import NamedTuple
@@ -12,19 +12,26 @@ from typing import NamedTuple
 import numpy as np
 from torch import Tensor
 
+from quorate import statistics
 from quorate._disclosure.overlaps import sets
 from quorate._disclosure.overlaps.differences import Sets, count_isolated, find_near_pairs
 from quorate._disclosure.overlaps.filters import (
-    FUNCTIONS,
     Filter,
     find_other_filters,
+    find_other_products,
+    list_terms,
+    name_difference,
     normalize_filter,
-    normalize_transformations,
+    normalize_question,
 )
 from quorate._disclosure.overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
+from quorate._disclosure.overlaps.plans import describe_coding, identify_reading
 from quorate._disclosure.overlaps.sets import RowSet
+from quorate._disclosure.planned_recipes import find_plan
+from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate._disclosure.requests.study_rows import read_whole_table
+from quorate._disclosure.screening.recoding import RecodedSite
 from quorate.core.errors import QuorateError
 from quorate.core.files import parse_toml
 from quorate.federated import Request
@@ -38,6 +45,7 @@ from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data_gate import DataGate
+from quorate.tasks.data_gate._uses import is_key
 from quorate.tasks.records import Integers, Records, Schema
 
 _ANSWERED = ("", "counts")  # scopes of the sets that messages rest on
@@ -59,6 +67,12 @@ class Finding(NamedTuple):
 
 class OverlapChecks:
     """The calls of an exit gate, each before the first message that it concerns; here, for a gate without a home."""
+
+    def require_approved_plan(self) -> None:
+        """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
+
+    def admit_recoding(self, screened: statistics.Site, schema: Schema) -> None:
+        """Check and record how a study of a plan codes its columns, before `admit_screened`."""
 
     def admit_columns(self, target: Column) -> None:
         """Check and record the rows that the agreement on columns counts."""
@@ -90,13 +104,53 @@ class OverlapGuard(OverlapChecks):
         self._data = data
         self._min_cell = max(rules.min_cell, recipe.study.min_cell)
         self._rows = normalize_filter(recipe.tables["task"])
-        self._question = self._rows
-        if recipe.task_properties.reads_table:
-            self._question += normalize_transformations(recipe.tables["task"])
+        self._terms = list_terms(recipe)
+        self._plan = find_plan(recipe)
         self._admitted = set[str]()  # hashes of origins, which spare most queries the memory
         self._answers = dict[str, Answer]()  # of this process, by id
         self._is_split = False
         self._has_sites = False
+
+    @property
+    def _question(self) -> str:
+        """The result of `normalize_question`. The site's names for its `person` are known once a file is read."""
+        group = str(self._recipe.tables["task"].get("group") or "")
+        return normalize_question(self._recipe, bool(group) and not is_key(self._data, group))
+
+    @property
+    def _reading(self) -> str:
+        """The `Answer.plan` of this run."""
+        return "" if self._plan is None else identify_reading(self._plan, self._data)
+
+    def require_approved_plan(self) -> None:
+        """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
+        if self._plan is not None and read_approval(self._site.home, self._plan.id) is None:
+            raise RuleBroken("`approve`: a person at this site has withdrawn the approval of the analysis plan")
+
+    def admit_recoding(self, screened: statistics.Site, schema: Schema) -> None:
+        """Check and record how a study of a plan codes its columns, before `admit_screened`."""
+        if self._plan is not None:
+            assert isinstance(screened, RecodedSite)
+            self._keep_to_plan(describe_coding(schema, screened.recoding))
+
+    def _keep_to_plan(self, facts: Mapping[str, object]) -> None:
+        """Hold a study that differs in one of these facts from the earlier ones of its plan, or else record them."""
+        hashes = {subject: _hash_json(each) for subject, each in facts.items()}
+        seen = _hash_json(hashes)
+        if self._plan is None or self._min_cell == 1 or seen in self._admitted:
+            return
+        with self._open() as memory:
+            known = memory.index.plans.setdefault(self._reading, {})
+            findings = (
+                Finding(f"{subject} is not that of the plan's earlier studies", frozenset([f"{subject} {each}"]))
+                for subject, each in hashes.items()
+                if each not in known.get(subject, {each})
+            )
+            self._hold(self._select_unapproved(memory, findings))
+            for subject, each in hashes.items():
+                known.setdefault(subject, set()).add(each)
+            memory.save()
+        self._admitted.add(seen)
 
     @contextmanager
     def reading(self) -> Iterator[None]:
@@ -156,6 +210,7 @@ class OverlapGuard(OverlapChecks):
             return
         found = sets.list_study_sets(clients, number, shard, with_cells=False)
         everybody, trained_on, *_ = found
+        self._keep_to_plan({"the set of people": hashlib.sha256(everybody.origins.tobytes()).hexdigest()})
         self._is_split = len(trained_on.origins) < len(everybody.origins)
         numbers = sets.list_trained_numbers(clients, number, shard)
         for group in (*self._unfiltered, *self._list_unfiltered_inputs(clients), found, numbers):
@@ -268,18 +323,24 @@ class OverlapGuard(OverlapChecks):
             scope=scope,
             is_split=self._is_split,
             sets=known,
+            plan=self._reading,
         )
         return answer, Members(counts, np.packbits(np.bincount(numbers) > 0))
 
     def _compare_filter(self, memory: Memory) -> Iterator[Finding]:
         """Yield a finding if the recipe's tables have been asked about only with other filters."""
+        if self._plan is not None:  # its approval covers its criteria and terms
+            return
         others = find_other_filters(self._question, self._data.files, memory.index.filters)
         if self._rules.limits_epsilon:  # only refusals have no noise
             others = [each for each in others if each.is_refused and self._rows]
         if others and self._min_cell > 1:
-            has_functions = self._question != self._rows or FUNCTIONS in others[-1].rows
-            what = "`rows`, `entry` or the functions in its `formula`" if has_functions else "`rows`"
+            what = name_difference(self._question, others[-1].rows)
             text = f"its {what} differ from those of `{others[-1].name}`, which has asked about the same table"
+            yield Finding(text, frozenset(["rows"]))
+        others = find_other_products(self._terms, self._data.files, memory.index.filters)
+        if others and self._min_cell > 1 and not self._rules.limits_epsilon:
+            text = f"its terms and those of `{others[-1].name}` differ in a product, and were never tested together"
             yield Finding(text, frozenset(["rows"]))
 
     def _record_filter(self, memory: Memory, is_refused: bool = False) -> None:
@@ -288,8 +349,13 @@ class OverlapGuard(OverlapChecks):
             return
         tables = {*self._data.files, *self._data.files.values()}
         known = memory.index.filters
-        if tables and not any(each.rows == self._question and tables <= each.tables for each in known):
-            known.append(Filter(name=self._training.name, rows=self._question, tables=tables, is_refused=is_refused))
+        new = Filter(
+            name=self._training.name, rows=self._question, tables=tables, is_refused=is_refused, terms=self._terms
+        )
+        if tables and not any(
+            each.rows == new.rows and tables <= each.tables and new.terms == each.terms for each in known
+        ):
+            known.append(new)
             memory.save()
 
     def _compare_sets(self, memory: Memory, answer: Answer, members: Members) -> Iterator[Finding]:
@@ -301,6 +367,11 @@ class OverlapGuard(OverlapChecks):
         if not unknown:
             return
         earlier = [each for each in answers if each.training != answer.training or each.id not in self._answers]
+        # The screening has tested the studies of one plan together, and `_keep_to_plan` holds them to that.
+        of_plan = [each for each in earlier if answer.plan and each.plan == answer.plan]
+        earlier = [each for each in earlier if each not in of_plan]
+        if not earlier:
+            return
         new = Sets(answer, members.counts)
         limits = sorted({self._rules.min_cell, self._min_cell} - {1})  # under a larger one, more sets count as small
         counted = self._rules.counted
@@ -316,9 +387,12 @@ class OverlapGuard(OverlapChecks):
                 has_pair = True
                 pair = min(pairs, key=lambda each: each.people)
                 text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
-                yield Finding(f"{text} {counted}", frozenset([other.training]))
+                yield Finding(f"{text} {counted}", frozenset([other.plan or other.training]))
         if has_pair or has_values:
             return
+        for other in of_plan:
+            joined = answer.model_copy(update={"sets": [*new.answer.sets, *other.sets]})
+            new = Sets(joined, np.vstack([new.counts, memory.read_members(other).counts]))
         for limit in limits:
             people = count_isolated(new, earlier, memory, limit)
             if people:
@@ -327,7 +401,7 @@ class OverlapGuard(OverlapChecks):
                     f"together with earlier studies, most recently {names}, it isolates {people} of the {counted}, if"
                     " sums over their rows, splits and categories are added and subtracted"
                 )
-                yield Finding(text, frozenset(each.training for each in earlier))
+                yield Finding(text, frozenset(each.plan or each.training for each in earlier))
 
     def _compare_sites(self, memory: Memory, summed: SummedWith) -> Iterator[Finding]:
         """Yield a finding for each earlier sum of the same people whose sites differ by fewer than `min_sites`."""
@@ -378,9 +452,14 @@ class OverlapGuard(OverlapChecks):
 
     @cached_property
     def _recipe_hash(self) -> str:
-        """A hash of the recipe, which is the same for a repeated run."""
+        """A hash of the recipe, which is the same for a repeated run, and for all studies of a plan."""
+        if self._plan is not None:
+            return self._plan.id
         whole = parse_toml(self._site.recipe(self._training.id).read_text(encoding="utf-8"))
         whole.pop("name", None)
+        criteria = list(self._recipe.tables["task"].get("rows") or ()) if self._recipe._fits_regression else []
+        if len(criteria) > 1:  # the hash sorts keys, but an approval must not cover another order
+            whole["order"] = criteria
         return _hash_json(whole)
 
 

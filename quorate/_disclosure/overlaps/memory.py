@@ -53,6 +53,7 @@ class Answer(BaseModel):
         name: That run's name.
         scope: See `RowSet`.
         is_split: Whether the categories are those of a random part of the rows.
+        plan: The result of `identify_reading` for the run's analysis plan; "" without one.
     """
 
     id: str = Field(pattern="^[0-9a-f]+$")
@@ -61,6 +62,7 @@ class Answer(BaseModel):
     scope: str
     is_split: bool
     sets: list[KnownSet]
+    plan: str = ""
 
 
 class Members(NamedTuple):
@@ -94,6 +96,7 @@ class Index(BaseModel):
         row_columns: The columns that identify the rows of tables without person ids.
         begun_before: The ids of the training runs that had sent messages before the site had this memory.
         recipes: The hashes of the recipes whose task has been loaded for a run.
+        plans: For each `Answer.plan`, the hashes of its people and of each column's coding that have been answered.
     """
 
     version: Literal[1]
@@ -106,6 +109,7 @@ class Index(BaseModel):
     filters: list[Filter]
     answers: list[Answer]
     sums: list[SummedWith]
+    plans: dict[str, dict[str, set[str]]] = Field(default_factory=dict)
 
 
 class Memory:

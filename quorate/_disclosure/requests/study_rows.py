@@ -78,7 +78,7 @@ def _add_origins(records: Records, data: Data, first_id: int) -> Records:
 
 def request_whole_columns(task: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
     """Return a [task] that reads all rows of the target and the named columns; without names, of all columns."""
-    kept = {key: value for key, value in task.items() if key not in ("entry", "formula")}
+    kept = {key: value for key, value in task.items() if key not in ("entry", "formula", "plan", "subgroup")}
     return kept | {"rows": {}, "time": "", "predictors": list(dict.fromkeys(names)) or None}
 
 

@@ -24,6 +24,11 @@ from quorate.tasks.records import Integers, Records
 
 def count_for_tests(scope: Scope, site: RecodedSite, stage: int) -> dict[str, Counts]:
     """Return a site's part of each test of `Scope.list_tests`."""
+    counts = _count_for_design(scope, site, stage)
+    return counts | scope.count_for_plan(site, stage, counts)
+
+
+def _count_for_design(scope: Scope, site: RecodedSite, stage: int) -> dict[str, Counts]:
     census = _Census(scope, site)
     if stage == CELLS:
         return census.count_cells() | census.count_term_cells()

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
 from quorate._disclosure.screening.decimals import EXACT
-from quorate._disclosure.screening.recoding import count_levels
+from quorate._disclosure.screening.recoding import RecodedSite, count_levels
 from quorate._disclosure.screening.terms import TermCells
+from quorate.privacy._threshold_tests import Counts
+from quorate.statistics import Site
 from quorate.statistics.cohort_counts import Layout
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import Moments
+from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.records import Integers, Records, Schema
 
 CELLS = 0
@@ -24,6 +27,8 @@ COMBINATIONS = 1
 
 _CELL_STEPS = 10  # up to this `min_cell`, tests are exact; above it, they are stricter
 _PAIR_STEPS = 3
+
+AnySite = TypeVar("AnySite", bound=Site)
 
 
 class Tests(NamedTuple):
@@ -44,19 +49,21 @@ class Scope:
     Args:
         sites: The recipe's `workers`.
         design: The regression; None if the cohort is only described.
+        plan_matrix: All terms of the study's analysis plan, which are tested in place of the regression's own.
     """
 
     schema: Schema
     sites: int
     design: Design | None = None
     models: Models = field(default_factory=Models)
+    plan_matrix: Matrix | None = None
 
     @cached_property
     def terms(self) -> TermCells | None:
         """The cells of the formula; None without one."""
         if self.design is None or self.design._matrix is None:
             return None
-        return TermCells(self.design._matrix)
+        return TermCells(self.plan_matrix or self.design._matrix)
 
     @cached_property
     def cells(self) -> list[tuple[int, int]]:
@@ -94,6 +101,19 @@ class Scope:
         if self.schema.time is not None:
             is_complete &= np.isfinite(records.time)
         return records.select(np.asarray(is_complete))
+
+    @property
+    def has_subgroup(self) -> bool:
+        """Whether the model is fitted to a part of the screened rows; see `plan_tests`."""
+        return False
+
+    def select_subgroup(self, site: AnySite) -> AnySite:
+        """Return the site with the rows to which the model is fitted."""
+        return site
+
+    def count_for_plan(self, site: RecodedSite, stage: int, counts: dict[str, Counts]) -> dict[str, Counts]:
+        """Return a site's part of the tests that an analysis plan adds, given its part of the others."""
+        return {}
 
     def list_tests(self, stage: int) -> dict[str, Tests]:
         """Return the tests of a stage by name; `counting` says what each one counts."""

@@ -16,6 +16,7 @@ from quorate._disclosure.screening import queries
 from quorate._disclosure.screening.counting import count_for_tests
 from quorate._disclosure.screening.recoding import RecodedSite, Recoding, count_numbers
 from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
+from quorate.core.errors import Forbidden
 from quorate.statistics import Arrays, Contribution, Shapes, Site, Statistic
 from quorate.statistics._base import Wrapper
 from quorate.statistics._quartiles import CountsBelow
@@ -54,7 +55,10 @@ class Unscreened(Wrapper):
     part: Part
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        answer = self.statistic.compute(self._select_rows(site, arguments), arguments)
+        if self.scope.has_subgroup and site.disclosure.has_rules and self._find_passed_rows(site, arguments) is None:
+            # Even the reason for withholding an answer would tell an empty subgroup from a small one.
+            raise Forbidden("the server asks about a subgroup that has not passed the screening")
+        answer = self.statistic.compute(self.scope.select_subgroup(self._select_rows(site, arguments)), arguments)
         if not isinstance(answer, GatedAnswer):
             return answer
         return attach_support(answer, answer.view, partial(self._count_support, answer, site, arguments))
@@ -62,10 +66,12 @@ class Unscreened(Wrapper):
     def _count_support(self, answer: GatedAnswer, site: Site, arguments: Arrays) -> Support:
         """Return the view's support, and for sums by term the rows that have passed the screening."""
         support = answer.count_support()
-        recoded = self._find_passed_rows(site, arguments) if support.sums_by_term else None
+        is_screened = support.sums_by_term or self.scope.has_subgroup
+        recoded = self._find_passed_rows(site, arguments) if is_screened else None
         if recoded is None:
             return support
         scope = self.scope
+        recoded = scope.select_subgroup(recoded)
         rows = replace(recoded, train=scope.select_complete(recoded.train), test=scope.select_complete(recoded.test))
         folds = scope.models.assign_folds(recoded, rows.train, scope.schema)
         design = scope.design

@@ -13,6 +13,8 @@ WITH_DETAILS = 3.0
 """The value of clients that also answer `quorate.statistics._details`."""
 WITH_VIEWS = 4.0
 """The value since version 0.6, whose screening and curves have other messages than those of 0.5."""
+COUNTS_ROWS = "counts rows"
+"""The fact by which a site with rules says that it does not know which rows belong to one person."""
 
 
 def read_version(facts: Mapping[str, float]) -> float:

@@ -46,6 +46,7 @@ def _build_screened_statistics(
     schema: Schema, study: StudySettings, program: Mapping[str, Any], size: int
 ) -> list[Statistic]:
     """Return the statistics of a regression, of the cohort's description, and of their screening."""
+    from quorate._disclosure.screening.plan_tests import build_scope
     from quorate._disclosure.screening.scope import Scope
     from quorate._disclosure.screening.screened import add_screening
     from quorate.statistics import _details, cohort
@@ -55,7 +56,7 @@ def _build_screened_statistics(
     if trains_model(program):
         return add_screening(Scope(schema, size), [], of_cohort)
     plan = plan_regression(schema, program, study, size)
-    scope = Scope(schema, size, plan.design, plan.models)
+    scope = build_scope(plan.design, plan.models)
     of_model, of_curves, unscreened = _details.build_statistics(plan.design, study)
     return add_screening(scope, [*plan.build_statistics(), *of_model], [*of_cohort, *of_curves]) + unscreened
 

@@ -145,6 +145,7 @@ def build_site(
         *counts,
         None if alone is None else predict_alone,
         _read_facts=read_facts,
+        _outcomes=None if known is None else known._outcomes,
     )
 
 

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.statistics._versions import WITH_DETAILS, WITH_SCREENING, WITH_VIEWS, read_version
+from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_DETAILS, WITH_SCREENING, WITH_VIEWS, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -195,6 +195,12 @@ class StatisticsRounds:
         self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
         self._outdated = [client for client in able if read_version(server.facts(client)) < WITH_VIEWS]
         self._has_details = all(read_version(server.facts(client)) >= WITH_DETAILS for client in able)
+        counting_rows = sum(COUNTS_ROWS in server.facts(client) for client in able)
+        if counting_rows:
+            self.notes.append(
+                f"At {counting_rows} of {len(able)} sites, limits such as `min_cell` count rows, not people. If a"
+                " person can have several rows, name the column `person` in [plan] or in the sites' rules."
+            )
         self._note_left_out(sorted(set(range(server.size)).difference(present)), "not connected")
         self._note_left_out(sorted(set(present).difference(able)), "version 0.3 of quorate computes no statistics")
 

@@ -28,7 +28,7 @@ from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
 from quorate.federated.statistics import STATISTICS, is_query
-from quorate.federated.statistics._versions import WITH_VIEWS
+from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_VIEWS
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.signals import run_until_signal
 from quorate.privacy.secure_aggregation import VERDICTS
@@ -340,6 +340,8 @@ async def run_with_task(
         **known,
         **describe_reading(recipe),
     }
+    if gate._counts_rows and clients.schema is not None:
+        facts[COUNTS_ROWS] = 1.0
     if not clients.trains:  # minus the complete rows, it would count the few that have missing values
         del facts["samples"]
     limits, hashes = request_limits(clients), configuration_hashes(recipe)

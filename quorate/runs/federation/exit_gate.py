@@ -34,6 +34,8 @@ class ExitGate:
 
     pinned_keys: frozenset[bytes] | None = None
     """The only public keys that other clients may have in secure aggregation; None: any."""
+    _counts_rows = False
+    """Whether the client has limits on people, but can only count rows."""
 
     def release_columns(self, columns: ByName[Column], target: str, describe: Describe) -> list[SharedColumn]:
         """Return the description of the client's columns that may be sent to the server before training.

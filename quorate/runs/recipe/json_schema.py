@@ -17,6 +17,7 @@ from typing import Any, get_type_hints
 from pydantic import ConfigDict, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
+from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.core import quantities, registry
 from quorate.core.errors import RecipeError
 from quorate.core.mesh import Mesh
@@ -128,6 +129,8 @@ def recipe_schema(log: Callable[[str], None] = lambda text: None) -> Schema:
         properties[kind] = _with_description(found, definitions[name]["description"] + default)
     for key, model in {"mesh": Mesh, "sites": Sites, **SETTINGS}.items():
         properties[key] = _annotation_schema(model, definitions)
+    plan = _annotation_schema(AnalysisPlan, definitions)
+    properties["plan"] = plan | {"type": ["object", "string"]}  # or the name of its file
     for key, old in OLD_TABLES.items():
         properties[old] = _with_description(properties[key], f"The old name of [{key}].")
     protocols = _component_kind_schema("secure_aggregation", definitions, log)
@@ -203,6 +206,9 @@ def _component_settings_schema(kind: str, part: Any, definitions: Schema) -> Sch
     if "epochs" in common and "steps" in required:
         required.remove("steps")
         table["anyOf"] = [{"required": ["steps"]}, {"required": ["epochs"]}]
+    if "formula" in properties:  # a formula names the target, and a plan the file
+        table["anyOf"] = [{"required": required}, {"required": ["formula"]}, {"required": ["target", "predictors"]}]
+        return table
     return table | ({"required": required} if required else {})
 
 

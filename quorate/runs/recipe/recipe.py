@@ -103,7 +103,7 @@ def parse_tables(text: str, name: str) -> dict[str, Any]:
 
 def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     """Validate a recipe's tables, fill in defaults, and return the `Recipe`; see `load`."""
-    known = ["seed", "workers", *PARTS, *SETTINGS]
+    known = ["seed", "workers", "plan", *PARTS, *SETTINGS]
     for key in whole:
         if key not in known and key not in OLD_TABLES.values():
             raise RecipeError(f"unknown key `{key}` in recipe `{name}`", suggestion(key, known))
@@ -259,6 +259,10 @@ def check(recipe: Recipe) -> None:
             "replies will be recomputed and must be bit-identical, but vectorised clients round differently",
             f'batching = "exact" in [simulator], or {instead}',
         )
+    if "plan" in recipe.tables["task"]:
+        from quorate._disclosure.planned_recipes import require_known_settings
+
+        require_known_settings(recipe)
     _try_components(recipe)
     if not plan.collective:
         builders.require_collective_communication(recipe.exchange, recipe.tables["program"]["name"])

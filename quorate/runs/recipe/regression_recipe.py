@@ -16,7 +16,10 @@ from quorate.tasks import Data
 from quorate.tasks._properties import find_properties
 from quorate.tasks.partitions import Partition
 
-_OF_REGRESSION = {"task": ("formula", "entry"), "study": ("describe_by", "medians", "unadjusted", "risk_at")}
+_OF_REGRESSION = {
+    "task": ("formula", "entry", "plan", "subgroup"),
+    "study": ("describe_by", "medians", "unadjusted", "risk_at"),
+}
 _TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}
 _TASK_WITHOUT_EFFECT = {
     "model": "leave it out: `family` in [program] chooses the model",
@@ -40,6 +43,7 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
     Raises:
         RecipeError: If the task is no table.
     """
+    from quorate._disclosure.planned_recipes import apply_plan
     from quorate.runs.recipe._study_columns import add_columns
 
     task = whole.get("task")
@@ -50,9 +54,14 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
         )
     record = whole.get("record", {})
     record = {"evaluate": 0, "metrics": 1, **record} if isinstance(record, Mapping) else record
-    return add_columns(
-        {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
-    )
+    whole = {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
+    if "plan" in whole or "plan" in task:
+        return apply_plan(whole, folder or Path())
+    if "subgroup" in task:
+        raise RecipeError(
+            "`subgroup` in [task] needs a [plan] with `subgroups`", "add one, or select people with `rows`"
+        )
+    return add_columns(whole)
 
 
 def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, BaseModel], folder: Path) -> None:
@@ -73,6 +82,10 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
 
 def _refuse_in_other_programs(whole: Mapping[str, Any], folder: Path) -> None:
     """Raise `RecipeError` if the recipe of another program has a setting that only a regression reads."""
+    if "plan" in whole:
+        raise RecipeError(
+            "an analysis plan is for regressions", 'name = "regression" in [program], or leave out [plan]'
+        )
     for name, keys in _OF_REGRESSION.items():
         table = whole.get(name)
         if not isinstance(table, Mapping):

@@ -25,6 +25,7 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+import tomli_w
 from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
@@ -212,7 +213,8 @@ class Queue:
         name = name or recipe.stem
         if _NAME.fullmatch(name) is None:
             raise RecipeError(f"`{name}` can't be the name of a training", "letters, digits, `-`, `_` and dots")
-        text, path = read_recipe(recipe)[0], self.folder / f"{name}.toml"
+        text = _read_with_plan(recipe)
+        path = self.folder / f"{name}.toml"
         same = next((each for each in self.entries() if each.name == name), None)
         if same is not None:
             if same.recipe != path.name or not (same.state == "waiting" or _can_be_corrected(same)):
@@ -385,3 +387,13 @@ def read_recipe(path: Path) -> tuple[str, dict[str, Any]]:
         return text, parse_toml(text)
     except tomllib.TOMLDecodeError as error:
         raise RecipeError(f"`{path}` is not valid TOML: {error}") from error
+
+
+def _read_with_plan(path: Path) -> str:
+    """Return the text of a recipe with the content of its plan's file, which may change or move while it waits."""
+    text, whole = read_recipe(path)
+    if not isinstance(whole.get("plan"), str):
+        return text
+    from quorate._disclosure.planned_recipes import load_plan  # imports torch
+
+    return tomli_w.dumps(whole | {"plan": load_plan(whole["plan"], path.parent).to_table()})

@@ -5,17 +5,28 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from quorate._disclosure.planned_recipes import find_plan
+from quorate._disclosure.requests.questions import list_dangers
+from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.recipe._definition import SETTINGS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import violations
-from quorate.sites.site._request import describe_settings
+from quorate.sites.site._request import _format_value, describe_settings
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 
 _TECHNICAL = ("cluster", "simulator", "processes", "record", "federation")
 """Tables whose many defaults would bury the request."""
+_OUTPUTS = {
+    "cohort": "a table of the cohort by outcome, by site, and by any of the plan's categories",
+    "medians": "medians and quartiles",
+    "curves": "survival curves, by any of the plan's categories",
+    "unadjusted": "a model of each predictor alone",
+    "site_effects": "an intercept for each site, which reveals this site's own sums",
+    "leave_one_site_out": "a model without each site, which reveals this site's own sums",
+}
 
 
 def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> dict[str, str]:
@@ -30,15 +41,66 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
         table = whole.get(name)
         if isinstance(table, Mapping):
             shown[name] = {key: each for key, each in table.items() if each != defaults.get(key)}
+    plan = find_plan(recipe)
+    first = dict[str, str]()
+    dangers = list_dangers(recipe, rules)
+    if dangers:
+        first["Can expose a person"] = _format_value(" ".join(dangers))
+    if plan is not None:
+        first |= _describe_plan(plan)
+        shown["task"] = {key: each for key, each in shown["task"].items() if key not in ("plan", "rows", "predictors")}
     main, others = describe_settings(shown)
+    main = first | main
+    if recipe.task_properties.reads_table:
+        main["People are counted"] = _describe_counting(recipe, rules)
     others["Not listed"] = "settings that have their default value"
     if not is_settled(recipe):
-        main.setdefault("Predictors", "all other columns that this site's rules allow")
+        if plan is None:
+            main.setdefault("Predictors", "all other columns that this site's rules allow")
         main["Encoding"] = "the server settles categories and scales of these columns later, from the sites' counts"
     main["min_cell that applies"] = f"{max(rules.min_cell, recipe.study.min_cell)} (this site's: {rules.min_cell})"
     if recipe.plan(recipe.workers).federated:
         main["What may leave"] = "; ".join(_list_contents(recipe, rules))
     return main | others
+
+
+def _describe_counting(recipe: Recipe, rules: Rules) -> str:
+    if rules.person:
+        return f"by this site's column {_format_value(rules.person)}"
+    if violations._counts_rows(recipe, rules):
+        return (
+            "not at all: this site counts rows, so one person with several rows can pass `min_cell` alone. If a column"
+            ' identifies people, write person = "..." in the rules'
+        )
+    group = _format_value(recipe.tables["task"]["group"])
+    return f"by the column {group}, as the recipe says. Check that it identifies people, or set `person` in the rules"
+
+
+def _describe_plan(plan: AnalysisPlan) -> dict[str, str]:
+    """Return all that the approval of a plan allows, as texts by title."""
+    criteria = f"meet {_format_value(plan.rows)}, and " if plan.rows else ""
+    events = f", with the events {_format_value(plan.events)}" if plan.events else ""
+    subgroups = f"the people with any one value of {_format_value(plan.subgroups)}" if plan.subgroups else "none"
+    outputs = ["models of any of these terms, with their tests and metrics", *(_OUTPUTS[each] for each in plan.outputs)]
+    if plan.times:
+        outputs.append(f"the curves' times are {_format_value(plan.times)}")
+    if plan.risk_at:
+        outputs.append(f"risks at the times {_format_value(plan.risk_at)}")
+    if plan.folds:
+        outputs.append(f"cross-validations in {plan.folds} folds")
+    return {
+        "Analysis plan": (
+            f"{_format_value(plan.name)} ({plan.id[:12]}). One approval covers all studies within it, until"
+            " `quorate federation approve --withdraw`"
+        ),
+        "Plan's people": (
+            f"the rows of {_format_value(plan.file)} that {criteria}have values of {_format_value(plan.columns)}"
+        ),
+        "Plan's outcomes": _format_value(plan.outcomes) + events,
+        "Plan's terms": _format_value(plan.terms),
+        "Plan's subgroups": subgroups,
+        "Plan's outputs": "; ".join(outputs),
+    }
 
 
 def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:

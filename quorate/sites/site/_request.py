@@ -24,6 +24,7 @@ _TITLES = {
         "time": "Time until the event",
         "entry": "Entry time",
         "formula": "Formula",
+        "subgroup": "Subgroup",
         "predictors": "Predictors",
         "categories": "Listed categories",
         "group": "Rows are grouped by",

@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from quorate._disclosure.overlaps.guard import Held, OverlapGuard
+from quorate._disclosure.planned_recipes import find_plan
 from quorate._disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
+from quorate._disclosure.requests.questions import require_same_person, review_request
 from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.core.errors import DataError, Forbidden, QuorateError
 from quorate.core.files import parse_toml
@@ -66,8 +68,9 @@ class Attempt(ExitStack):
             self._gate = self.enter_context(_open_data_gate(place, rules))
         if not (has_code and must_ask):
             self._recipe = _check_recipe(place, rules, training, whole)
-        if must_ask or self._recipe is None:
+        if self._recipe is None or review_request(place.site, rules, training, self._recipe):
             training.state, training.decided_by = "asked", ""
+            training.why = training.why[:LONGEST_REASON]
             return None
         self._gate = self._gate or self.enter_context(_open_data_gate(place, rules))
         self._gate.rules = limit_selection(self._gate.rules, self._recipe, rules)
@@ -115,6 +118,10 @@ def _check_text(place: Place, rules: Rules, training: Training) -> dict[str, Any
     task, federation = (each if isinstance(each, dict) else {} for each in map(whole.get, ("task", "federation")))
     training.task, training.purpose = str(task.get("name", "")), str(federation.get("purpose", ""))
     _raise_if_broken(list(violations.find_text_violations(whole, rules, place.code)))
+    if isinstance(whole.get("plan"), str):
+        raise RuleBroken("the recipe names the file of its plan, but a site needs the plan itself")
+    if ("plan" in whole or ("plan" in task and training.task == "table")) and violations.runs_code(whole):
+        raise RuleBroken("the recipe runs code of its own, which the approval of a plan can't cover")
     whole.pop("availability", None)  # only a server uses it, and it may name a file
     return whole
 
@@ -144,6 +151,10 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
     old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
     _raise_if_broken(list(violations.find_recipe_violations(recipe, rules, Spent(old, old))))
     _raise_if_broken(list(find_use_violations(recipe, rules)))
+    plan = find_plan(recipe)
+    if plan is not None:
+        with _open_data_gate(place, rules) as gate:
+            require_same_person(gate, plan)
     if not recipe.privacy.example_noise_multiplier:  # whose cost depends on the data
         _check_budget(place, rules, training, recipe, Usage(0, 0, 1))
     return recipe

@@ -117,6 +117,7 @@ class SiteGate(ExitGate):
         """The message that has passed last."""
         self.task_settings = recipe.tables["task"]
         """The [task] that was admitted, with what the server has settled."""
+        self._counts_rows = rules.min_cell > 1 and violations._counts_rows(recipe, rules)
         if rules.members is not None:
             self.pinned_keys = frozenset(map(bytes.fromhex, rules.members))
         self._noise = list[Charge]()  # that has been added to the message in preparation
@@ -245,6 +246,7 @@ class SiteGate(ExitGate):
     def release_reply(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         """Compute a client's reply under the site's rules for its kind: update, statistic, metric or keys."""
         compute = partial(compute_among_members, compute)
+        self._overlaps.require_approved_plan()
         kind = task.request.kind
         if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
             self._overlaps.admit_masks(task.request)
@@ -308,6 +310,7 @@ class SiteGate(ExitGate):
         reason = judge_support(support, rules)
         if reason is None and support is not None and support.screened is not None:
             assert self._clients.schema is not None
+            self._overlaps.admit_recoding(support.screened, self._clients.schema)
             if support.screened.read_unfiltered is not None:
                 self._overlaps.admit_unfiltered(support.screened.read_unfiltered(), self._clients.schema)
             self._overlaps.admit_screened(support.screened.train, self._clients.schema, support.folds)

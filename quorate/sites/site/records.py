@@ -27,6 +27,7 @@ class Training(BaseModel):
         approved_by: who has approved it, even if the rules have refused it afterwards.
         overlap: why the rules refuse it until a person approves; `details` has it in words.
         approved_overlaps: the overlaps that a person has approved, also for repetitions on the same files.
+        plan: the hash of its analysis plan, which a person approves for all its studies; "" without one.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
         reads_table, has_sequences: what the task declares, so that reports need not import it; see
@@ -44,7 +45,7 @@ class Training(BaseModel):
         accounted: whether the site has kept its privacy account since the run began; version 0.3 kept none.
         quorate: the version of Quorate that was used for training.
         epsilon: the limit at which the training ends; None: it has no differential privacy.
-        warning: names in the rules that the training's files don't have.
+        warning: what a person should know before approving, and names in the rules that its files don't have.
         readers: what each party can read, by party.
         run: the folder below the home that holds its state and the model; "" before it has one.
         measures: the metrics of the trained model.
@@ -62,6 +63,7 @@ class Training(BaseModel):
     approved_by: str = ""
     overlap: Overlap | None = None
     approved_overlaps: tuple[Overlap, ...] = ()
+    plan: str = Field(default="", pattern="^[0-9a-f]*$")
     offered: str = ""
     decided: str = ""
     started: str = ""

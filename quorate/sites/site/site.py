@@ -10,6 +10,7 @@ Files:
         `protection`; of statistics, also their `content` in words.
     account.json: the privacy account; see `quorate.sites.site.account`.
     people/: whom the site has answered about; see `quorate._disclosure.overlaps.memory`.
+    plans/: the approved analysis plans; see `quorate._disclosure.requests.plan_approvals`.
     restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
 """
@@ -26,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from quorate._disclosure.requests.plan_approvals import PlanApproval, read_approval, remove_approval, save_approval
 from quorate.core.errors import RecipeError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line, read_lines
@@ -153,6 +155,10 @@ class Site:
         training = self.find_training(name)
         if not refuse and name != training.id:
             self._require_unique_name(training)
+        has_new_plan = bool(training.plan) and read_approval(self.home, training.plan) is None
+        if has_new_plan and not refuse and training.state in ("cancelled", "ended"):
+            self._approve_plan(training, who or getpass.getuser())
+            return training
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules" and not training.is_waiting:
@@ -168,8 +174,40 @@ class Site:
         training.approved_by = "" if refuse else training.decided_by
         training.state = "refused" if refuse else "accepted"
         training.why = (why or "a person at this site has refused") if refuse else ""
+        if has_new_plan and not refuse:
+            self._approve_plan(training, training.decided_by)
         self.save(training)
         self.note(f"{'refused' if refuse else 'approved'} by {training.decided_by}", training.id)
+        return training
+
+    def _approve_plan(self, training: Training, who: str) -> None:
+        """Approve the analysis plan of a training run, and have its other waiting studies checked again."""
+        save_approval(self.home, training.plan, PlanApproval(by=who, time=now(), training=training.id))
+        self.note(f"{who} has approved its analysis plan {training.plan[:12]}, for all studies within it", training.id)
+        for other in self.trainings():
+            if other.plan == training.plan and other.id != training.id and other.state == "asked":
+                other.state = "offered"
+                self.save(other)
+
+    def _withdraw_plan(self, name: str, who: str = "") -> Training:
+        """Withdraw the approval of a training run's analysis plan. Its studies wait again, and a running one stops.
+
+        Raises:
+            RecipeError: if it has no approved plan.
+        """
+        training = self.find_training(name)
+        if not training.plan or read_approval(self.home, training.plan) is None:
+            raise RecipeError(f"`{training.name}` has no approved analysis plan", "--refuse refuses a single training")
+        remove_approval(self.home, training.plan)
+        who = who or getpass.getuser()
+        self.note(f"{who} has withdrawn the approval of its analysis plan {training.plan[:12]}", training.id)
+        for other in self.trainings():
+            if other.plan == training.plan and other.state != "training":
+                other.approved_overlaps = ()
+                other.request["Plan withdrawn"] = f"by {who}, {now()}"
+                if other.state == "accepted" or other.is_waiting:
+                    other.state = "offered"
+                self.save(other)
         return training
 
     def _require_unique_name(self, training: Training) -> None:

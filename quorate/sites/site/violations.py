@@ -160,6 +160,11 @@ def _sends_rows(recipe: Recipe) -> bool:
     return private is not None and isinstance(private.protocol, EncryptedProofs)
 
 
+def _counts_rows(recipe: Recipe, rules: Rules) -> bool:
+    """Return whether a site's limits count rows, since nothing tells it which rows belong to one person."""
+    return not (rules.person or (recipe._fits_regression and recipe.tables["task"].get("group")))
+
+
 def epsilon_limit(recipe: Recipe) -> float | None:
     """Return the epsilon at which a recipe's training run ends; None if it has no noise or no limit."""
     privacy = recipe.privacy

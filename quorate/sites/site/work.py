@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate._disclosure.overlaps.guard import OverlapGuard
+from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
@@ -65,6 +66,9 @@ def decide(place: Place, id: str, rules: Rules) -> None:
         latest = place.site.load(id)
         if latest is None or latest.state != "refused" or latest.can_be_checked_again:  # or a person was quicker
             place.site.save(training)
+            if training.state == "asked" and training.plan and read_approval(place.home, training.plan):
+                training.state = "offered"  # a person has approved its plan meanwhile
+                place.site.save(training)
 
 
 def train(place: Place, id: str, rules: Rules) -> None:

@@ -19,6 +19,7 @@ from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
 from quorate.statistics._base import add_prefix
 from quorate.statistics._screening import notes
+from quorate.statistics._screening.plans import translate_verdicts
 from quorate.statistics._screening.remedies import LARGE, Remedies
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats
@@ -122,7 +123,7 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
             return _conclude(scope, remedies, verdicts)
         if remedies.needs_sizes(stage, verdicts.failed):
             remedies.is_large = yield from _find_large_cells(scope, limits, envelopes)
-        remedies.apply(stage, verdicts.failed)
+        remedies.apply(stage, translate_verdicts(scope, verdicts.failed))
     raise DataError(
         f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
         "choose fewer `predictors` in [task], or lower `min_cell` or the sites' rule `min_pair`",

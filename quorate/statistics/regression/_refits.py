@@ -38,6 +38,10 @@ def _with_groups(design: Design) -> Design:
 def cluster_by_person(fit: Fit) -> Procedure[Fit]:
     """Return the fit with the sums for robust errors, if people have several rows by the sites' rule `person`."""
     problem, state = fit.model.problem, fit.model.state
+    if problem.design.schema._planned is not None and fit.count("people") >= problem.rows:
+        # Like that rule, a plan's `person` changes no interval if everybody has one row.
+        design = replace(problem.design, schema=replace(problem.design.schema, has_groups=False))
+        return replace(fit, model=FittedModel(replace(problem, design=design), state))
     if problem.design.schema.has_groups or fit.count("people") >= problem.rows or state.accepted is None:
         return fit
     arguments = {"coefficients": problem.expand(state.accepted)[None], "is_wanted": np.ones(1)}

@@ -12,6 +12,8 @@ import numpy as np
 import polars as pl
 
 from quorate._disclosure.tables import site_checks
+from quorate._disclosure.tables.plan import PlannedStudy
+from quorate._disclosure.tables.plan_outcomes import require_readable
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
@@ -48,6 +50,12 @@ class Roles:
     entry: str = ""
     event: str | int | bool | None = None
     _formula: Formula | None = None
+    _planned: PlannedStudy | None = None
+
+    @property
+    def _design(self) -> Formula | None:
+        """The formula that decides how columns are read: that of the whole plan, if the study has one."""
+        return self._formula if self._planned is None else self._planned.design
 
     def __post_init__(self) -> None:
         """Check that no column has conflicting roles or is listed twice as a predictor."""
@@ -83,13 +91,13 @@ class Roles:
 
     def _is_grouping(self, name: str) -> bool:
         """Return whether a predictor only divides the cohort, and has no term."""
-        return self._formula is not None and normalize_name(name) not in map(normalize_name, self._formula.columns)
+        return self._design is not None and normalize_name(name) not in map(normalize_name, self._design.columns)
 
     def _convert_codes(self, column: Column) -> Column:
         """Return a predictor as categories if `C()` or a setting of [study] takes its numbers as codes."""
-        if self._formula is None or column.kind != "number":
+        if self._design is None or column.kind != "number":
             return column
-        coded = [normalize_name(atom.column) for atom in self._formula.atoms if atom.role == "category"]
+        coded = [normalize_name(atom.column) for atom in self._design.atoms if atom.role == "category"]
         if normalize_name(column.name) in coded or self._is_grouping(column.name):
             return replace(column, kind="category", values=as_text(column))
         return column
@@ -349,7 +357,11 @@ def _require_kinds(columns: ByName[Column], roles: Roles) -> None:
                 f"`predictors` lists `{column.name}`, which holds {HOLDS[column.kind]}",
                 "remove it, or " + setting_hint('kind = "category" or kind = "number"', column.name, "site.toml"),
             )
-    if roles._formula is not None:
+    if roles._planned is not None:
+        require_readable(roles._planned.plan, columns)
+        for formula in roles._planned.plan.formulas:
+            require_defined(formula, columns)
+    elif roles._formula is not None:
         require_defined(roles._formula, columns)
     if roles.time:
         _require_durations(columns[roles.time], "time")

@@ -1,0 +1,35 @@
+"""What the studies of one plan must have in common, so that a site need not compare them with each other."""
+
+from __future__ import annotations
+
+import hashlib
+
+from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.tables.plan import AnalysisPlan
+from quorate.tasks.columns import normalize_name
+from quorate.tasks.data_gate import DataGate
+from quorate.tasks.records import Schema
+
+
+def identify_reading(plan: AnalysisPlan, data: DataGate) -> str:
+    """Return a hash of a plan, its files and their `site.toml`. After any of these changes, studies are compared."""
+    mappings = {repr(each.described) for each in data._column_rules.values()}
+    return hashlib.sha256(repr((plan.id, sorted(data.files.values()), sorted(mappings))).encode()).hexdigest()[:32]
+
+
+def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
+    """Return how each column is coded, by a phrase for the operator. The server chooses this, and no row decides it."""
+    # The order of the target's classes seeds the folds.
+    found = {schema.target.name: repr((schema.target.categories, schema.event))}
+    for index, variable in enumerate(schema.predictors):
+        levels = recoding.levels[index]
+        if recoding.is_dropped(index):
+            found[variable.name] = "dropped"
+        elif variable.categories:
+            # The group of the unlisted categories is everybody else, whichever of its categories are listed.
+            named = list(zip(variable.categories, levels, strict=False))
+            groups = [sorted(name for name, into in named if into == each) for each in set(levels) - {levels[-1]}]
+            found[variable.name] = repr(sorted(groups))
+        else:
+            found[variable.name] = "number"
+    return {f"the coding of `{normalize_name(name)}`": text for name, text in found.items()}

@@ -1,0 +1,82 @@
+"""Decides from a recipe alone whether it waits for the operator: for its plan, or for terms outside the language."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quorate._disclosure.planned_recipes import find_plan
+from quorate._disclosure.requests.language import list_unsafe_terms
+from quorate._disclosure.requests.plan_approvals import read_approval
+from quorate._disclosure.tables.plan import AnalysisPlan
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.site import Site, Training
+from quorate.tasks.data_gate import DataGate
+from quorate.tasks.data_gate._uses import is_key
+
+_MOST_NAMED = 6
+
+
+def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
+    """Return a sentence on each term of a recipe, or of its whole plan, that can expose a person."""
+    if rules.min_cell == 1 or not recipe.task_properties.reads_table:
+        return []
+    plan = find_plan(recipe)
+    if plan is None:
+        return list_unsafe_terms(recipe.tables["task"])
+    return list(dict.fromkeys(text for each in plan.formulas for text in list_unsafe_terms({"formula": each.text})))
+
+
+def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe) -> bool:
+    """Return whether a person has to decide, and record why, or who has approved the plan.
+
+    The server reads `Training.why`, and only the operator `Training.warning`.
+    """
+    plan = find_plan(recipe)
+    dangers = list_dangers(recipe, rules)
+    reasons = list(dangers)
+    if plan is None:
+        if training.approver or not (dangers or rules.approve == "ask"):
+            return False
+    else:
+        training.plan = plan.id
+        approval = read_approval(site.home, plan.id)
+        if approval is not None:
+            training.approved_by = approval.by
+            training.request["Plan approved"] = f"by {approval.by}, {approval.time}"
+            return False
+        training.approved_by = ""
+        reasons.insert(0, f"The analysis plan `{plan.name}` needs one approval, for all its studies.")
+        dangers += _warn_of_other_studies(site, training)
+    training.why = " ".join(reasons)
+    training.warning = " ".join(filter(None, (*dangers, training.warning)))
+    return True
+
+
+def require_same_person(gate: DataGate, plan: AnalysisPlan) -> None:
+    """Refuse a plan whose person is not the site's. Only `site.toml` is read, which may rename the column."""
+    if not (gate.rules.person and plan.person):
+        return
+    folder = gate.rules.folder
+    for name in [plan.file] if isinstance(plan.file, str) else plan.file:
+        gate.find_column_rules(folder / name)
+    if not is_key(gate, plan.person):
+        raise RuleBroken(
+            f"`person`: this site tells people apart by another column than the plan's `{plan.person}`; name that one"
+            " in [plan], or leave out `person`"
+        )
+
+
+def _warn_of_other_studies(site: Site, training: Training) -> Iterator[str]:
+    """Yield a warning if studies outside the plan may have its table, since its approval also covers its criteria.
+
+    Before the data are read, it is not known which names and patterns mean the same file, so all tables count.
+    """
+    others = [each for each in site.trainings() if each.plan != training.plan and (each.files or each.details)]
+    names = [f"`{each.name}` ({', '.join(each.named.get('files', ()))})" for each in others if each.task == "table"]
+    if names:
+        yield (
+            f"Studies outside this plan have asked about this site's tables, most recently"
+            f" {', '.join(names[-_MOST_NAMED:])}. Criteria or thresholds that differ slightly from theirs can expose"
+            " the people in between."
+        )
