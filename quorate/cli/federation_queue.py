@@ -121,7 +121,10 @@ def _wait_for_queue(held: Queue) -> None:
         if not held.is_served():
             lines = [_no_server_message(held.folder)]
         elif (first := pending[0]).state == "running" and not first.why:
-            lines = [f"`{first.name}` runs", *(f"`{each.name}` waits for its turn" for each in pending[1:])]
+            lines = [
+                f"`{first.name}` runs",
+                *(f"`{each.name}` waits for its turn; {each.why}".removesuffix("; ") for each in pending[1:]),
+            ]
         else:
             lines = [f"`{each.name}` waits: {each.why}" for each in pending if each.why]
         for line in lines:
@@ -132,7 +135,7 @@ def _wait_for_queue(held: Queue) -> None:
 
 
 def start(folder: Folder, name: Name) -> None:
-    """Let a training run start without waiting for connected sites that have not decided yet."""
+    """Let a training run start without waiting for sites that are away or have not decided yet."""
     from quorate.sites.queue.entries import Queue
 
     entry = Queue.open(folder).start(name)

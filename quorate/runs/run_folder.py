@@ -55,7 +55,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-import tomli_w
 import torch
 from torch import Tensor
 
@@ -70,6 +69,7 @@ from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs._model.code_files import describe_code
+from quorate.runs.recipe._toml import format_tables
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors
@@ -408,7 +408,7 @@ def update_recipe(folder: Path, tables: Mapping[str, Mapping[str, Any]]) -> None
     if tables:
         whole = parse_toml((folder / "recipe.toml").read_text(encoding="utf-8"))
         whole |= {name: {**whole.get(name, {}), **values} for name, values in tables.items()}
-        write_atomically(folder / "recipe.toml", tomli_w.dumps(whole).encode())
+        write_atomically(folder / "recipe.toml", format_tables(whole).encode())
 
 
 def recorded_result(folder: Path) -> dict[str, Any]:

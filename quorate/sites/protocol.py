@@ -47,7 +47,7 @@ class Decision(_Message):
     Args:
         state: "accepted"; "refused"; "asked": a person at the client's site has not decided yet; "training"; "ended":
             it has taken part to the end; "failed".
-        why: the rules that the training breaks, or the error.
+        why: the rules that the training breaks, the error, or why a person has to decide; with the remedy.
     """
 
     state: Literal["accepted", "refused", "asked", "training", "ended", "failed"]

@@ -123,7 +123,7 @@ def _judge_curve(expression: Expression) -> str:
 
 def _explain(expression: Expression) -> str:
     """Return the danger of an expression that is outside the language."""
-    parts = list(expression.walk())
+    parts = list(expression.list_parts())
     operations = {each.operation for each in parts}
     if operations & {"Eq", "NotEq"}:
         return _SELECTS_VALUE

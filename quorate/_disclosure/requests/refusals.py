@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from quorate.core.errors import DataError, Forbidden, MissingFile, QuorateError, RecipeError
-from quorate.sites.site.rules import RuleBroken
+from quorate.sites.site.rules import RuleBroken, Rules
+from quorate.sites.site.site import Site, Training
 from quorate.tasks.data_gate import DataGate
 from quorate.tasks.data_gate._uses import RowsRefused
 
@@ -26,3 +27,23 @@ def conceal(error: QuorateError, gate: DataGate | None) -> QuorateError:
     if is_of_data and gate is not None and gate.has_filtered:
         return refuse_selection("; ".join(filter(None, (error.problem, error.hint))))
     return error
+
+
+def appears_to_wait(site: Site, rules: Rules | None, training: Training) -> bool:
+    """Return whether the server hears that a person has to decide on a run.
+
+    The data can decide whether a run is held or refused: a filter that matches one person may pass `min_people`, and be
+    too similar to an earlier study. So both appear to wait, until the operator approves or refuses. Only where no
+    similar study could be held is the refusal reported at once.
+
+    Args:
+        rules: The site's rules; None while their file is invalid.
+    """
+    if training.state == "asked":
+        return True
+    if (training.state, training.decided_by, training.why) != ("refused", "rules", FIXED_TEXT):
+        return False
+    if rules is not None and rules.similar_studies == "allow":
+        return False
+    checked = max(training.decided, training.ended)
+    return any(each.id != training.id and each.offered <= checked for each in site.trainings())

@@ -46,6 +46,7 @@ from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._epochs import count_steps
 from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe._run_parts import RunOutline
+from quorate.runs.recipe._toml import format_tables
 from quorate.runs.recipe._used_settings import UnusedSetting, find_unused, list_changed
 from quorate.runs.recipe.schema import (
     component_arguments,
@@ -549,7 +550,9 @@ class Recipe:
         if self.epochs is not None:
             program = {key: value for key, value in self.tables["program"].items() if key != "steps"}
             whole["program"] = program | {"epochs": self.epochs}
-        return tomli_w.dumps(without_none(whole))
+        if old_names:
+            return tomli_w.dumps(without_none(whole))
+        return format_tables(without_none(whole))
 
 
 def _build_unpacked(build: Callable[[], Any]) -> Any:

@@ -33,6 +33,7 @@ from quorate.statistics.results import read_study
 _ENDED, _EVENTS = 30, 15  # that are shown
 _STILL = 60.0  # seconds without a round that need attention, at least
 _PACE = 20  # rounds from which the time left is estimated
+_DECISIONS = {"refused": "is refused by", "failed": "has failed at", "asked": "waits for approval at"}
 _MEASURES = ("accuracy", "test_loss", "train_loss")
 """Candidate metrics for the chart; the first one that a run records is shown."""
 
@@ -150,11 +151,10 @@ class _View:
         refusing: dict[tuple[str, str, str], list[str]] = {}
         for site in sites:
             for training, decision in site["trainings"].items():
-                if decision["state"] in ("refused", "failed"):
+                if decision["state"] in _DECISIONS:
                     refusing.setdefault((training, decision["state"], decision["why"]), []).append(site["name"])
         for (training, state, why), names in refusing.items():
-            what = "is refused by" if state == "refused" else "has failed at"
-            yield f"The training {training} {what} {join_names(names)}: {why}"
+            yield f"The training {training} {_DECISIONS[state]} {join_names(names)}: {why}".removesuffix(": ")
         if away := [site["name"] for site in sites if site["state"] == "away"]:
             yield f"Not connected: {join_names(away)}. `quorate federation attend` has to run there."
         folder = quote_path(self.identity.folder)
@@ -169,13 +169,13 @@ class _View:
 
 
 def _trainings_awaiting_decision(entries: Sequence[Entry], sites: Sequence[Mapping[str, Any]]) -> set[str]:
-    """Return the names of the training runs that are waiting for the decision of a connected site."""
+    """Return the names of the training runs that are waiting for the decision of a site."""
     return {
         entry.name
         for entry in entries
         for site in sites
-        if site["state"] == "connected" and not entry.without_undecided
-        if site["trainings"].get(entry.name, {"state": "asked"})["state"] == "asked"
+        if site["state"] != "revoked" and not entry.without_undecided
+        if site["state"] == "away" or site["trainings"].get(entry.name, {"state": "asked"})["state"] == "asked"
     }
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from markupsafe import Markup
 
+from quorate._disclosure.requests.refusals import appears_to_wait
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.network.identity import x509
@@ -121,7 +122,8 @@ class _View:
             budgets, unknown = self._budgets(rules), []
         except QuorateError as error:
             budgets, unknown = [], [f"No training can begin here: {error.problem}; {error.hint}."]
-        alerts = list(dict.fromkeys([*unknown, *self._alerts(trainings, problems, invalid, budgets)]))
+        unreported = self._list_unreported_refusals(trainings, rules)
+        alerts = list(dict.fromkeys([*unknown, *unreported, *self._alerts(trainings, problems, invalid, budgets)]))
         charged = set() if unknown else {each.training for each in self.site.account().values()}
         asked = [each for each in trainings if each.is_waiting][::-1]
         title = f"{identity.name} in {identity.federation}"
@@ -163,6 +165,13 @@ class _View:
             require_field(form, "training"), refuses, form.get("why", "").strip()[:500], f"{who} (on this site's page)"
         )
         return f"This site {'does not take part' if refuses else 'takes part'} in the training {training.name}."
+
+    def _list_unreported_refusals(self, trainings: Sequence[Training], rules: Rules | None) -> Iterator[str]:
+        """Yield an alert for each recent run that the rules have refused, and for which the server still waits."""
+        for each in trainings:
+            if not each.is_waiting and is_recent(each.decided) and appears_to_wait(self.site, rules, each):
+                command = f"quorate federation refuse {quote_path(self.site.home)} {each.id}"
+                yield f"The rules refuse {each.name}: {each.details}. The server waits until you confirm: `{command}`"
 
     def _budgets(self, rules: Rules | None) -> list[Budget]:
         """Return the site's epsilon limits and spent amounts, for the last 365 days and in total."""

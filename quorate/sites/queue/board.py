@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from quorate._disclosure.requests.refusals import FIXED_TEXT
 from quorate.core.log import Problem
 from quorate.network.identity.client_registry import Registry
 from quorate.sites.protocol import WAIT, Decision, Notice, Offer, Report
@@ -16,6 +17,7 @@ from quorate.sites.queue.entries import now
 
 _OVER = 50  # trainings of which clients learn why they have ended
 _AWAY = 10.0  # seconds without a report, after which a client is away
+_BRIEFLY = 600.0  # seconds for which a client that is away is expected back
 WILLING = ("accepted", "training")
 
 
@@ -53,7 +55,7 @@ class Tally:
     Args:
         willing: connected clients that take part.
         undecided: connected clients that have not decided yet.
-        asking: connected clients at which a person has to decide.
+        asking: clients at which a person has to decide, also while they are disconnected.
         refusing: the reason of each client that has refused or failed.
         absent: the remaining clients that are not revoked.
         ended: clients that have already finished this training run, and won't take part in it again.
@@ -65,6 +67,10 @@ class Tally:
     refusing: dict[int, str]
     absent: list[int]
     ended: list[int] = field(default_factory=list)
+    _reasons: dict[int, str] = field(default_factory=dict, compare=False)
+    """The reason that each client has given with its decision."""
+    _just_left: list[int] = field(default_factory=list, compare=False)
+    """The absent clients that were connected a few minutes ago."""
 
     @property
     def able(self) -> int:
@@ -127,8 +133,10 @@ class Board:
         if not site.is_known:
             site.since, site.is_known = now(), True
             self._log(f"`{self._name(number)}` is connected", "")
-        before, site.decisions, site.quorate = site.decisions, report.decisions, report.quorate
-        for id, decision in report.decisions.items():
+        before = site.decisions
+        site.decisions = {id: _read_decision(each) for id, each in report.decisions.items()}
+        site.quorate = report.quorate
+        for id, decision in site.decisions.items():
             if decision != before.get(id) and id in self._offers:
                 self._log_decision(number, self._offers[id].name, decision)
         self.changed.set()
@@ -151,7 +159,8 @@ class Board:
             what = "refuses" if decision.state == "refused" else "has failed"
             self._log(Problem(f"`{name}` {what}: {decision.why}"), training)
         elif decision.state == "asked":
-            self._log(f"a person at `{name}` has to decide", training)
+            why = f": {decision.why}" if decision.why else ""
+            self._log(f"a person at `{name}` has to decide{why}", training)
         elif decision.state == "accepted":
             self._log(f"`{name}` takes part", training)
 
@@ -172,16 +181,22 @@ class Board:
             decision = site.decisions.get(id)
             if client.state == "revoked":
                 continue
+            if decision is not None:
+                found._reasons[number] = decision.why
             if decision is not None and decision.state in ("refused", "failed"):
                 found.refusing[number] = f"`{client.name}`: {decision.why}"
             elif decision is not None and decision.state == "ended":
                 found.ended.append(number)
+            elif decision is not None and decision.state == "asked":
+                found.asking.append(number)
             elif not site.present:
                 found.absent.append(number)
+                if site.seen is not None and time.monotonic() - site.seen < _BRIEFLY:
+                    found._just_left.append(number)
             elif decision is None:
                 found.undecided.append(number)
             else:
-                (found.asking if decision.state == "asked" else found.willing).append(number)
+                found.willing.append(number)
         return found
 
     def sites(self) -> list[dict[str, Any]]:
@@ -205,3 +220,10 @@ class Board:
                 }
             )
         return found
+
+
+def _read_decision(decision: Decision) -> Decision:
+    """Return a decision as it is meant: a site of version 0.5 reports a held study as this refusal, without a hint."""
+    if decision.state == "refused" and decision.why == FIXED_TEXT:
+        return Decision(state="asked", why=decision.why)
+    return decision

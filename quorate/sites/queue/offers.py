@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 
 from quorate.core.errors import RecipeError
 from quorate.core.log import Problem
@@ -13,7 +14,7 @@ from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.protocol import LONGEST_NAME, MOST_OFFERED, Offer
 from quorate.sites.queue.board import Board
-from quorate.sites.queue.entries import OVER, Entry, Queue, now
+from quorate.sites.queue.entries import OVER, Entry, Queue, now, read_recipe
 from quorate.sites.queue.recipes import (
     compute_training_id,
     load_queued_recipe,
@@ -47,6 +48,13 @@ class OpenTraining:
     not_before: float = 0.0
     failures: int = 0
     logged: str = ""
+    _has_cohort: bool = False
+    """Whether the recipe's file says with how many clients it may begin."""
+
+    @cached_property
+    def _is_study(self) -> bool:
+        """Whether it computes statistics, all of whose sums need the same sites."""
+        return not self.recipe.plan(self.recipe.workers).trains
 
 
 def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
@@ -73,7 +81,12 @@ def open_training(queue: Queue, entry: Entry, clients: int) -> OpenTraining:
         name=entry.name,
         recipe=recipe.to_toml(),
     )
-    return OpenTraining(entry, recipe, offer, needed, clients)
+    training = OpenTraining(entry, recipe, offer, needed, clients)
+    if not queue.has_begun(entry.name):
+        training._has_cohort = "cohort" in read_recipe(path)[1]["program"]
+    elif training._is_study:
+        training.needed = max(needed, int(recipe.program.keywords.get("cohort") or 0))
+    return training
 
 
 class Offers:

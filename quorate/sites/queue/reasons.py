@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from quorate.sites.queue.board import Tally
 
-_SHOWN = 3  # clients in a line
-_REASON = 450  # characters of one client's reason
+_SHOWN = 3  # different reasons in a line
+_NAMED = 20  # clients in a list
 
 
 def describe_too_few(tally: Tally, needed: int, names: Sequence[str], repeat: str) -> str:
@@ -29,9 +29,7 @@ def describe_left_out(tally: Tally, names: Sequence[str]) -> str:
         parts.append(
             f"it has already ended at {_format_client_names(tally.ended, names)}, as after the restoration of a backup"
         )
-    parts += [f"refused by {why[:_REASON]}" for why in list(tally.refusing.values())[:_SHOWN]]
-    if len(tally.refusing) > _SHOWN:
-        parts.append(f"{len(tally.refusing) - _SHOWN} others refuse, too")
+    parts += _describe_reasons("refused by", tally.refusing, tally, names)
     return "; ".join(parts)
 
 
@@ -41,12 +39,24 @@ def describe_undecided(tally: Tally, names: Sequence[str], start: str) -> str:
     Args:
         start: The command that begins the training without them.
     """
-    return "; ".join([*_describe_pending_decisions(tally, names), f"`{start}` begins without them"])
+    return "; ".join([describe_left_out(tally, names), f"`{start}` begins without them"])
 
 
 def _describe_pending_decisions(tally: Tally, names: Sequence[str]) -> list[str]:
     """Return phrases that name the sites where a person has to decide, and those with no decision yet."""
-    return _format_groups(names, ("a person has to decide at", tally.asking), ("no decision yet from", tally.undecided))
+    asking = _describe_reasons("a person has to decide at:", tally.asking, tally, names)
+    return asking + _format_groups(names, ("no decision yet from", tally.undecided))
+
+
+def _describe_reasons(label: str, clients: Iterable[int], tally: Tally, names: Sequence[str]) -> list[str]:
+    """Return a phrase for each of the first few reasons, with the clients that give it."""
+    groups = dict[str, list[int]]()
+    for number in clients:
+        why = tally._reasons.get(number, "")
+        if why not in groups and len(groups) >= _SHOWN:
+            why = "see the queue's events"
+        groups.setdefault(why, []).append(number)
+    return [f"{label} {_format_client_names(each, names)}: {why}".removesuffix(": ") for why, each in groups.items()]
 
 
 def _format_groups(names: Sequence[str], *groups: tuple[str, Sequence[int]]) -> list[str]:
@@ -56,5 +66,5 @@ def _format_groups(names: Sequence[str], *groups: tuple[str, Sequence[int]]) -> 
 
 def _format_client_names(numbers: Sequence[int], names: Sequence[str]) -> str:
     """Join the names of the first few clients, followed by the number of remaining ones."""
-    more = f" and {len(numbers) - _SHOWN} others" if len(numbers) > _SHOWN else ""
-    return ", ".join(f"`{names[each]}`" for each in numbers[:_SHOWN]) + more
+    more = f" and {len(numbers) - _NAMED} others" if len(numbers) > _NAMED else ""
+    return ", ".join(f"`{names[each]}`" for each in numbers[:_NAMED]) + more

@@ -1,4 +1,4 @@
-"""The queue server: it starts a training run when enough clients take part, and the connected ones have decided.
+"""The queue server: it starts a training run when enough clients take part, and the others have decided.
 
 Neither a failing training run nor a damaged or unwritable file ends the running server: it logs the problem, reports it
 at `/health`, and tries again.
@@ -51,6 +51,7 @@ _DISK_PAUSE = 30.0  # seconds for which no training begins after the disk was fu
 _ATTEMPTS = 3  # attempts at a training run that ends with an error
 _UNWRITTEN = 1000  # events that are kept while they can't be written
 _DISK = "disk"
+_RESUME = "`quorate resume` continues the run"
 
 
 class _Outcome(NamedTuple):
@@ -156,6 +157,7 @@ class QueueServer:
         while True:
             with background.suppress_and_report("reading the queue", self._log_event):
                 self._refresh()
+                self._describe_waiting()
             with background.suppress_and_report("storing the state of the sites", self._log_event):
                 self.board.note_departures(self._offers.running)
                 if (sites := self.board.sites()) != self.queue.sites(warn=False):
@@ -166,6 +168,16 @@ class QueueServer:
     def _refresh(self) -> None:
         """Update the training offers from the queue's folder, for the current number of registered clients."""
         self._offers.refresh(len(self.identity.registry.clients))
+
+    def _describe_waiting(self) -> None:
+        """While a training runs, keep the reasons of the waiting ones up to date."""
+        if not self._offers.running:
+            return
+        for name, training in self._offers.open.items():
+            if name != self._offers.running:
+                self._set_waiting_reason(
+                    training, reasons.describe_left_out(self._tally(training), self._client_names())
+                )
 
     def _set_waiting_reason(self, training: OpenTraining, why: str) -> bool:
         """Store why a training run is waiting, and return whether the reason has changed."""
@@ -239,15 +251,17 @@ class QueueServer:
             return len(tally.willing) + len(tally.ended) >= training.needed or moment - self._started >= _RETURNING
         if len(tally.willing) < training.needed:
             training.enough_since = None
-            if tally.ended and tally.able < training.needed:
+            has_lost = tally.ended or (training._is_study and self.queue.has_begun(entry.name))
+            if has_lost and tally.able < training.needed:
                 self._store_outcome(training, _failure_outcome(self._describe_too_few(training, tally)))
             else:
                 self._set_waiting_reason(training, self._describe_too_few(training, tally))
             return False
         training.enough_since = training.enough_since or moment
-        if entry.without_undecided or self.queue.has_begun(entry.name):
+        is_held = training._is_study and tally.asking
+        if entry.without_undecided or (self.queue.has_begun(entry.name) and not is_held):
             return not tally.undecided or moment - training.enough_since > _GATHERING
-        if not tally.asking and not tally.undecided:
+        if not (tally.asking or tally.undecided or _list_awaited(training, tally)):
             return True
         why = reasons.describe_undecided(tally, self._client_names(), self.queue.command("start", entry.name))
         self._set_waiting_reason(training, why)
@@ -318,15 +332,19 @@ class QueueServer:
         except NoClientsLeft as error:
             if not recipe.plan(recipe.workers).trains:  # all sums of a study have the same sites
                 training.needed = max(training.needed, int(recipe.program.keywords.get("cohort") or 0))
-            return _interruption_outcome(error.problem)
+            return _interruption_outcome(_describe_error(error))
         except (Exception, SystemExit) as error:  # a recipe can name code
+            if training._is_study and isinstance(error, RunError):
+                await asyncio.sleep(
+                    _GRACE
+                )  # the cause may be a site's hold, which `_until_stopped` is about to hear of
             return self._outcome_after_error(training, error)
         accuracy = result.get("accuracy")
         return _Outcome("finished", "", "finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"))
 
     def _outcome_after_error(self, training: OpenTraining, error: BaseException) -> _Outcome:
         """Decide whether a training run that raised an error is retried or has failed, and return that outcome."""
-        why = error.problem if isinstance(error, QuorateError) else background.describe(error)
+        why = _describe_error(error)
         if _is_disk_full(error):
             self._paused_until = time.monotonic() + _DISK_PAUSE
             background.report(
@@ -336,7 +354,8 @@ class QueueServer:
         training.failures += 1
         if isinstance(error, RunError | OSError | sqlite3.OperationalError) and training.failures < _ATTEMPTS:
             return _Outcome("waiting", why, Problem(f"restarts: {why}"))
-        return _failure_outcome(why)
+        repeat = self.queue.command("repeat", training.entry.name)
+        return _failure_outcome(_describe_error(error, f"`{repeat}` runs it again"))
 
     async def _until_stopped(self, training: OpenTraining, members: list[int], cohort: int) -> _Outcome:
         """Wait until a training run is cancelled or can't continue with the remaining clients, and return the outcome.
@@ -349,8 +368,14 @@ class QueueServer:
         while name in self._offers.open:
             with background.suppress_and_report("following the sites of a training", self._log_event):
                 tally = self._tally(training)
+                if training._is_study and self.queue.has_begun(name):
+                    training.needed = max(training.needed, cohort)
                 present = len(tally.willing) + len(set(tally.undecided).intersection(members))
                 has_lost, is_short = bool(tally.refusing or tally.ended), present < training.needed
+                is_held = not set(tally.asking).isdisjoint(members) and (is_short or training._is_study)
+                if is_held and not self._is_finished(training):  # a person may take days, in which other runs can go on
+                    training.not_before = time.monotonic() + _RESTART
+                    return _interruption_outcome(self._describe_too_few(training, tally))
                 # Before the run begins, its server waits for the whole cohort without a time limit.
                 is_stuck = (has_lost and is_short) or (present < cohort and not self.queue.has_begun(name))
                 if not is_stuck or self._is_finished(training):
@@ -366,6 +391,23 @@ class QueueServer:
                     return _interruption_outcome(again + self._describe_too_few(training, tally))
             await asyncio.sleep(_LOOK)
         return _Outcome("cancelled", "", "cancelled")
+
+
+def _list_awaited(training: OpenTraining, tally: Tally) -> list[int]:
+    """Return the absent clients without which a run does not begin.
+
+    A site can't join a study later, and the difference to a repetition with it would be that site's own sums.
+    """
+    if not training._is_study:
+        return []
+    return tally._just_left if training._has_cohort else tally.absent
+
+
+def _describe_error(error: BaseException, instead_of_resuming: str = "the queue continues the run") -> str:
+    """Describe the error of a training run, with its remedy."""
+    if isinstance(error, QuorateError) and error.hint:
+        return f"{error.problem} (hint: {error.hint.replace(_RESUME, instead_of_resuming)})"
+    return background.describe(error)
 
 
 def _is_disk_full(error: BaseException | None) -> bool:

@@ -8,10 +8,11 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from quorate._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
 from quorate.core import locks
 from quorate.core.devices import check_options, describe_unused_gpu, resolve_device
 from quorate.core.errors import QuorateError, RunError
-from quorate.core.files import write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.core.version import VERSION
@@ -25,6 +26,7 @@ from quorate.runs.federation.home import private_home
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
+from quorate.sites.site._remedies import add_remedy
 from quorate.sites.site._request import format_approval
 from quorate.sites.site.account_copies import AccountCopies
 from quorate.sites.site.processes import Processes
@@ -41,6 +43,10 @@ _PRELOADED = (  # what most trainings import, which takes longer than to decide 
 )
 _ATTEMPTS = 3  # to take part in a training whose process ends without a result
 _ENDED_EARLY = "the server has ended it early"
+_UNDECIDED_ROWS = (
+    "its rows or functions are new or too similar to those of an earlier study, or the rows are too few or don't fit"
+    " (hint: ask the site's operator, whose log says which; or select more rows, or stay within an approved plan)"
+)
 _AGAIN = 60.0  # seconds after which this site looks again at data that it could not use
 _ENDING = 5.0  # seconds for which the end of a training may be on its way, when the server does not offer it any more
 
@@ -272,11 +278,20 @@ class Attendant:
         """Build the report of this site's decisions on the waiting and running training runs."""
         found = {id: training for id in self._open if (training := self.site.load(id)) is not None}
         decided = {
-            id: Decision.model_validate({"state": each.state, "why": each.why})
+            id: self._build_decision(each)
             for id, each in found.items()
             if each.state not in ("offered", "cancelled") and (each.state != "accepted" or id in self._allowed)
         }
         return Report(seen=seen, known=tuple(found), decisions=decided, quorate=VERSION)
+
+    def _build_decision(self, training: Training) -> Decision:
+        """Return what the server hears of a training run's state."""
+        why = training.why
+        if appears_to_wait(self.site, self._rules, training):
+            return Decision(state="asked", why=_UNDECIDED_ROWS if why == FIXED_TEXT else why)
+        if training.state == "failed" or (training.state == "refused" and training.decided_by == "rules"):
+            why = add_remedy(why)
+        return Decision.model_validate({"state": training.state, "why": why})
 
     def _handle_notice(self, notice: Notice) -> None:
         """Store the offers in a server's notice, and close the training runs that are no longer offered."""
@@ -399,7 +414,9 @@ class Attendant:
         if (decided.state, decided.why) == before:
             return
         if decided.state == "refused":
-            self._log(Problem(f"refused: {decided.details or decided.why}"), decided)
+            prefix = "" if decided.is_waiting else "refused: "
+            self._log(Problem(f"{prefix}{decided.details or decided.why}"), decided)
+            self._log_unreported_refusal(decided)
         elif decided.state == "asked":
             self._log_question(decided)
         elif decided.state == "accepted":
@@ -408,7 +425,16 @@ class Attendant:
     def _log_question(self, training: Training) -> None:
         """Log that a training run is waiting for manual approval, with the command that approves it."""
         command = format_approval(self.site, training)
+        if training.details:
+            self._log(training.details, training)
         self._log(Problem(f"waits for you: {command}"), training)
+
+    def _log_unreported_refusal(self, training: Training) -> None:
+        """Tell the operator if the server waits for a run that the rules have refused."""
+        if not training.is_waiting and appears_to_wait(self.site, self._rules, training):
+            command = f"quorate federation refuse {quote_path(self.site.home)} {training.id}"
+            text = f"the server waits for you, as an automatic refusal could reveal a person. To tell it: {command}"
+            self._log(Problem(text), training)
 
     async def _train(self, training: Training, rules: Rules) -> None:
         """Take part in a training run in a separate process, until it ends, is withdrawn, or the rules change."""
@@ -436,6 +462,8 @@ class Attendant:
         elif ended.state == "asked":
             self._asked[ended.id] = rules
             self._log_question(ended)
+        elif ended.state == "refused":
+            self._log_unreported_refusal(ended)
         elif ended.state == "ended":
             accuracy = ended.measures.get("accuracy")
             self._log("ended" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"), ended)

@@ -96,7 +96,7 @@ class Training(BaseModel):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a person has to decide. The server hears of an overlap only as a refusal."""
+        """Whether a person has to decide."""
         is_held = self.state == "refused" and self.decided_by == "rules" and self.overlap is not None
         return self.state == "asked" or is_held
 

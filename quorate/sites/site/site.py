@@ -161,7 +161,7 @@ class Site:
             return training
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
-        if training.state == "refused" and training.decided_by == "rules" and not training.is_waiting:
+        if training.state == "refused" and training.decided_by == "rules" and not (training.is_waiting or refuse):
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
         if refuse:
             training.approved_overlaps = ()

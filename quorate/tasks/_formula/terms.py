@@ -71,11 +71,11 @@ class Expression:
                     return variable, constant.number
         return self, None
 
-    def walk(self) -> Iterator[Expression]:
+    def list_parts(self) -> Iterator[Expression]:
         """Yield the expression and all of its parts."""
         yield self
         for operand in self.operands:
-            yield from operand.walk()
+            yield from operand.list_parts()
 
     def compute(self, columns: Mapping[str, Tensor]) -> Tensor:
         """Return the float64 values (n,); they are not finite where an operand is missing or out of range."""

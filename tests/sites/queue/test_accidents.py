@@ -9,7 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.core.errors import RunError
+from quorate._disclosure.requests.refusals import FIXED_TEXT
+from quorate.core.errors import DataError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.federated import NoClientsLeft
 from quorate.network import background
@@ -24,6 +25,8 @@ from tests.network.conftest import healthy  # noqa: F401
 from tests.sites.queue.queued_training import RECIPE, when
 
 pytestmark = pytest.mark.integration
+
+STUDY = '[task]\nname = "table"\nfile = "a.csv"\ntarget = "y"\n[program]\nname = "regression"\n'
 
 
 class Stage:
@@ -260,7 +263,7 @@ def test_a_training_waits_for_each_site_that_is_connected_or_expected(stage, mon
             await stage.report(number, one="accepted")
         await stage.reaches("one", "waiting", "no decision yet from: `west`; `quorate federation start")
         await stage.report(2, one="asked")
-        await stage.reaches("one", "waiting", "a person has to decide at: `west`; `quorate federation start")
+        await stage.reaches("one", "waiting", "a person has to decide at: `west`: reason 2; `quorate federation start")
         await stage.report(2, one=decision)
         await stage.reaches("one", "finished")
         assert stage.begun == [("one", 3 if decision == "accepted" else 2)]
@@ -274,8 +277,7 @@ def test_an_interrupted_study_waits_for_all_of_its_sites(stage):
         raise NoClientsLeft("the study has waited for its sites")
 
     async def script():
-        recipe = '[task]\nname = "table"\nfile = "a.csv"\ntarget = "y"\n[program]\nname = "regression"\n'
-        (stage.queue.folder / "study.toml").write_text(recipe)
+        (stage.queue.folder / "study.toml").write_text(STUDY)
         stage.behaviour["study"] = lose_a_site
         for number, state in ((2, "asked"), (0, "accepted"), (1, "accepted"), (2, "accepted")):
             await stage.report(number, study=state)
@@ -289,7 +291,8 @@ def test_an_interrupted_study_waits_for_all_of_its_sites(stage):
 
 def test_an_operator_can_start_a_training_without_a_site_that_has_not_decided(stage):
     waits = (
-        f"a person has to decide at: `west`; `quorate federation start {stage.queue.folder} two` begins without them"
+        f"a person has to decide at: `west`: reason 2; `quorate federation start {stage.queue.folder} two`"
+        " begins without them"
     )
 
     async def script():
@@ -300,6 +303,54 @@ def test_an_operator_can_start_a_training_without_a_site_that_has_not_decided(st
         stage.queue.start("two")
         await stage.reaches("two", "finished")
         assert stage.begun == [("two", 2)]
-        assert "two: without some clients: a person has to decide at: `west`" in stage.log
+        assert "two: without some clients: a person has to decide at: `west`: reason 2" in stage.log
+
+    stage.play(script)
+
+
+def test_study_waits_for_a_site_that_is_away_or_holds_it_as_version_0_5_does(stage):
+    async def script():
+        (stage.queue.folder / "study.toml").write_text(STUDY)
+        for number in (0, 1):
+            await stage.report(number, study="accepted")
+        await stage.reaches("study", "waiting", "away: `west`; `quorate federation start")
+        held = {stage.server._offers.open["study"].offer.id: Decision(state="refused", why=FIXED_TEXT)}
+        await stage.server.board.answer(2, Report(decisions=held))
+        stage.server.board._sites[2].seen = None
+        await stage.reaches("study", "waiting", "has to decide at: `west`")
+        await stage.report(2, study="accepted")
+        await stage.reaches("study", "finished")
+        assert stage.begun == [("study", 3)]
+
+    stage.play(script)
+
+
+@pytest.mark.parametrize(("decision", "end"), [("accepted", "finished"), ("refused", "failed")])
+def test_study_that_is_held_in_mid_run_waits_for_the_decision(stage, decision, end):
+    async def script():
+        (stage.queue.folder / "study.toml").write_text(STUDY)
+        stage.behaviour["study"] = begin_a_run
+        for number in range(3):
+            await stage.report(number, study="accepted")
+        await when(lambda: stage.queue.has_begun("study"))
+        await stage.report(2, study="asked")
+        await stage.reaches("study", "waiting", "2 of at least 3 clients take part; a person has to decide at: `west`")
+        del stage.behaviour["study"]
+        await stage.report(2, study=decision)
+        await stage.reaches("study", end)
+
+    stage.play(script)
+
+
+def test_failure_keeps_its_remedy(stage):
+    async def fail(recipe, where):
+        raise DataError("too few", "move the knots")
+
+    async def script():
+        stage.add("one")
+        stage.behaviour["one"] = fail
+        for number in range(3):
+            await stage.report(number, one="accepted")
+        await stage.reaches("one", "failed", "too few (hint: move the knots)")
 
     stage.play(script)
