@@ -20,7 +20,8 @@ def identify_reading(plan: AnalysisPlan, data: DataGate) -> str:
 def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
     """Return how each column is coded, by a phrase for the operator. The server chooses this, and no row decides it."""
     # The order of the target's classes seeds the folds.
-    found = {schema.target.name: repr((schema.target.categories, schema.event))}
+    target = schema.target
+    found = {target.name: repr((target.categories, schema.event)) if target.categories else "number"}
     for index, variable in enumerate(schema.predictors):
         levels = recoding.levels[index]
         if recoding.is_dropped(index):
@@ -32,4 +33,7 @@ def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
             found[variable.name] = repr(sorted(groups))
         else:
             found[variable.name] = "number"
+    for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
+        if column is not None and found.get(column.name) != "dropped":
+            found[column.name] = f"{found.get(column.name, 'number')} with {decimals} decimals"
     return {f"the coding of `{normalize_name(name)}`": text for name, text in found.items()}

@@ -19,6 +19,7 @@ from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import find_isolating_columns
 from quorate._disclosure.screening.cells import mark_cells, mark_numbers
 from quorate._disclosure.screening.counting import count_for_tests
+from quorate._disclosure.screening.isolation import find_isolating_variables, has_isolating_terms
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import _CELL_STEPS, _PAIR_STEPS, CELLS, AnySite, Scope, Tests
 from quorate._disclosure.tables.plan import PlannedStudy
@@ -130,31 +131,25 @@ class PlanScope(Scope):
     def _count_subgroups(self, site: RecodedSite, stage: int) -> dict[str, Counts]:
         """Test the study's model on each side, as if a filter had selected that side."""
         rows = self.select_complete(site.train)
-        is_kept = self._find_kept_sides([self._division], site)
+        original = self.select_complete(site.original.train)
+        recoding = site.recoding
         tests = self.list_tests(stage)
+        sides = self._mark_sides([self._division], rows).T
         by_side = []
         is_unsafe = False
-        for members, is_used in zip(self._mark_sides([self._division], rows).T, is_kept, strict=True):
-            side = replace(site, train=rows.select(members))
-            if not (is_used and members.any()):
-                side = replace(site, train=rows)  # only for the shapes
-            narrowed = self._keep_model_columns(side)
-            counts = count_for_tests(self.of_model, narrowed, stage)
-            counts |= _count_outcomes(self.of_model, self.study, narrowed, stage, counts, only_differences=True)
-            if not (is_used and members.any()):
-                counts = {
-                    name: _count_nobody(each, is_used and site.recoding.has_rules) for name, each in counts.items()
-                }
-            elif stage != CELLS:
-                is_unsafe |= any(
-                    each.is_required.any() for name, each in counts.items() if SUBGROUP + name not in tests
-                )
-                is_unsafe |= self._singles_out(side, stage)
-            if (
-                is_used and site.recoding.has_rules
-            ):  # a site's own metrics of all people and of one side differ by these
-                is_unsafe |= count_people(get_people(rows)[members]) < site.recoding.min_cell
+        for members, is_kept in zip(sides, self._find_kept_sides([self._division], site), strict=True):
+            is_tested = bool(is_kept) and recoding.has_rules
+            # A site's own metrics of all people and of one side differ by the people of its other sides.
+            is_unsafe |= is_tested and count_people(get_people(rows)[members]) < recoding.min_cell
+            if not (is_kept and members.any()):
+                counts = self._count_model(site, stage)
+                by_side.append({name: _count_nobody(each, is_tested) for name, each in counts.items()})
+                continue
+            side = recoding.apply(self.schema, replace(site.original, train=original.select(members)))
+            counts = self._count_model(side, stage)
             by_side.append(counts)
+            is_unsafe |= any(each.is_required.any() for name, each in counts.items() if SUBGROUP + name not in tests)
+            is_unsafe |= stage != CELLS and self._singles_out(side)
         names = [name for name in by_side[0] if SUBGROUP + name in tests]
         found = {SUBGROUP + name: _stack([each[name] for each in by_side]) for name in names}
         found[f"{SUBGROUP}objections_{stage}"] = _object(is_unsafe)
@@ -162,11 +157,16 @@ class PlanScope(Scope):
             found[f"{SUBGROUP}differences"] = self._count_differences(site, rows)
         return found
 
-    def _singles_out(self, side: RecodedSite, stage: int) -> bool:
+    def _count_model(self, site: RecodedSite, stage: int) -> dict[str, Counts]:
+        """Return a site's part of the tests of the study's own model."""
+        narrowed = self._keep_model_columns(site)
+        counts = count_for_tests(self.of_model, narrowed, stage)
+        return counts | _count_outcomes(self.of_model, self.study, narrowed, stage, counts, only_differences=True)
+
+    def _singles_out(self, side: RecodedSite) -> bool:
         """Return whether the terms of several models together single out a few people of one side."""
-        scope = Scope(self.schema, self.sites, self.design, plan_matrix=self.plan_matrix)
-        counts = count_for_tests(scope, side, stage)
-        return any(counts[name].is_required.any() for name, each in scope.list_tests(stage).items() if not each.steps)
+        arguments = (self, side.recoding, side.train, side.disclosure)
+        return bool(find_isolating_variables(*arguments)) or has_isolating_terms(*arguments)
 
     def _count_differences(self, site: RecodedSite, rows: Records) -> Counts:
         """Count, in each cell, the people by whom a side differs from a side of another subgroup."""
@@ -188,7 +188,7 @@ class PlanScope(Scope):
         recoding = replace(site.recoding, has_outcome_columns=False, describes_all_rows=False)
         for index in set(range(len(self.schema.predictors))) - set(self.design._matrix.indices.values()):
             recoding = recoding.drop(index)
-        return recoding.apply(self.schema, site)
+        return recoding.apply(self.schema, site.original)
 
     @property
     def _other_divisions(self) -> list[Atom]:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
+from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.plan_tests import SUBGROUP, PlanScope
 from quorate._disclosure.screening.recoding import Recoding
 from quorate._disclosure.screening.scope import CELLS, Scope
@@ -123,6 +124,8 @@ def _list_blamed(scope: Scope, failed: Mapping[str, Mask]) -> Iterator[str]:
     labels |= dict.fromkeys(("cells", "cell_sites", "cell_outcomes"), cells)
     labels |= dict.fromkeys(("term_cells", "term_sites", "term_pairs"), scope.terms.names)
     labels["pairs"] = [f"{cells[first]}` with `{cells[second]}" for first, second in scope.pairs]
+    numbers = (*scope.schema.predictors, scope.schema.target, scope.schema.time or scope.schema.target)
+    labels["decimals"] = [each.name for each in numbers for _ in range(EXACT)]
     for test, names in labels.items():
         if SUBGROUP + test in failed:
             yield from (names[place[1]] for place in np.argwhere(failed[SUBGROUP + test]))

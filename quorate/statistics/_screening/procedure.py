@@ -121,9 +121,10 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
             verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
         if verdicts.has_passed:
             return _conclude(scope, remedies, verdicts)
-        if remedies.needs_sizes(stage, verdicts.failed):
+        failed = translate_verdicts(scope, verdicts.failed)
+        if remedies.needs_sizes(stage, failed):
             remedies.is_large = yield from _find_large_cells(scope, limits, envelopes)
-        remedies.apply(stage, translate_verdicts(scope, verdicts.failed))
+        remedies.apply(stage, failed)
     raise DataError(
         f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
         "choose fewer `predictors` in [task], or lower `min_cell` or the sites' rule `min_pair`",
