@@ -118,6 +118,10 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     is_regression = isinstance(whole["program"], Mapping) and _declares_regression(whole["program"], folder)
     if is_regression:
         whole = regression_recipe.add_defaults(whole, folder)
+        if "plan" in whole or "plan" in whole["task"]:
+            from quorate._disclosure.planned_recipes import apply_plan
+
+            whole = apply_plan(whole, folder)
     else:
         regression_recipe._refuse_in_other_programs(whole, folder)
     tables = _read_component_tables(whole)

@@ -43,7 +43,6 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
     Raises:
         RecipeError: If the task is no table.
     """
-    from quorate._disclosure.planned_recipes import apply_plan
     from quorate.runs.recipe._study_columns import add_columns
 
     task = whole.get("task")
@@ -56,7 +55,7 @@ def add_defaults(whole: Mapping[str, Any], folder: Path | None = None) -> dict[s
     record = {"evaluate": 0, "metrics": 1, **record} if isinstance(record, Mapping) else record
     whole = {"partition": {"name": "natural"}, **whole, "task": {**_TASK_DEFAULTS, **task}, "record": record}
     if "plan" in whole or "plan" in task:
-        return apply_plan(whole, folder or Path())
+        return dict(whole)  # the plan names the columns
     if "subgroup" in task:
         raise RecipeError(
             "`subgroup` in [task] needs a [plan] with `subgroups`", "add one, or select people with `rows`"

@@ -1,0 +1,114 @@
+"""The screening of a plan's whole design, of all its outcomes, and of its subgroups."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from quorate._disclosure.overlaps.plans import describe_coding
+from quorate._disclosure.screening.plan_tests import build_scope
+from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.screened import add_screening
+from quorate._disclosure.tables.plan import PlannedStudy, read_plan
+from quorate.core.errors import DataError, Forbidden
+from quorate.core.settings import PrivacySettings, StudySettings
+from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.statistics._screening.procedure import screen
+from quorate.statistics.regression.plan import plan_regression
+from quorate.tasks._formula.parsing import parse_formula
+from quorate.tasks.records import Schema, Variable
+from tests.statistics.screening.wards import JOBS, PILOT, ROWS, RULES, Wards
+
+SCHEMA = Schema((Variable("age"), Variable("job", JOBS), Variable("dose")), Variable("died", ("no", "yes")), event=1)
+OLD = "I(age >= 60)"
+
+
+def screen_in_plan(wards, formula, subgroup=None, relapsed=None, **changes):
+    outcomes = ["died"] if relapsed is None else ["died", "relapsed"]
+    plan = read_plan({"name": "p", "file": "f", "outcomes": outcomes, "terms": "age + job + dose"} | changes)
+    study = PlannedStudy(plan, plan.formulas[0], plan.find_subgroup(subgroup))
+    regression = plan_regression(
+        replace(SCHEMA, _formula=parse_formula(formula), _planned=study), {}, StudySettings(), 3
+    )
+    wards.scope = build_scope(*regression)
+    wards.statistics = {each.name: each for each in add_screening(wards.scope, regression.build_statistics(), [])}
+    secrets = SimulatedSecrets(3, PrivacySettings())
+    values = None if relapsed is None else np.column_stack([wards.died, relapsed])
+    wards.is_selected = np.ones(ROWS, dtype=bool)
+    wards.sites = [replace(wards._build_site(number, RULES, secrets), _outcomes=values) for number in range(3)]
+    wards.screening = wards.run(screen(wards.scope, 5))
+    return wards.screening.recoding
+
+
+def test_thresholds_of_two_models_cannot_differ_by_one_person():
+    wards = Wards()
+    wards.age[0] = 60.0
+    with pytest.raises(DataError):
+        screen_in_plan(wards, f"died ~ {OLD}", terms=["job + dose", OLD, "I(age > 60)"])
+
+
+@pytest.mark.parametrize("people", [4, 5])
+def test_category_that_is_rare_with_another_outcome_is_merged_in_each_model(people):
+    wards = Wards()
+    relapsed = np.arange(ROWS) % 2 * (wards.job != PILOT)
+    relapsed[np.flatnonzero(wards.job == PILOT)[:people]] = 1
+    recoding = screen_in_plan(wards, "died ~ age", relapsed=relapsed)
+    assert (len(recoding.list_kept(1)) == len(JOBS)) == (people == 5)
+
+
+@pytest.mark.parametrize(("people", "is_inverted"), [(0, False), (2, False), (2, True)])
+def test_outcomes_that_hardly_differ_are_refused_like_equal_ones(people, is_inverted):
+    wards = Wards()
+    relapsed = wards.died != ((np.arange(ROWS) < people) ^ is_inverted)
+    with pytest.raises(DataError, match="hardly differ"):
+        screen_in_plan(wards, "died ~ age", relapsed=relapsed)
+
+
+@pytest.mark.parametrize("people", [0, 1, 4])
+def test_subgroup_is_refused_if_its_complement_has_an_empty_or_small_category(people):
+    wards = Wards()
+    wards.job[np.flatnonzero((wards.job == PILOT) & (wards.age < 60))[people:]] = 0
+    with pytest.raises(DataError, match="have a value of `job`"):
+        screen_in_plan(wards, "died ~ job", {OLD: True}, subgroups=[OLD])
+
+
+def test_subgroup_has_its_own_rows_and_no_answer_without_a_proof():
+    wards = Wards()
+    screen_in_plan(wards, "died ~ dose", {OLD: False}, subgroups=[OLD])
+    assert wards.summarize().rows == (wards.age < 60).sum()
+    wards.screening = replace(wards.screening, proof=(0.0,) * len(wards.screening.proof))
+    with pytest.raises(Forbidden):
+        wards.fit()
+
+
+def test_thresholds_of_two_models_cannot_differ_by_one_person_of_a_subgroup():
+    wards = Wards()
+    between = (wards.dose > 4.5) & (wards.dose <= 5.5)
+    wards.dose[np.flatnonzero(between & (wards.age >= 60))[1:]] += 1
+    plan = {"terms": "job + I(dose > 4.5) + I(dose > 5.5)", "subgroups": [OLD]}
+    with pytest.raises(DataError):
+        screen_in_plan(wards, "died ~ I(dose > 4.5)", {OLD: True}, **plan)
+
+
+def test_two_subgroups_cannot_differ_by_one_person_of_a_category():
+    wards = Wards()
+    pilots = np.flatnonzero(wards.job == PILOT)
+    is_high = (wards.age[pilots] >= 60) ^ (pilots == pilots[0])
+    wards.dose[pilots] = 5 + np.where(is_high, 1, -1) * np.abs(wards.dose[pilots] - 5)
+    with pytest.raises(DataError, match="other subgroups"):
+        screen_in_plan(wards, "died ~ job", {OLD: True}, subgroups=[OLD, "I(dose >= 5)"])
+
+
+def test_coding_tells_apart_merges_drops_and_roundings_but_not_outputs():
+    first = Recoding.begin(SCHEMA, RULES)
+    rounded = replace(first, decimals=(0, *first.decimals[1:]))
+    recodings = [
+        first,
+        first.merge(1, PILOT, 0),
+        first.merge(1, PILOT, 1),
+        first.merge(1, 4, 0),
+        first.drop(2),
+        rounded,
+    ]
+    assert len({repr(describe_coding(SCHEMA, each)) for each in recodings}) == len(recodings)
+    assert describe_coding(SCHEMA, replace(first, has_folds=False)) == describe_coding(SCHEMA, first)
