@@ -247,6 +247,8 @@ DISCLOSURE = {
 
 def find_layer(parts) -> str:
     """Return the layer of a module, given its path below `quorate`."""
+    if tuple(parts[:3]) == ("_disclosure", "requests", "language"):  # it reads only a formula, also for `check`
+        return "tasks"
     if parts[0] == "_disclosure" and parts[1:] and parts[1] != "__init__":
         return DISCLOSURE[parts[1]]
     return parts[0]

@@ -17,6 +17,7 @@ from quorate._disclosure.screening.isolation import find_isolating_variables, ha
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate._disclosure.screening.strays import Strays
+from quorate._disclosure.screening.terms import RANGES
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Integers, Records
@@ -207,7 +208,12 @@ class _Census:
         counts = count_shared_people(self._people, cells, np.insert(self._outcomes, 0, True, axis=1))
         is_crossed = np.outer(is_used, np.append(True, self._is_outcome_used))
         contributes = counts[:, 0] > int(self._site.read_unfiltered is not None)
-        return {
+        in_ranges = {}
+        for test, ranges in terms.ranges.items():
+            people = count_people_in(self._people, ranges.mark(self._rows, self._rows, self._table, recoding))
+            least = recoding.min_cell if test == RANGES else recoding.min_pair
+            in_ranges[test] = self._require(people, least, ranges.find_used(recoding) & recoding.has_rules)
+        return in_ranges | {
             "term_cells": self._require(counts, recoding.min_cell, is_crossed),
             "term_sites": self._require(contributes.astype(np.int64), recoding.min_sites, is_used),
         }

@@ -122,6 +122,7 @@ class Scope:
             return tests
         cells = len(self.terms.names)
         if stage == CELLS:
+            tests |= {name: Tests((len(each.names),), _CELL_STEPS) for name, each in self.terms.ranges.items()}
             return tests | {"term_cells": Tests((cells, 3), _CELL_STEPS), "term_sites": Tests((cells,), 1)}
         tests["term_pairs"] = Tests((cells, cells + len(self.cells)), _PAIR_STEPS)
         tests["term_leverage"] = Tests((1,), 0)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from quorate._disclosure.requests.language import list_unsafe_terms
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
@@ -57,9 +58,11 @@ class Regression(Federated):
         """Return the federation's lines and warnings on weak settings for the topic "readers", else nothing."""
         if about != "readers":
             return []
-        return description.describe_federation(recipe, about) + [
-            ("warning", each) for each in description.describe_weak_settings(recipe)
-        ]
+        lines = description.describe_federation(recipe, about)
+        lines += [("warning", each) for each in description.describe_weak_settings(recipe)]
+        for sentence in list_unsafe_terms(recipe.tables["task"]):
+            lines.append(("approval", f"{sentence} At a site with rules, it waits for the operator."))
+        return lines
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         """Return the lines on expected effects, labelled "warning" for problems and "model" otherwise."""

@@ -170,7 +170,7 @@ class _View:
         """Yield an alert for each recent run that the rules have refused, and for which the server still waits."""
         for each in trainings:
             if not each.is_waiting and is_recent(each.decided) and appears_to_wait(self.site, rules, each):
-                command = f"quorate federation refuse {quote_path(self.site.home)} {each.id}"
+                command = f"quorate federation approve {quote_path(self.site.home)} {each.id} --refuse"
                 yield f"The rules refuse {each.name}: {each.details}. The server waits until you confirm: `{command}`"
 
     def _budgets(self, rules: Rules | None) -> list[Budget]:

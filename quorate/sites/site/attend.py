@@ -425,14 +425,14 @@ class Attendant:
     def _log_question(self, training: Training) -> None:
         """Log that a training run is waiting for manual approval, with the command that approves it."""
         command = format_approval(self.site, training)
-        if training.details:
-            self._log(training.details, training)
+        if training.why:
+            self._log(training.why, training)
         self._log(Problem(f"waits for you: {command}"), training)
 
     def _log_unreported_refusal(self, training: Training) -> None:
         """Tell the operator if the server waits for a run that the rules have refused."""
         if not training.is_waiting and appears_to_wait(self.site, self._rules, training):
-            command = f"quorate federation refuse {quote_path(self.site.home)} {training.id}"
+            command = f"quorate federation approve {quote_path(self.site.home)} {training.id} --refuse"
             text = f"the server waits for you, as an automatic refusal could reveal a person. To tell it: {command}"
             self._log(Problem(text), training)
 

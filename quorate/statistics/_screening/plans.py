@@ -123,6 +123,7 @@ def _list_blamed(scope: Scope, failed: Mapping[str, Mask]) -> Iterator[str]:
     labels = dict.fromkeys(("varied", "third_values"), predictors)
     labels |= dict.fromkeys(("cells", "cell_sites", "cell_outcomes"), cells)
     labels |= dict.fromkeys(("term_cells", "term_sites", "term_pairs"), scope.terms.names)
+    labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels["pairs"] = [f"{cells[first]}` with `{cells[second]}" for first, second in scope.pairs]
     numbers = (*scope.schema.predictors, scope.schema.target, scope.schema.time or scope.schema.target)
     labels["decimals"] = [each.name for each in numbers for _ in range(EXACT)]

@@ -88,6 +88,12 @@ class Remedies:
                 hint,
             )
         first = np.argwhere(has_failed)[0]
+        if test in self._scope.terms.ranges:
+            raise DataError(
+                f"`{self._scope.terms.ranges[test].names[first[0]]}` in `formula` has too few people between two knots"
+                " or thresholds, or beyond an outer knot (the sites' rules `min_cell` and `min_pair`)",
+                "use fewer knots, move the outer knots inwards, or put a threshold on a knot or further from it",
+            )
         names = [
             *self._scope.terms.names,
             *(self._scope.schema.predictors[index].name for index, _ in self._scope.cells),

@@ -17,7 +17,7 @@ _PROBES = np.array([-1.0, -0.5, -0.1, 0.0, 0.1, 0.5, 1.0])  # in scales from the
 
 def estimate_scale(atom: Atom, variables: Mapping[str, Variable]) -> tuple[float, float]:
     """Return the center and the spread of an atom's values."""
-    if atom.expression.operation in COMPARISONS or (atom.spline is not None and atom.spline.kind == "bs"):
+    if atom.expression.operation in COMPARISONS or (atom.spline is not None and atom.spline.kind in ("bs", "cut")):
         return 0.0, 1.0
     columns = {}
     for shift, name in enumerate(atom.expression.columns):
@@ -36,6 +36,10 @@ def estimate_product_scale(matrix: Matrix, parts: Sequence[Part]) -> tuple[float
     found = []
     for part in parts:
         center, scale = (0.0, 1.0) if part.factor >= 0 else estimate_scale(part.atom, variables)
+        if part.place and part.atom.spline is not None and part.atom.spline.kind == "poly":
+            power = part.place + 1
+            found.append((center**power, scale * power * math.hypot(center, scale) ** part.place))
+            continue
         found.append((0.0 if part.place else center, scale))  # only a spline's first column is the value itself
     if len(found) == 1:
         return found[0]

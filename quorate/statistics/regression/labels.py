@@ -62,10 +62,18 @@ class Labels:
             if part.factor < 0 and part.atom.spline is None:
                 names.append(part.atom.label)
                 continue
+            if part.atom.spline is not None and part.atom.spline.is_cut:
+                levels.append(part.atom.spline.intervals[part.place + 1])
+                names.append(f"{part.atom.label}{levels[-1]}")
+                continue
             levels.append(str(part.place + 1) if part.factor < 0 else self.name_level(part.factor, part.place))
             names.append(f"{part.atom.label}[{levels[-1]}]")
         variable = ":".join(part.atom.label for part in parts)
-        return {"term": ":".join(names), "variable": variable, "category": ":".join(levels)}
+        found = {"term": ":".join(names), "variable": variable, "category": ":".join(levels)}
+        spline = parts[0].atom.spline
+        if len(parts) == 1 and spline is not None and spline.is_cut:
+            found["reference"] = spline.intervals[0]
+        return found
 
     def describe(self, column: int) -> dict[str, str]:
         """Return the fields of a `Coefficient` that name a term."""

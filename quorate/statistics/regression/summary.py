@@ -133,6 +133,11 @@ def _describe_method(design: Design, inference: Inference) -> str:
     sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
     if design.schema._formula is not None:
         sentences.append(f"The formula is `{' '.join(design.schema._formula.text.replace('`', '').split())}`.")
+        atoms = [design.schema._formula.outcome, *design.schema._formula.atoms]
+        if any(atom.spline and atom.spline.kind == "poly" for atom in atoms):
+            sentences.append("Polynomials are plain powers, not orthogonal.")
+        if design.recoding is not None and design.recoding.has_rules and not all(atom.column for atom in atoms):
+            sentences.append("Rare values for which a term is undefined, if any, count as missing.")
     if design.family == "cox":
         ties = settings.ties.capitalize()
         sentences.append(f"The model is stratified by site, and tied times are handled by {ties}'s method.")

@@ -9,17 +9,28 @@ from itertools import pairwise
 from typing import NoReturn
 
 from quorate.core.errors import RecipeError
-from quorate.tasks._formula.terms import ARITHMETIC, COMPARISONS, FUNCTIONS, Atom, Expression, Spline
+from quorate.tasks._formula.terms import ARITHMETIC, COMPARISONS, FUNCTIONS, Atom, Expression, Spline, step_down
 
+CALLS = {
+    "C": ("x", "reference"),
+    "rcs": ("x", "knots"),
+    "bs": ("x", "knots", "degree", "lower_bound", "upper_bound"),
+    "cut": ("x", "breaks", "right", "include_lowest"),
+    "poly": ("x", "degree", "raw"),
+    "offset": ("x",),
+}
+"""The arguments of the calls that can't be part of an expression."""
+
+_MAX_DEGREE = 6
 _MAX_LENGTH = 250  # of one call, which also limits its depth
 _MAX_KNOTS = 20
-_ALLOWED = f"use columns, numbers, + - * / ** and comparisons in I(), and {', '.join(FUNCTIONS)}, C, rcs, bs, offset"
+_ALLOWED = f"use columns, numbers, + - * / ** and comparisons in I(), and {', '.join([*FUNCTIONS, *CALLS])}"
 _RCS = "rcs(age, knots=[40, 55, 70])"
 _BS = "bs(age, knots=[50, 65], lower_bound=18, upper_bound=100)"
 _INSTEAD = {
     "ns": f"{_RCS}, whose knots include the outer ones, gives the same curve",
     "cr": f"{_RCS}, whose knots include the outer ones, gives the same curve",
-    "poly": "age + I(age**2)",
+    "cut": "write cut() as a term of its own, without C()",
     "scale": "I((age - 60) / 10), with numbers of your choice",
     "center": "I(age - 60), with a number of your choice",
     "cluster": 'group = "..." in [task]',
@@ -51,8 +62,12 @@ class AtomReader:
             return self._read_category(node)
         if function in ("bs", "rcs"):
             return self._read_spline(node)
+        if function == "cut":
+            return self._read_cut(node)
+        if function == "poly":
+            return self._read_polynomial(node)
         if function == "offset":
-            return Atom(self._show(node), self._read_variable(self._bind(node, ["x"])["x"]), "offset")
+            return Atom(self._show(node), self._read_variable(self._bind(node, CALLS["offset"])["x"]), "offset")
         expression = self._read_variable(node)
         return Atom(expression.column or self._show(node), expression)
 
@@ -122,7 +137,7 @@ class AtomReader:
         return float(node.value)
 
     def _read_category(self, node: ast.Call) -> Atom:
-        arguments = self._bind(node, ["x", "reference"])
+        arguments = self._bind(node, CALLS["C"])
         expression = self._read(arguments["x"])
         given = arguments.get("reference")
         if isinstance(given, ast.Call) and _name_function(given) == "Treatment":
@@ -139,7 +154,7 @@ class AtomReader:
     def _read_spline(self, node: ast.Call) -> Atom:
         is_restricted = _name_function(node) == "rcs"
         bounds = [] if is_restricted else ["lower_bound", "upper_bound"]
-        arguments = self._bind(node, ["x", "knots"] if is_restricted else ["x", "knots", "degree", *bounds])
+        arguments = self._bind(node, CALLS[_name_function(node)])
         hint = f"give up to {_MAX_KNOTS} ascending knots, as in {_RCS if is_restricted else _BS}"
         listed = _list_items(arguments.get("knots"))
         if listed is None or not arguments.keys() >= set(bounds):
@@ -154,6 +169,58 @@ class AtomReader:
             self._refuse(node, "degree=1, 2 or 3")
         spline = Spline("rcs" if is_restricted else "bs", knots, int(degree))
         return Atom(f"{spline.kind}({self._show(arguments['x'])})", self._read_variable(arguments["x"]), spline=spline)
+
+    def _read_polynomial(self, node: ast.Call) -> Atom:
+        """Read `poly` as plain powers, and name it so: R's orthogonal basis would depend on all sites' rows."""
+        arguments = self._bind(node, CALLS["poly"])
+        degree = self._read_number(arguments.get("degree", ast.Constant(1)))
+        if degree not in range(1, _MAX_DEGREE + 1):
+            self._refuse(node, f"give a degree from 1 to {_MAX_DEGREE}, as in poly(age, 2)")
+        if not self._read_flag(arguments.get("raw"), default=True):
+            self._refuse(node, "raw=TRUE gives the same curve; orthogonal polynomials would need the pooled rows")
+        label = f"poly({self._show(arguments['x'])}, {degree:g}, raw=TRUE)"
+        return Atom(label, self._read_variable(arguments["x"]), spline=Spline("poly", (), int(degree)))
+
+    def _read_cut(self, node: ast.Call) -> Atom:
+        arguments = self._bind(node, CALLS["cut"])
+        if len(node.args) > 2:  # R's third one is `labels`
+            self._refuse(node, "name the arguments after the breaks, as in right=FALSE")
+        breaks = [self._read_break(each) for each in _list_items(arguments.get("breaks")) or ()]
+        if not 3 <= len(breaks) <= _MAX_KNOTS or any(low >= high for low, high in pairwise(breaks)):
+            self._refuse(node, f"list 3 to {_MAX_KNOTS} ascending breaks, as in cut(age, c(-Inf, 50, 65, Inf))")
+        is_right = self._read_flag(arguments.get("right"), default=True)
+        belongs_below = [is_right] * len(breaks)
+        if self._read_flag(arguments.get("include_lowest"), default=False):
+            belongs_below[0] = False
+            belongs_below[-1] = True
+        spline = _build_cut(breaks, belongs_below)
+        return Atom(f"cut({self._show(arguments['x'])})", self._read_variable(arguments["x"]), spline=spline)
+
+    def _read_break(self, node: ast.expr) -> float:
+        text = ast.unparse(node).replace("np.", "")
+        return float(text) if text.lower() in ("inf", "+inf", "-inf") else self._read_number(node)
+
+    def _read_flag(self, node: ast.expr | None, default: bool) -> bool:
+        if node is None:
+            return default
+        text = self._show(node).upper()
+        if text not in ("TRUE", "T", "FALSE", "F"):
+            self._refuse(node, "write TRUE or FALSE there")
+        return text.startswith("T")
+
+
+def _build_cut(breaks: Sequence[float], belongs_below: Sequence[bool]) -> Spline:
+    """Return a cut with R's names of intervals, given whether each break belongs to the interval below it."""
+    knots = []
+    starts = []
+    ends = []
+    for value, is_below in zip(breaks, belongs_below, strict=True):
+        text = f"{value:.15g}".replace("inf", "Inf")
+        starts.append(f"({text}" if is_below else f"[{text}")
+        ends.append(f"{text}]" if is_below else f"{text})")
+        knots.append(value if is_below else step_down(value))
+    names = tuple(f"{start},{end}" for start, end in zip(starts, ends[1:], strict=False))
+    return Spline("cut", tuple(knots), 0, names)
 
 
 def _name_function(node: ast.Call) -> str:

@@ -8,19 +8,20 @@ from __future__ import annotations
 
 import keyword
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any, TypeAlias
 
 from quorate.core import extras
 from quorate.core.errors import RecipeError
 from quorate.tasks._formula.atoms import AtomReader
-from quorate.tasks._formula.terms import Atom, Formula
+from quorate.tasks._formula.terms import Atom, Formula, name_term
 
 MAX_LENGTH = 4000
 MAX_TERMS = 200
 MAX_ORDER = 3
 """The largest number of atoms in an interaction."""
+_PYTHON_SPELLINGS = {"^": "**", "include.lowest": "include_lowest"}
 _EXAMPLE = 'formula = "died ~ age + log(creatinine) + arm * sex"; names with spaces go in backticks'
 
 _Terms: TypeAlias = list[frozenset[int]]
@@ -60,7 +61,7 @@ def _replace_quoted_names(text: str) -> tuple[str, dict[str, str]]:
             identifier = f"_quoted_{len(quoted)}"
             quoted[identifier] = found["name"] or found[0]
             return identifier
-        return "**" if found[0] == "^" else found[0]
+        return _PYTHON_SPELLINGS.get(found[0], found[0])
 
     return re.sub(r"""`(?P<name>[^`]+)`|"[^"]*"|'[^']*'|\^|[\w.]+""", replace, text), quoted
 
@@ -92,6 +93,7 @@ class _Expansion:
             if both and atom.role != "category":
                 raise RecipeError(f"`formula` has `{min(both)}` with and without C()", "write it in one way")
         estimated = tuple(term for term in terms if term not in offsets)
+        _require_margins(estimated)
         references = tuple(self._references.items())
         return Formula(text, outcome, estimated, tuple(term[0] for term in offsets), references, time, entry)
 
@@ -152,6 +154,19 @@ class _Expansion:
         for _ in range(int(exponent.token) - 1):
             found = _collect(first | second for first in found for second in terms)
         return found
+
+
+def _require_margins(terms: Sequence[tuple[Atom, ...]]) -> None:
+    """Refuse an interaction with `cut` or `poly` that lacks its other part, as R would fit another model for it."""
+    known = set(map(frozenset, terms))
+    for term in terms:
+        for atom in term:
+            others = tuple(each for each in term if each != atom)
+            if others and atom.spline and atom.spline.kind in ("cut", "poly") and frozenset(others) not in known:
+                raise RecipeError(
+                    f"`formula` has `{name_term(term)}` without `{name_term(others)}`",
+                    "add it, or write * in place of :",
+                )
 
 
 def _get_symbol(node: Any) -> str:

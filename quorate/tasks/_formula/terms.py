@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
 import torch
 from torch import Tensor
+
+_LARGEST = 1e30
 
 FUNCTIONS: dict[str, Callable[..., Tensor]] = {
     "log": torch.log,
@@ -86,8 +90,7 @@ class Expression:
         operands = [each.compute(columns) for each in self.operands]
         if self.operation in COMPARISONS:
             left, right = operands
-            # New rows arrive in float32, in which 6.1 must still equal 6.1.
-            return COMPARISONS[self.operation](left.float(), right.float()).double() + 0 * (left + right)
+            return COMPARISONS[self.operation](left, right).double() + 0 * (left + right)
         return (FUNCTIONS | ARITHMETIC)[self.operation](*operands)
 
 
@@ -96,22 +99,27 @@ class Spline:
     """A piecewise polynomial with several columns.
 
     Args:
-        kind: The function in the formula; "cut_left" is `cut` with intervals that include their lower end.
-        knots: The ascending knots, with the bounds of `bs` and the outer breaks of `cut`; none for `poly`.
+        kind: The function in the formula.
+        knots: The ascending knots, with the bounds of `bs` and the outer breaks of `cut`; none for `poly`. Each
+            interval of `cut` includes its upper end, but not its lower one.
+        intervals: The names of the intervals of `cut`. The first is the reference, and has no column.
     """
 
-    kind: Literal["bs", "rcs", "poly", "cut", "cut_left"]
+    kind: Literal["bs", "rcs", "poly", "cut"]
     knots: tuple[float, ...]
     degree: int = 3
+    intervals: tuple[str, ...] = field(default=(), compare=False, repr=False)
 
     @property
     def is_cut(self) -> bool:
         """Whether the columns are indicators of intervals."""
-        return self.kind in ("cut", "cut_left")
+        return self.kind == "cut"
 
     @property
     def width(self) -> int:
         """The number of columns."""
+        if self.kind == "poly":
+            return self.degree
         if self.kind == "rcs":
             return len(self.knots) - 1
         return len(self.knots) - 2 + self.degree
@@ -136,6 +144,15 @@ class Atom:
     def column(self) -> str:
         """The column, if the atom is nothing else; otherwise ""."""
         return self.expression.column if self.spline is None else ""
+
+    def find_undefined(self, columns: Mapping[str, Tensor]) -> Tensor:
+        """Return a mask (n,) of the rows that have all of the atom's columns, but no value of it."""
+        is_present = torch.stack([columns[name] for name in self.expression.columns]).isfinite().all(dim=0)
+        values = self.expression.compute(columns)
+        is_defined = values.abs() < _LARGEST
+        if self.spline is not None and self.spline.is_cut:
+            is_defined &= (values > self.spline.knots[0]) & (values <= self.spline.knots[-1])
+        return is_present & ~is_defined
 
 
 @dataclass(frozen=True)
@@ -189,3 +206,8 @@ def split_product(term: Sequence[Atom]) -> list[Atom]:
         else:
             factors.append(atom)
     return factors
+
+
+def step_down(value: float) -> float:
+    """Return the t for which x > t means x >= value. It is no subnormal number, which a processor may take for 0."""
+    return math.nextafter(value, -math.inf) if value else -sys.float_info.min

@@ -82,6 +82,14 @@ class Feature(BaseModel):
         return len(self.categories) + 1 if self.kind == "category" else 1 + self.missing
 
 
+class _ExactFeature(Feature):
+    """A number that is neither rounded to float32 nor clipped, since a formula may compare it with a constant."""
+
+
+def _choose_dtype(features: Iterable[Feature]) -> torch.dtype:
+    return torch.float64 if any(isinstance(each, _ExactFeature) for each in features) else torch.float32
+
+
 def fit_input_feature(column: Column) -> Feature | None:
     """Derive a column's input encoding from its values; None if it is constant, or of a kind that models can't use."""
     present = column.values.drop_nulls()
@@ -233,7 +241,7 @@ def build_classes(name: str, classes: Sequence[str]) -> Feature:
 
 
 def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | None = None) -> Tensor:
-    """Encode the columns as model inputs (n, sum of the features' widths), float32.
+    """Encode the columns as model inputs (n, sum of the features' widths): float32, or float64 for a formula.
 
     Args:
         rows: (n,), indices of the rows to encode; None: all.
@@ -248,10 +256,11 @@ def inputs(columns: ByName[Column], features: Sequence[Feature], rows: Tensor | 
         values.append((_category_indices(column, feature) if feature.kind == "category" else column.values).to_numpy())
     widths = [each.width for each in features]
     what = f"{len(places):,} rows of {sum(widths):,} inputs"
-    limits.require_memory(what, 4 * len(places) * sum(widths), "leave out columns with many categories")
-    x = torch.empty(len(places), sum(widths))
+    dtype = _choose_dtype(features)
+    limits.require_memory(what, dtype.itemsize * len(places) * sum(widths), "leave out columns with many categories")
+    x = torch.empty(len(places), sum(widths), dtype=dtype)
     # To write a column into x takes several times as long.
-    columnwise = torch.empty(sum(widths), min(_BLOCK, len(places)))
+    columnwise = torch.empty(sum(widths), min(_BLOCK, len(places)), dtype=dtype)
     for block, some in zip(x.split(_BLOCK), np.split(places, range(_BLOCK, len(places), _BLOCK)), strict=True):
         found = columnwise[:, : len(some)]
         for part, feature, each in zip(found.split(widths), features, values, strict=True):
@@ -265,7 +274,9 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
     if feature.kind == "category":
         out.copy_(values == torch.arange(len(out))[:, None])
         return
-    numbers = out[0].copy_((values - feature.center) / feature.scale).nan_to_num_(0.0).clamp_(-_FAR, _FAR)
+    numbers = out[0].copy_((values - feature.center) / feature.scale).nan_to_num_(0.0)
+    if not isinstance(feature, _ExactFeature):
+        numbers.clamp_(-_FAR, _FAR)
     if feature.limited:
         numbers /= (numbers / LIMIT).square_().add_(1).sqrt_()
     if feature.missing:

@@ -55,7 +55,9 @@ class AbsentData(Data):
         raise error
 
 
-def absent(inputs: int, dtype: torch.dtype, error: DataError) -> tuple[Data, Data]:
+def absent(
+    inputs: int, dtype: torch.dtype, error: DataError, _input_dtype: torch.dtype | None = None
+) -> tuple[Data, Data]:
     """Return placeholder training data with `inputs` features, and empty test data."""
-    x, y = torch.zeros(0, inputs), torch.zeros(0, dtype=dtype)
+    x, y = torch.zeros(0, inputs, dtype=_input_dtype), torch.zeros(0, dtype=dtype)
     return AbsentData(x, y, error), Data(x, y)

@@ -11,7 +11,15 @@ from torch import Tensor, nn
 
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._trained import find_usual_range
-from quorate.tasks.columns.encoding import _FAR, LIMIT, MOST_CATEGORIES, Feature, lookup_indices
+from quorate.tasks.columns.encoding import (
+    _FAR,
+    LIMIT,
+    MOST_CATEGORIES,
+    Feature,
+    _choose_dtype,
+    _ExactFeature,
+    lookup_indices,
+)
 from quorate.tasks.columns.settings import ColumnSettings
 from quorate.tasks.columns.tables import _is_positional_name
 from quorate.tasks.columns.written import read_numbers
@@ -63,10 +71,12 @@ class _Number(nn.Module):
         is_unusual = ~is_missing & ((values < low) | (values > high))
         if self.names:
             is_unusual = is_unusual | (given >= len(self.names))
-        x = ((values - center) / scale).float().masked_fill(is_missing, 0.0).clamp(-_FAR, _FAR)
+        x = ((values - center) / scale).masked_fill(is_missing, 0.0)
+        if not isinstance(self.feature, _ExactFeature):
+            x = x.float().clamp(-_FAR, _FAR)
         if self.feature.limited:
             x = x / ((x / LIMIT).square() + 1).sqrt()
-        return torch.stack([x, is_missing.float()][: self.feature.width], dim=1), is_unusual
+        return torch.stack([x, is_missing.to(x.dtype)][: self.feature.width], dim=1), is_unusual
 
 
 def _parse_numbers(texts: Iterable[str]) -> Tensor:
@@ -82,6 +92,7 @@ class RawColumns(nn.Module):
         super().__init__()
         described = ByName(reader._get_settings())
         self._units = {} if reader._trained is None else reader._trained.units
+        self._dtype = _choose_dtype(reader.features)
         self._encoders: dict[str, _Category | _Number] = {}
         for feature in reader.features[:-1]:
             settings = described[feature.name] if described.has(feature.name) else ColumnSettings()
@@ -95,7 +106,8 @@ class RawColumns(nn.Module):
     def forward(self, columns: Mapping[str, Tensor]) -> tuple[Tensor, Tensor]:
         """Encode the columns."""
         pairs = [encode(columns[heading]) for heading, encode in zip(self._encoders, self.encoders, strict=True)]
-        return torch.cat([x for x, _ in pairs], dim=1), torch.stack([mask for _, mask in pairs]).any(dim=0)
+        inputs = torch.cat([x.to(self._dtype) for x, _ in pairs], dim=1)
+        return inputs, torch.stack([mask for _, mask in pairs]).any(dim=0)
 
     def make_example(self) -> dict[str, Tensor]:
         """Return two rows."""

@@ -13,11 +13,9 @@ from quorate.core.errors import DataError
 from quorate.tasks._formula.terms import Atom, Formula
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._trained import _MARGIN, find_usual_range
-from quorate.tasks.columns.encoding import HOLDS, Feature, sort_classes
+from quorate.tasks.columns.encoding import HOLDS, Feature, _ExactFeature, sort_classes
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, toml_key
-
-_LARGEST = 1e30
 
 
 def require_defined(formula: Formula, columns: ByName[Column]) -> None:
@@ -34,7 +32,10 @@ def require_defined(formula: Formula, columns: ByName[Column]) -> None:
                 )
             numbers[name] = torch.tensor(columns[name].values.to_numpy())
         condition = f"rows = {{{toml_key(atom.expression.columns[-1])} = {{above = 0}}}}"
-        require_finite([atom], numbers, f"change the term, as to log(x + 1); or leave them out in [task]: {condition}")
+        hint = f"change the term, as to log(x + 1); or leave them out in [task]: {condition}"
+        if atom.spline is not None and atom.spline.is_cut:
+            hint = "begin the breaks with -Inf and end them with Inf; or leave out the other values with `rows`"
+        require_finite([atom], numbers, hint)
 
 
 def require_finite(atoms: Iterable[Atom], columns: Mapping[str, Tensor], hint: str) -> None:
@@ -42,8 +43,7 @@ def require_finite(atoms: Iterable[Atom], columns: Mapping[str, Tensor], hint: s
     for atom in atoms:
         if atom.column:
             continue
-        is_present = torch.stack([columns[name] for name in atom.expression.columns]).isfinite().all(dim=0)
-        rows = int((is_present & ~(atom.expression.compute(columns).abs() < _LARGEST)).sum())
+        rows = int(atom.find_undefined(columns).sum())
         if rows:
             raise DataError(f"`{atom.label}` in `formula` is undefined or infinite in {rows:,} rows", hint)
 
@@ -51,7 +51,7 @@ def require_finite(atoms: Iterable[Atom], columns: Mapping[str, Tensor], hint: s
 def choose_inputs(features: Sequence[Feature], formula: Formula | None) -> Sequence[Feature]:
     """Return the encodings of a model's inputs and target.
 
-    With a formula, numbers are only divided by a power of two. A shift would round away the digits of small ones.
+    With a formula, numbers stay in float64 and are only divided by a power of two, so that no digit is lost.
     """
     if formula is None:
         return features
@@ -61,6 +61,7 @@ def choose_inputs(features: Sequence[Feature], formula: Formula | None) -> Seque
         if feature.kind != "category":
             scale = 2.0 ** math.frexp(max(abs(feature.center), feature.scale))[1]
             feature = feature.model_copy(update={"center": 0.0, "scale": scale, "missing": True, "limited": False})
+            feature = _ExactFeature(**feature.model_dump())
         inputs.append(feature)
     return *inputs, features[-1]
 

@@ -18,7 +18,8 @@ def restore_columns(matrix: Matrix, inputs: Sequence[Feature], x: Tensor) -> dic
     blocks = x.double().split([each.width for each in inputs], dim=1)
     for (name, index), feature, block in zip(matrix.indices.items(), inputs, blocks, strict=True):
         if feature.kind != "category":
-            block = block[:, 0] * feature.scale + block[:, 1] * matrix.predictors[index].center
+            median = torch.tensor([matrix.predictors[index].center], dtype=torch.float64)
+            block = block[:, 0] * feature.scale + block[:, 1] * median
         columns[name] = block
     return columns
 

@@ -14,7 +14,7 @@ from quorate.tasks import Data
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._notes import CountNote
-from quorate.tasks.columns.encoding import Feature, list_assumptions
+from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options
@@ -63,9 +63,11 @@ class Loaded:
 def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError, _roles: Roles | None = None) -> Loaded:
     """Return placeholder data with the right shapes, for a machine that does not have the table."""
     roles = _roles or Roles(features[-1].name)
-    width = sum(each.width for each in choose_inputs(features, roles._formula)[:-1])
+    inputs = choose_inputs(features, roles._formula)[:-1]
+    width = sum(each.width for each in inputs)
     dtype = torch.int64 if features[-1].categories else torch.float32
-    (train, test), empty = absent(width, dtype, error), build_empty_records(len(features) - 1)
+    train, test = absent(width, dtype, error, _choose_dtype(inputs))
+    empty = build_empty_records(len(features) - 1)
     return Loaded(features, _adapt_to_model(features, roles, is_linear), train, test, (empty, empty), len(train))
 
 
