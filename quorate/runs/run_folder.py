@@ -62,14 +62,13 @@ from quorate.core import checkpoint, locks
 from quorate.core._release_rules import ReleaseRules, began_before
 from quorate.core._run_facts import RunFacts
 from quorate.core.errors import QuorateError, RunError, Stopped
-from quorate.core.files import parse_toml, quote_path, write_atomically, write_json
+from quorate.core.files import _format_recipe, parse_toml, quote_path, write_atomically, write_json
 from quorate.core.log import Problem
 from quorate.core.settings import RecordSettings, validate_settings
 from quorate.core.tensor_files import iterate_bytes, write_tensors
 from quorate.core.version import VERSION
 from quorate.runs import workloads
 from quorate.runs._model.code_files import describe_code
-from quorate.runs.recipe._toml import format_tables
 from quorate.runs.recipe.recipe import Recipe, parse, resolve
 from quorate.runs.trackers.selection import track_run
 from quorate.tasks.data import Data, digest_stride, hash_tensors
@@ -408,7 +407,7 @@ def update_recipe(folder: Path, tables: Mapping[str, Mapping[str, Any]]) -> None
     if tables:
         whole = parse_toml((folder / "recipe.toml").read_text(encoding="utf-8"))
         whole |= {name: {**whole.get(name, {}), **values} for name, values in tables.items()}
-        write_atomically(folder / "recipe.toml", format_tables(whole).encode())
+        write_atomically(folder / "recipe.toml", _format_recipe(whole).encode())
 
 
 def recorded_result(folder: Path) -> dict[str, Any]:

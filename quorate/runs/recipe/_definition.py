@@ -17,6 +17,7 @@ from quorate.core._program_traits import get_traits
 from quorate.core._release_rules import ReleaseRules
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError
+from quorate.core.files import _format_recipe
 from quorate.core.prng import Rand
 from quorate.core.settings import (
     OLD_TABLES,
@@ -46,7 +47,6 @@ from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._epochs import count_steps
 from quorate.runs.recipe._partitions import divides_by_owner
 from quorate.runs.recipe._run_parts import RunOutline
-from quorate.runs.recipe._toml import format_tables
 from quorate.runs.recipe._used_settings import UnusedSetting, find_unused, list_changed
 from quorate.runs.recipe.schema import (
     component_arguments,
@@ -552,7 +552,7 @@ class Recipe:
             whole["program"] = program | {"epochs": self.epochs}
         if old_names:
             return tomli_w.dumps(without_none(whole))
-        return format_tables(without_none(whole))
+        return _format_recipe(without_none(whole))
 
 
 def _build_unpacked(build: Callable[[], Any]) -> Any:

@@ -9,10 +9,10 @@ from typing import Any
 
 from quorate.core import registry
 from quorate.core.cluster import Cluster, bytes_per_second, seconds
+from quorate.core.files import _format_recipe
 from quorate.core.terminal import escape_controls
 from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
-from quorate.runs.recipe._toml import format_tables
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.schema import DEFAULTS, OF_PROGRAM, fill_defaults
 
@@ -82,7 +82,7 @@ def with_program(tables: Tables, program: Mapping[str, Any], **more: Any) -> Tab
 def format_recipe(tables: Tables, comment: str) -> str:
     """Format tables as the TOML text of a recipe, with a leading comment."""
     lines = "".join(f"# {escape_controls(line)}\n" for line in comment.splitlines())
-    return f"{lines}\n{format_tables(tables)}"
+    return f"{lines}\n{_format_recipe(tables)}"
 
 
 def codec_tables(candidate: str) -> list[Tables]:

@@ -67,7 +67,7 @@ def test_sites_with_rules_answer_all_tables_and_cluster_by_their_rule_person(tmp
     ("term", "cause"),
     [
         ("I(age > 99)", "min_cell"),
-        ("I(1 / (age - 103.001))", "max_leverage"),
+        ("I(age > 60) + I(age > 60.0001)", "min_cell"),
         ("rcs(age, [30, 40, 99, 101, 102])", "min_"),
     ],
 )
