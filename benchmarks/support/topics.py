@@ -85,7 +85,7 @@ TOPICS = (
         "studies.md",
         "Regressions under secure aggregation equal statsmodels on the pooled rows, and intervals have about their"
         " nominal coverage.",
-        ("heart", "regressions", "intervals", "cohort"),
+        ("textbook", "heart", "regressions", "intervals", "cohort"),
     ),
     Topic(
         "Robustness",
