@@ -1,9 +1,9 @@
 """Twelve textbook analyses within approved plans, at four sites with default rules, compared with R.
 
 A queue and four sites run as processes. `textbook.toml` lists the analyses, and `textbook.R` prepares the tables and
-fits the pooled rows. It needs `Rscript` with survival, sandwich and jsonlite, and three files in `textbook/` of the data
-folder: `data/IST.rda` of the CRAN package RESIDE, and `data/NMES1988.rda` and `data/CPS1988.rda` of AER. `--quick` runs
-one analysis.
+fits the pooled rows. It needs `Rscript` with survival, sandwich and jsonlite, and three files in `textbook/` of the
+data folder: `data/IST.rda` of the CRAN package RESIDE, and `data/NMES1988.rda` and `data/CPS1988.rda` of AER.
+`--quick` runs one analysis.
 
 Reading: Each table has one plan, and each analysis is a model and two refinements. A model comes back as asked if it
 has all of R's coefficients, if these and their standard errors are within 1e-5 standard errors of R's, and if each

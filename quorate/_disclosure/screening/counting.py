@@ -77,8 +77,11 @@ class _Census:
 
     @cached_property
     def _paired_rows(self) -> Records:
-        """The complete rows as they count in pairs of cells."""
-        return self._strays.hide(self._scope.select_complete(self._site.original.train))
+        """The complete rows as they count in interactions and in pairs of cells."""
+        if not self._recoding.has_rules:
+            return self._rows
+        original = self._site.original.train
+        return self._strays.hide(original.select(np.isin(original.position, self._rows.position)))
 
     def _mark_cells(self, records: Records) -> Mask:
         return mark_cells(self._scope.schema, records, self._rows, self._table)
@@ -203,7 +206,7 @@ class _Census:
         if terms is None:
             return {}
         recoding = self._recoding
-        cells = terms.mark(self._rows, self._rows, self._table, recoding)
+        cells = terms.mark(self._paired_rows, self._rows, self._table, recoding)
         is_used = terms.find_used(recoding) & (recoding.has_rules | ~terms.is_smooth)
         counts = count_shared_people(self._people, cells, np.insert(self._outcomes, 0, True, axis=1))
         is_crossed = np.outer(is_used, np.append(True, self._is_outcome_used))

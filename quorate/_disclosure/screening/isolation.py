@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.people.counting import count_people, count_people_in
+from quorate._disclosure.people.counting import Mask, count_people, count_people_by_cell, count_people_in, number_cells
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import find_isolating_columns
 from quorate._disclosure.screening.cells import mark_numbers
@@ -49,7 +49,38 @@ def has_isolating_terms(scope: Scope, recoding: Recoding, records: Records, limi
         added.append(scope.design.read_outcome(records)[:, None])
     columns = _build_columns(scope, recoding, records)
     after_time = len(scope.schema.predictors) + 2
-    return bool(added and _find_combination(columns | dict(enumerate(added, after_time)), get_people(records), limits))
+    columns |= dict(enumerate(added, after_time))
+    people = get_people(records)
+    if not added or not _find_combination(columns, people, limits):
+        return False
+
+    # A cell of an interaction of categories may be small here, since other tests ensure its pooled size. Its people
+    # are then judged without that term, and all others with it.
+    in_small_cell = np.zeros(len(records), dtype=bool)
+    without_terms = dict(columns)
+    for index, predictors in enumerate(scope.terms.list_crossed_predictors(), after_time):
+        is_small = _mark_small_cells(scope, records, predictors, limits.min_cell)
+        if is_small.any():
+            in_small_cell |= is_small
+            del without_terms[index]
+    if not in_small_cell.any() or _find_combination(without_terms, people, limits):
+        return True
+    of_others = {index: each[~in_small_cell] for index, each in columns.items()}
+    return bool(_find_combination(of_others, people[~in_small_cell], limits))
+
+
+def _mark_small_cells(scope: Scope, records: Records, predictors: list[int], min_cell: int) -> Mask:
+    """Return the complete rows (n,) whose values of some predictors few people share; none if one is a measurement."""
+    is_small = np.zeros(len(records), dtype=bool)
+    is_complete = np.isfinite(records.values).all(axis=1)
+    values = records.values[is_complete]
+    numbers = [index for index in predictors if not scope.schema.predictors[index].categories]
+    if not predictors or not len(values) or any(len(np.unique(values[:, index])) > 2 for index in numbers):
+        return is_small
+    cells = number_cells(*values.T[predictors])
+    sizes = count_people_by_cell(get_people(records)[is_complete], cells, int(cells.max()) + 1)
+    is_small[is_complete] = sizes[cells] < min_cell
+    return is_small
 
 
 def has_enough_people(recoding: Recoding, records: Records, limits: Disclosure) -> bool:

@@ -138,7 +138,8 @@ class Recoding:
         read_unfiltered = site.read_unfiltered
         if read_unfiltered is not None:
             parts["read_unfiltered"] = lambda: self.recode(schema, read_unfiltered())
-        return RecodedSite(**parts, recoding=self, original=site)
+        original = site.original if isinstance(site, RecodedSite) else site
+        return RecodedSite(**parts, recoding=self, original=original)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -117,6 +117,10 @@ class TermCells(Cells):
             ranges.setdefault(RANGES if len(term) == 1 else CROSSED_RANGES, {})[term] = name_term(term)
         self.ranges = {test: Cells(matrix, each) for test, each in ranges.items()}
 
+    def list_crossed_predictors(self) -> list[list[int]]:
+        """Return the predictors of each term of `build_columns` that multiplies unchanged columns; [] for others."""
+        return [self._matrix.list_predictors(term) if all(atom.column for atom in term) else [] for term in self._terms]
+
     def build_columns(self, records: Records) -> list[Floats]:
         """Return the columns (n, k) of each term, and of its factors; NaN where a value is missing.
 

@@ -43,9 +43,9 @@ class Wards:
         self.job[self.job == PILOT] = 0
         self.job[rows] = PILOT
 
-    def screen(self, rules=RULES, masked=True, program=(), **study):
+    def screen(self, rules=RULES, masked=True, program=(), formula=None, **study):
         predictors = (Variable("age"), Variable("job", JOBS, _order=self.order), Variable("dose"))
-        schema = Schema(predictors, Variable("died", ("no", "yes")), event=1)
+        schema = Schema(predictors, Variable("died", ("no", "yes")), event=1, _formula=formula)
         self.study = StudySettings(**study)
         plan = plan_regression(schema, dict(program), self.study, 3)
         self.scope = Scope(schema, 3, plan.design, plan.models)

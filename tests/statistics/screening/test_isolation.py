@@ -1,0 +1,38 @@
+"""An interaction whose cell is small at one site, and large overall."""
+
+import numpy as np
+import pytest
+
+from quorate.core.errors import DataError
+from quorate.tasks._formula.parsing import parse_formula
+from tests.statistics.screening.wards import ROWS, Wards
+
+FORMULA = parse_formula("died ~ age + job * dose")
+
+
+@pytest.fixture
+def wards():
+    """Of the first site's clerks, only rows 0 and 24 have no dose."""
+    wards = Wards()
+    rows = np.arange(ROWS)
+    wards.job = rows // 2 % 4.0
+    wards.dose = rows % 2.0
+    wards.dose[48::24] = 1
+    wards.died = rows // 8 % 2.0
+    return wards
+
+
+def test_the_interaction_is_fitted(wards):
+    assert not wards.screen(formula=FORMULA).warnings
+
+
+def test_it_is_refused_if_the_server_can_read_each_sites_sums(wards):
+    with pytest.raises(DataError, match="single out"):
+        wards.screen(formula=FORMULA, program={"site_effects": True})
+
+
+def test_it_is_refused_if_it_singles_out_somebody_else(wards):
+    wards.age = 50 + wards.job + 20 * wards.dose * (wards.job == 2)
+    wards.age[3] += 1
+    with pytest.raises(DataError, match="single out"):
+        wards.screen(formula=FORMULA)
