@@ -67,25 +67,47 @@ def encode_counts(own: Counts, steps: int, slots: int, key: bytes, place: int, s
     passing_total = threshold + slot - 1 if place == 0 else 0
     distance = np.where(slot == 0, own.is_required.reshape(-1, 1), capped - passing_total)
 
-    shape = (tests, slots, _ELEMENTS)
-    message = distance[:, :, None] * _draw(key, "factors", shape)
-    message += _draw(key, f"mask {place}", shape) - _draw(key, f"mask {(place + 1) % sites}", shape)
-    if place == 0:
-        message[:, :, TOKEN_SIZE:] += _draw(key, "tokens", (tests, 1, TOKEN_SIZE))
-    message %= _PRIME
-    return np.asarray(message[:, :, ::2] * _PRIME + message[:, :, 1::2], dtype=np.float64)
+    secrets = np.zeros((tests, 1, _ELEMENTS), dtype=np.int64)
+    secrets[:, :, TOKEN_SIZE:] = _draw(key, "tokens", (tests, 1, TOKEN_SIZE))
+    return _hide_secrets(secrets, distance, key, place, sites)
 
 
 def decode_verdicts(messages: Iterable[Floats]) -> tuple[NDArray[np.bool_], Integers]:
     """Return whether each test (tests,) has passed, and a proof (2,) that is valid if all have."""
-    total: Integers = np.zeros((), dtype=np.int64)
-    for message in messages:
-        packed = np.nan_to_num(message).clip(0, _PRIME**2).astype(np.int64)
-        total = total + np.stack(np.divmod(packed, _PRIME), axis=-1)
-    total %= _PRIME
+    total = _add_messages(messages)
     is_token = np.asarray(~total[:, :, 0].any(axis=-1))
     tokens = total[np.arange(len(total)), is_token.argmax(axis=1), 1]
     return np.asarray(is_token.any(axis=1)), join_proofs(tokens)
+
+
+def encode_two_sided(counts: Integers, threshold: int, key: bytes, place: int, sites: int) -> Floats:
+    """Return a site's message (tests, threshold * sites + 1, 2) for tests whose failure has a token, too.
+
+    The server can then prove all verdicts, and so can't steer a search by claiming that a test has failed.
+    """
+    tests = len(counts)
+    slots = threshold * sites + 1
+    totals = (np.arange(slots) + _draw(key, "order", (tests, 1))) % slots
+    distance = np.minimum(counts[:, None], threshold) - totals * (place == 0)
+    verdicts = (totals >= threshold).astype(np.int64)
+    secrets = np.zeros((tests, slots, _ELEMENTS), dtype=np.int64)
+    secrets[:, :, 0] = verdicts
+    secrets[:, :, TOKEN_SIZE:] = _draw(key, "tokens", (tests, 2, TOKEN_SIZE))[np.arange(tests)[:, None], verdicts]
+    return _hide_secrets(secrets, distance, key, place, sites)
+
+
+def decode_two_sided(messages: Iterable[Floats]) -> tuple[NDArray[np.bool_], Integers]:
+    """Return whether each test (tests,) has passed, and the proof (2,) of these verdicts."""
+    total = _add_messages(messages)
+    is_token = (total[:, :, 0, 0] <= 1) & (total[:, :, 0, 1] == 0)
+    secrets = total[np.arange(len(total)), is_token.argmax(axis=1)]
+    return secrets[:, 0, 0] == 1, join_proofs(secrets[:, 1])
+
+
+def compute_two_sided_proof(key: bytes, has_passed: NDArray[np.bool_]) -> Integers:
+    """Return the proof (2,) that the server has if two-sided tests with this key had these verdicts (tests,)."""
+    tokens = _draw(key, "tokens", (len(has_passed), 2, TOKEN_SIZE))
+    return join_proofs(np.where(has_passed[:, None], tokens[:, 1], tokens[:, 0]))
 
 
 def compute_proof(key: bytes, tests: int) -> Integers:
@@ -96,6 +118,26 @@ def compute_proof(key: bytes, tests: int) -> Integers:
 def join_proofs(proofs: Integers) -> Integers:
     """Return one proof (2,) for several (n, 2)."""
     return np.asarray(proofs.sum(axis=0) % _PRIME)
+
+
+def _hide_secrets(secrets: Integers, distance: Integers, key: bytes, place: int, sites: int) -> Floats:
+    """Return a site's share of the secrets, which appear where the sites' distances (tests, slots) add up to 0."""
+    shape = (*distance.shape, _ELEMENTS)
+    message = distance[:, :, None] * _draw(key, "factors", shape)
+    message += _draw(key, f"mask {place}", shape) - _draw(key, f"mask {(place + 1) % sites}", shape)
+    if place == 0:
+        message += secrets
+    message %= _PRIME
+    return np.asarray(message[:, :, ::2] * _PRIME + message[:, :, 1::2], dtype=np.float64)
+
+
+def _add_messages(messages: Iterable[Floats]) -> Integers:
+    """Return the field elements (tests, slots, 2, 2) of the sum of all sites' messages."""
+    total: Integers = np.zeros((), dtype=np.int64)
+    for message in messages:
+        packed = np.nan_to_num(message).clip(0, _PRIME**2).astype(np.int64)
+        total = total + np.stack(np.divmod(packed, _PRIME), axis=-1)
+    return total % _PRIME
 
 
 def _draw(key: bytes, purpose: str, shape: tuple[int, ...]) -> Integers:

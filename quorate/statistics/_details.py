@@ -5,16 +5,25 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from quorate._disclosure.answers.exits import Grid
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Procedure, Statistic, cohort, survival
 from quorate.statistics._checks.findings import Finding, check_data
 from quorate.statistics._checks.query import Profiles
+from quorate.statistics._curve_bounds import TOLERANCE
+from quorate.statistics._grid_counts import GridTests
 from quorate.statistics._log_rank import LogRankSums, compare_curves
 from quorate.statistics._screening.procedure import Screening
 from quorate.statistics._screening.ungrouped import Ungrouped
 from quorate.statistics._selection import Removed
-from quorate.statistics.regression._absolute_risk import BaselineHazards, Risks, estimate_risks
+from quorate.statistics.regression._absolute_risk import (
+    BaselineBounds,
+    BaselineHazards,
+    Risks,
+    bound_risks,
+    estimate_risks,
+)
 from quorate.statistics.regression._proportional_hazards import TimeTrends, check_proportional_hazards
 from quorate.statistics.regression._refits import build_refit_statistics, cluster_by_person, fit_unadjusted
 from quorate.statistics.regression.design import Design
@@ -26,7 +35,9 @@ NOT_CHECKED = "The sites' data were not checked for other units and codes."
 OLD_SITES = "A site has an earlier version of quorate, or the run began with one. Some tests are therefore missing."
 
 
-def build_statistics(design: Design, study: StudySettings) -> tuple[list[Statistic], list[Statistic], list[Statistic]]:
+def build_statistics(
+    design: Design, study: StudySettings, sites: int
+) -> tuple[list[Statistic], list[Statistic], list[Statistic]]:
     """Return the statistics of the model's rows, those of the cohort's rows, and those that need no screening.
 
     Raises:
@@ -36,13 +47,16 @@ def build_statistics(design: Design, study: StudySettings) -> tuple[list[Statist
     of_model = build_refit_statistics(design, bool(study.unadjusted))
     if design.family == "cox":
         of_model.append(TimeTrends(design))
+    group = survival.find_group(schema, study)
+    of_cohort: list[Statistic] = [] if group is None else [LogRankSums(schema, group)]
     if study.risk_at:
         if design.family != "cox":
             problem = f"`risk_at` in [study] is a setting of Cox regression, but the family is {design.family}"
             raise RecipeError(problem, "leave it out")
-        of_model.append(BaselineHazards(design, study.risk_at))
-    group = survival.find_group(schema, study)
-    of_cohort: list[Statistic] = [] if group is None else [LogRankSums(schema, group)]
+        grid = Grid(schema, group)
+        of_model += [BaselineHazards(design, study.risk_at), BaselineBounds(design, study.risk_at, grid)]
+        if study.describe is False:  # otherwise, the curves have it
+            of_cohort.append(GridTests(grid, sites))
     return (
         of_model,
         of_cohort,
@@ -85,12 +99,14 @@ class Details:
             return
         if not design.settings.ridge:
             yield self._store("trends", screening.run(check_proportional_hazards(self.fit)))
-        if study.risk_at:
+        if not study.risk_at:
+            return
+        if design.recoding is None or not design.recoding.has_rules or min_cell == 1:
             yield self._store("risks", screening.run(estimate_risks(self.fit, study.risk_at, min_cell)))
-            if design.recoding is not None and design.recoding.has_rules and min_cell > 1:
-                self.notes.append(
-                    f"Absolute risks are approximate: sites with rules count events in groups of {min_cell}."
-                )
+        else:
+            grid = Grid(design.schema, group)
+            yield self._store("risks", screening.run(bound_risks(self.fit, study.risk_at, min_cell, grid)))
+            self.notes.append(f"At sites with rules, absolute risks are within {TOLERANCE} of the pooled rows'.")
 
     def _store(self, name: str, procedure: Procedure[object]) -> Procedure[None]:
         setattr(self, name, (yield from procedure))

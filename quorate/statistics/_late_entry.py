@@ -1,7 +1,7 @@
-"""Kaplan-Meier curves of rows with entry times.
+"""Kaplan-Meier curves of rows with entry times, at sites without rules.
 
 Early risk sets may be small, so that grouping entries would distort the whole curve. The server therefore needs exact
-counts on a fine grid, which sites with rules don't send. It publishes the curve after each `min_cell` events.
+counts on a fine grid. It publishes the curve after each `min_cell` events.
 """
 
 from __future__ import annotations
@@ -10,29 +10,35 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support
+from quorate._disclosure.answers.exits import list_changes
+from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
 from quorate.core.settings import StudySettings
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, survival
-from quorate.statistics._base import SingleQuery
-from quorate.statistics.cohort_counts import join_records
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, survival
+from quorate.statistics._curve_bounds import (
+    TOLERANCE,
+    accumulate_counts,
+    add_interval,
+    bound_survival,
+    describe_withheld,
+    estimate_survival,
+)
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
-from quorate.tasks.records import Floats, Schema
+from quorate.tasks.records import Floats, Records, Schema
 
 _FINE = 1200  # intervals
-_CENSORED, _EVENT, _ENTERED = range(3)
 _METHOD = (
-    "A row is at risk after its entry time. Curves are approximate: entries and censorings count half in their"
-    f" interval, of which there are about {_FINE:,}. They are unstable if few rows are at risk early."
+    "A row is at risk after its entry time. Entries and censorings count half in their interval, of which there are"
+    f" about {_FINE:,}. Each value is within {TOLERANCE} of the pooled rows' estimate, which is unstable if few rows"
+    " are at risk early."
 )
-_WITHHELD = "There are no curves: with entry times, they need exact counts, which sites with rules don't send."
+_REMEDY = f"{survival._FINER_GRID} If few rows are at risk early, leave out the earliest times with `rows` in [task]."
 
 
 @dataclass(frozen=True)
-class EntryCounts(SingleQuery):
+class EntryCounts(survival._ExactCounts):
     """Counts censorings, events and entries by group and slot: 0, and the inside and end of each fine interval."""
 
-    schema: Schema
     settings: StudySettings
     name = "survival.entries"
     description = "sums of the numbers of entries, events and censorings in each interval of time, for each curve"
@@ -51,38 +57,28 @@ class EntryCounts(SingleQuery):
         grid = survival._build_grid(self.settings.times, choice)
         return np.append(0.0, survival._divide_grid(grid.tolist(), _FINE))
 
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        records = join_records(site, self.schema)
-        rows = records.select(np.isfinite(records.time))
-        counts = np.zeros(self.summed_shapes["rows"])
+    def _summarize(self, data: Records, arguments: Arrays) -> Contribution:
         group = survival.find_group(self.schema, self.settings)
-        curve = np.zeros(len(rows)) if group is None else np.nan_to_num(rows.values[:, group], nan=len(counts) - 1)
-        grid = self._build_fine_grid(arguments["step"][0])
-        exits = (rows.target == self.schema.event).astype(np.int64)
-        for kind, time in ((exits, rows.time), (np.full(len(rows), _ENTERED), rows.entry)):
-            slot = np.searchsorted(grid, time, "left") + np.searchsorted(grid, time, "right") - 1
-            np.add.at(counts, (curve.astype(np.int64), kind, slot), 1.0)
-        return Contribution({"rows": counts}, {}, records.count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        return Support((1,))
+        changes = list_changes(data, self.schema, group, self._build_fine_grid(arguments["step"][0]))
+        counts = np.zeros(self.summed_shapes["rows"])
+        np.add.at(counts, (changes.level, changes.kind, np.maximum(changes.slot - 1, 0)), 1.0)
+        return Contribution({"rows": counts}, {}, data.count_people())
 
 
 def estimate_curves(
-    schema: Schema, settings: StudySettings, shown: survival.ShownCounts, has_rules: bool
+    schema: Schema, settings: StudySettings, shown: survival.ShownCounts
 ) -> Procedure[tuple[SurvivalCurve, ...]]:
     """Return the curves; see `quorate.statistics.survival.estimate_curves`."""
-    if has_rules and settings.min_cell > 1:
-        return (SurvivalCurve(label=survival.ALL, times=(), survival=(), at_risk=(), note=_WITHHELD),)
     rule = CellRule(settings.min_cell)
     choice = yield from survival._choose_step(settings)
     grid = survival._build_grid(settings.times, choice)
     counts = (yield Query(EntryCounts.name, {"step": np.array([float(choice)])})).total["rows"].round()
-    events = counts[:, _EVENT, 1:-1].reshape(len(counts), len(grid), -1).sum(axis=2)
-    events = np.column_stack([events, counts[:, _EVENT, -1]])
+    events = counts[:, EVENT, 1:-1].reshape(len(counts), len(grid), -1).sum(axis=2)
+    events = np.column_stack([events, counts[:, EVENT, -1]])
     allowed = np.append(np.full(len(grid), shown.total), False)
     cuts = survival._find_cuts(events, allowed, rule)
-    curves = [_build_curve(survival.ALL, grid, counts.sum(axis=0), cuts, rule).model_copy(update={"note": _METHOD})]
+    whole = _build_curve(survival.ALL, grid, counts.sum(axis=0), cuts, rule)
+    curves = [whole.model_copy(update={"note": f"{_METHOD} {whole.note}".strip()})]
     group = survival.find_group(schema, settings)
     for index, name in enumerate(() if group is None else schema.predictors[group].categories):
         if counts[index].any():
@@ -93,18 +89,21 @@ def estimate_curves(
 
 def _build_curve(label: str, grid: Floats, counts: Floats, is_shown: Mask, rule: CellRule) -> SurvivalCurve:
     """Return the curve of counts (3, slots). Numbers at risk would differ by a few people, unless `min_cell` is 1."""
-    followed = np.cumsum(counts[_ENTERED] - counts[_CENSORED] - counts[_EVENT])[::2]
-    inside = counts[:, 1:-1:2]
-    events = inside[_EVENT] + counts[_EVENT, 2::2]
-    at_risk = np.maximum(followed[:-1] + (inside[_ENTERED] - inside[_CENSORED]) / 2, events)
-    stride = len(events) // len(grid)
-    ends = slice(stride - 1, None, stride)
-    shares = np.cumprod(1 - events / np.maximum(at_risk, 0.5))[ends]
-    variance = np.cumsum(events / np.maximum(at_risk * (at_risk - events), 0.25))[ends]
-    chosen = np.flatnonzero(is_shown[:-1] & at_risk.reshape(len(grid), -1).any(axis=1))
+    before = accumulate_counts(np.pad(counts, ((0, 0), (1, 0))))
+    entered = before.lower[ENTERED]
+    left = before.lower[CENSORED] + before.lower[EVENT]
+    edges = 2 + (counts.shape[1] - 2) // len(grid) * np.arange(len(grid) + 1)  # after 0, and after each time
+    chosen = np.flatnonzero(is_shown[:-1] & (entered[edges[1:] - 1] > left[edges[:-1]]))
+    slots = edges[chosen + 1] - 1
+    bounds = bound_survival(before, slots)
+    is_narrow = bounds.is_narrow
+    shares, variance = estimate_survival(before.lower)
+    estimates = map(add_interval, bounds.clip(shares[slots])[is_narrow], variance[slots[is_narrow]])
+    followed = (entered - left)[[edges[0], *slots[is_narrow] + 1]]
     return SurvivalCurve(
         label=label,
-        times=(0.0, *grid[chosen].tolist()),
-        survival=(Estimate(value=1.0), *(survival._add_interval(shares[each], variance[each]) for each in chosen)),
-        at_risk=tuple(int(followed[stride * each]) if rule.min_cell == 1 else None for each in (0, *chosen + 1)),
+        times=(0.0, *grid[chosen[is_narrow]].tolist()),
+        survival=(Estimate(value=1.0), *estimates),
+        at_risk=tuple(int(each) if rule.min_cell == 1 else None for each in followed),
+        note=" ".join(describe_withheld(grid[chosen[~is_narrow]], _REMEDY)),
     )

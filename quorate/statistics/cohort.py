@@ -1,7 +1,7 @@
 """Describe the rows of a study ("Table 1"): all together, by outcome and by site, with Kaplan-Meier curves.
 
 `build_statistics` returns what the sites compute, and `describe` is the server's half. The table takes two queries, and
-the curves one or two more. `quorate.statistics.suppression` explains what is withheld.
+the curves a few more. `quorate.statistics.suppression` explains what is withheld.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def build_statistics(schema: Schema, settings: StudySettings, sites: int) -> lis
         table.append(Renamed(CountsBelow(grouping.layout, tuple(filter(None, with_medians))), PREFIX, grouping.view))
     if schema.entry is not None and survival.has_curves(schema):
         table.append(_late_entry.EntryCounts(schema, settings))
-    curves = survival.build_statistics(schema, settings)
+    curves = survival.build_statistics(schema, settings, sites)
     group = survival.find_group(schema, settings)
     if group is not None:
         curves.append(Renamed(LogRankSums(schema, group, is_screened=False), _OWN_TEST))
@@ -82,7 +82,7 @@ def describe(
     """Describe all rows of the sites, held-out ones included. The arguments are those of `build_statistics`.
 
     Args:
-        has_rules: Whether a site has rules, and so coarsens its part of the curves.
+        has_rules: Whether a site has rules, and so counts for the curves only in periods with enough people.
         _test: A sentence on the exact log-rank test, if a regression has computed it.
         _is_fine: Whether all sites can count on a finer grid than `times`, and can compute that test.
     """
@@ -127,12 +127,12 @@ def describe(
     if group is not None and _is_fine and not (_test or has_rules) and shown.group_totals.all():
         test = yield from add_prefix(compare_curves(schema, group), _OWN_TEST)
         _test = "" if test is None else describe_test(test, len(numbers))
-    if schema.entry is None:
+    if schema.entry is None or (has_rules and settings.min_cell > 1):
         estimating = survival.estimate_curves(
             schema, settings, shown, has_rules=has_rules, _has_test=bool(_test), _is_fine=_is_fine
         )
     else:
-        estimating = _late_entry.estimate_curves(schema, settings, shown, has_rules)
+        estimating = _late_entry.estimate_curves(schema, settings, shown)
     whole, *others = yield from estimating
     return Description(cohort, (whole.model_copy(update={"note": f"{whole.note} {_test}".strip()}), *others))
 

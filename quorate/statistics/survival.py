@@ -7,6 +7,9 @@ table. Confidence intervals use Greenwood's variance on the scale of log(-log(su
 A curve is a function of counts that are not small, and so reveals none. Events are collected until they are enough for
 a step. Censorings are collected in the same way, and a collection is placed at the time of its median row.
 On the default grid, collections end at a few round times if they can, so that all groups have numbers at risk there.
+A value is shown only if the counts prove that it is close to the exact one; see `quorate.statistics._curve_bounds`.
+
+Sites with rules don't send such counts. Their curves are those of `quorate.statistics._grid_curves`.
 """
 
 from __future__ import annotations
@@ -19,18 +22,25 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, find_group_size, list_group_sizes
-from quorate._disclosure.people.identities import get_people
+from quorate._disclosure.answers.exits import ExactTimesView, Grid
+from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
-from quorate.statistics._base import Renamed
-from quorate.statistics._coarse_exits import Exits, coarsen_exits
-from quorate.statistics.cohort_counts import join_records, weigh_people
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Statistic, _grid_curves
+from quorate.statistics._base import Renamed, SingleQuery
+from quorate.statistics._curve_bounds import (
+    TOLERANCE,
+    accumulate_counts,
+    add_interval,
+    bound_survival,
+    describe_withheld,
+)
+from quorate.statistics._grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
+from quorate.statistics.cohort_counts import weigh_people
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.columns import normalize_name
-from quorate.tasks.records import Floats, Integers, Schema
+from quorate.tasks.records import Floats, Integers, Records, Schema
 
 ALL = "all"
 """The label of the curve of all rows."""
@@ -38,9 +48,14 @@ _INTERVALS = 60  # of a grid that is chosen from the data
 _FINE = "fine."  # the prefix of the counts between the recipe's times
 _ROUND_TIMES = 8  # at most so many times of that grid are preferred as the ends of collections
 _STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
-_INFLATION = 1.5  # a log-rank score's added relative variance with one group of events per site; fitted to simulations
-_Z = 1.959963984540054
 _CENSORED, _EVENT = 0, 1
+_FINER_GRID = "List more `times` in [study] before these, which makes the grid finer."
+_TOO_FEW = "There are too few people."
+_SIZE_WITHHELD = (
+    "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
+    " another or no category, leave them out with `rows` in [task]."
+)
+_INDEPENDENT_ROWS = "Intervals and tests treat the rows of one person as independent."
 
 
 class ShownCounts(NamedTuple):
@@ -110,8 +125,11 @@ def require_valid_curves(schema: Schema, settings: StudySettings) -> None:
     find_group(schema, settings)
 
 
-def build_statistics(schema: Schema, settings: StudySettings) -> list[Statistic]:
+def build_statistics(schema: Schema, settings: StudySettings, _sites: int = 1) -> list[Statistic]:
     """Return the statistics that `estimate_curves` asks for; none if the study has no times until an event.
+
+    Args:
+        _sites: The recipe's `workers`, which sealed tests need.
 
     Raises:
         RecipeError: If `times` or `curves_by` don't fit the task.
@@ -120,9 +138,15 @@ def build_statistics(schema: Schema, settings: StudySettings) -> list[Statistic]
     if not has_curves(schema):
         return []
     counts = _ExitCounts(schema, find_group(schema, settings), tuple(each for each in settings.times if each > 0))
+    grid = Grid(schema, counts.group)
+    with_rules: list[Statistic] = [GridTests(grid, _sites), GridCounts(grid), OwnGridCounts(grid)]
     if not settings.times:
-        return [_FollowUp(schema), counts]
-    return [counts, Renamed(replace(counts, times=tuple(_divide_grid(counts.times, 2 * _INTERVALS))), _FINE)]
+        return [*with_rules, _FollowUp(schema), counts]
+    return [
+        *with_rules,
+        counts,
+        Renamed(replace(counts, times=tuple(_divide_grid(counts.times, 2 * _INTERVALS))), _FINE),
+    ]
 
 
 def _divide_grid(times: Sequence[float], intervals: int) -> Floats:
@@ -139,79 +163,47 @@ def _build_grid(times: Sequence[float], choice: float) -> Floats:
     return np.array([float(f"{step * count:.12g}") for count in range(1, _INTERVALS + 1)])
 
 
-def _list_exits(site: Site, schema: Schema, group: int | None) -> Exits:
-    """Return a site's events and censorings by the categories of the predictor `group`; coarsened if it has rules."""
-    records = join_records(site, schema)
-    part = (records.target == schema.event).astype(np.int64)
-    if group is not None:
-        missing = len(schema.predictors[group].categories) + 1
-        part += 2 * np.nan_to_num(records.values[:, group], nan=missing).astype(np.int64)
-    sizes = list_group_sizes(site.disclosure)
-    if sizes:
-        return coarsen_exits(part, records.time, get_people(records), sizes)
-    person_in_part = np.unique(records.person * (part.max(initial=0) + 1) + part, return_inverse=True)[1]
-    return Exits(part, records.time, np.ones(len(records)), weigh_people(person_in_part), support=(1,))
-
-
 @dataclass(frozen=True)
-class _FollowUp:
-    """Counts the people who are followed beyond the end of each possible grid."""
+class _ExactCounts(SingleQuery, GatedStatistic[Records]):
+    """Counts that may be small."""
 
     schema: Schema
-    name = "survival.follow_up"
-    description = "sums of the numbers of people who are followed for longer than some round times"
-    max_queries = 1
-    separates_sites = False
 
     @property
-    def argument_shapes(self) -> Shapes:
-        """Return no shapes, since this query takes no arguments from the server."""
-        return {}
+    def _view(self) -> ExactTimesView:
+        return ExactTimesView(self.schema)
+
+
+class _FollowUp(_ExactCounts):
+    """Counts the people who are followed beyond the end of each possible grid."""
+
+    name = "survival.follow_up"
+    description = "sums of the numbers of people who are followed for longer than some round times"
 
     @property
     def summed_shapes(self) -> Shapes:
         """Return the shape of the counts that are summed over sites: one for each candidate time grid."""
         return {"beyond": (len(_STEPS),)}
 
-    @property
-    def own_shapes(self) -> Shapes:
-        """Return no shapes, since a site reports nothing outside the sum over sites."""
-        return {}
-
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Count a site's people whose longest follow-up exceeds the end of each candidate time grid."""
-        records = join_records(site, self.schema)
-        if find_group_size(site.disclosure) > 1:
-            exits = _list_exits(site, self.schema, None)
-            longest = exits.time
-            people = exits.people
-        else:
-            longest = np.zeros(records.count_people())
-            np.fmax.at(longest, records.person, records.time)
-            people = np.ones_like(longest)
-        beyond = np.array([people[longest > step * _INTERVALS].sum() for step in _STEPS])
-        return Contribution({"beyond": beyond}, {}, records.count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        """Count the people who share each time."""
-        return Support(_list_exits(site, self.schema, None).support)
+    def _summarize(self, data: Records, arguments: Arrays) -> Contribution:
+        longest = np.zeros(data.count_people())
+        np.fmax.at(longest, data.person, data.time)
+        beyond = np.array([(longest > step * _INTERVALS).sum() for step in _STEPS], dtype=np.float64)
+        return Contribution({"beyond": beyond}, {}, data.count_people())
 
 
 @dataclass(frozen=True)
-class _ExitCounts:
+class _ExitCounts(_ExactCounts):
     """Counts rows by group, by whether they end with an event, and by slot.
 
     Slot 2i is the inside of interval i, and slot 2i + 1 is its end. Then follow a slot for later times, and one for
     rows without a valid time.
     """
 
-    schema: Schema
     group: int | None
     times: tuple[float, ...]
     name = "survival.counts"
     description = "sums of the numbers of events and censorings in each interval of time, for each curve"
-    max_queries = 1
-    separates_sites = False
 
     @property
     def argument_shapes(self) -> Shapes:
@@ -225,30 +217,23 @@ class _ExitCounts:
         shape = (groups, 2, 2 * (len(self.times) or _INTERVALS) + 2)
         return {"rows": shape, "people": shape} if self.schema.has_groups else {"rows": shape}
 
-    @property
-    def own_shapes(self) -> Shapes:
-        """Return no shapes, since a site reports nothing outside the sum over sites."""
-        return {}
-
-    def compute(self, site: Site, arguments: Arrays) -> Contribution:
-        """Count a site's events and censorings by group and by slot of the time grid."""
-        exits = _list_exits(site, self.schema, self.group)
+    def _summarize(self, data: Records, arguments: Arrays) -> Contribution:
         shape = self.summed_shapes["rows"]
+        part = (data.target == self.schema.event).astype(np.int64)
+        if self.group is not None:
+            part += 2 * np.nan_to_num(data.values[:, self.group], nan=shape[0] - 1).astype(np.int64)
         grid = _build_grid(self.times, 0 if self.times else arguments["step"][0])
-        slot = np.searchsorted(grid, exits.time, "left") + np.searchsorted(grid, exits.time, "right")
-        slot = np.where(exits.time >= 0, slot, shape[2] - 1)
-        weights = {"rows": exits.rows}
+        slot = np.searchsorted(grid, data.time, "left") + np.searchsorted(grid, data.time, "right")
+        slot = np.where(data.time >= 0, slot, shape[2] - 1)
+        weights = {"rows": np.ones(len(data))}
         if self.schema.has_groups:
-            weights["people"] = exits.people
+            person_in_part = np.unique(data.person * 2 * shape[0] + part, return_inverse=True)[1]
+            weights["people"] = weigh_people(person_in_part)
         summed = {
-            name: np.bincount(exits.part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
+            name: np.bincount(part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
             for name, each in weights.items()
         }
-        return Contribution(summed, {}, join_records(site, self.schema).count_people())
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        """Count the people who share each time."""
-        return Support(_list_exits(site, self.schema, self.group).support)
+        return Contribution(summed, {}, data.count_people())
 
 
 @dataclass(frozen=True)
@@ -261,6 +246,7 @@ class _Released:
         has_at_risk: The times (k,) up to which the censorings are complete, too.
         is_open: Whether the last events and censorings are withheld.
         has_untimed: Whether some rows have no valid time.
+        exact: The counts (2, slots) before they were collected, by which the curve is checked.
     """
 
     rows: Floats
@@ -268,6 +254,7 @@ class _Released:
     has_at_risk: Mask
     is_open: bool
     has_untimed: bool
+    exact: Floats
 
 
 def _choose_step(settings: StudySettings) -> Procedure[int]:
@@ -290,10 +277,14 @@ def estimate_curves(
     """Return the curve of all rows, and then that of each category of `curves_by`.
 
     Args:
-        has_rules: Whether a site has rules, and so coarsens its times and counts.
+        has_rules: Whether a site has rules, and so counts only in periods with enough people.
         _has_test: Whether the study has an exact log-rank test, which replaces that on the grid.
         _is_fine: Whether to count between the recipe's times, too. A few long intervals would bias the curve.
     """
+    if not shown.total:
+        return (_withhold_curve(ALL, _TOO_FEW),)
+    if has_rules and settings.min_cell > 1:
+        return (yield from _estimate_with_rules(schema, settings, shown, _has_test))
     rule = CellRule(settings.min_cell)
     choice = yield from _choose_step(settings)
     grid = _build_grid(settings.times, choice)
@@ -302,11 +293,9 @@ def estimate_curves(
         name = _FINE + name
         grid = _divide_grid(grid.tolist(), 2 * _INTERVALS)
     is_listed = np.isin(grid, settings.times or grid)
-    total, by_site = yield Query(name, {} if settings.times else {"step": np.array([float(choice)])})
+    total, _ = yield Query(name, {} if settings.times else {"step": np.array([float(choice)])})
     rows = total["rows"].round()
     people, group = total.get("people", rows), find_group(schema, settings)
-    if not shown.total:
-        return (SurvivalCurve(label=ALL, times=(), survival=(), at_risk=(), note="There are too few people."),)
     names = () if group is None else schema.predictors[group].categories
     present = [index for index in range(len(names)) if rows[index].any()]
     drawn = [index for index in present if shown.group_totals[index]]
@@ -324,32 +313,49 @@ def estimate_curves(
         rest_people = people[rest].sum(axis=0) / (max(len(rest), 1) if schema.has_groups else 1)
         parts.append(_coarsen_counts(rows[rest].sum(axis=0), rest_people, rule, is_open, is_round))
     notes = [_describe_method(rule.min_cell, bool(rows[:, :, :-2:2].any()), schema.has_groups)]
-    is_coarse = has_rules and rule.min_cell > 1
-    if is_coarse:
-        notes.append(
-            "Sites with rules rounded their events and censorings in each curve to groups of `min_cell` people with one"
-            " time each, and left out rows without a valid time. Results on the grid are therefore"
-            " approximate, and intervals don't include this error. It is large if a curve has only a few groups at each"
-            " site."
-        )
     if len(parts) > 1 and rule.min_cell > 1:
         notes.append("The curve of all rows has only the times that the curves of all groups have.")
     if len(drawn) > 1 and not _has_test:
-        test = _describe_log_rank(rows[drawn, :, :-1], rule.min_cell * len(by_site) if is_coarse else 0)
+        test = _describe_log_rank(rows[drawn, :, :-1])
         if test and settings.times:
             test.append(
                 f"The test ends at {grid[-1]:g}, the last of `times`, and ignores later events. To test the whole"
                 " follow-up, remove `times` from [study]."
             )
         notes += test
-    withheld = (
-        "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
-        " another or no category, leave them out with `rows` in [task]."
-    )
-    return _build_curve(ALL, grid, is_listed, parts, notes), *(
-        curves.get(index) or SurvivalCurve(label=names[index], times=(), survival=(), at_risk=(), note=withheld)
-        for index in present
-    )
+    of_groups = [curves.get(index) or _withhold_curve(names[index], _SIZE_WITHHELD) for index in present]
+    return _build_curve(ALL, grid, is_listed, parts, notes), *of_groups
+
+
+def _estimate_with_rules(
+    schema: Schema, settings: StudySettings, shown: ShownCounts, has_test: bool
+) -> Procedure[tuple[SurvivalCurve, ...]]:
+    """Return the curves of sites with rules, with or without entry times."""
+    group = find_group(schema, settings)
+    counted = yield from count_on_grid(Grid(schema, group), settings.min_cell)
+    of_groups = []
+    for index, name in enumerate(() if group is None else schema.predictors[group].categories):
+        if not counted.before.upper[index + 1].any():
+            continue
+        if shown.group_totals[index]:
+            of_groups.append(_grid_curves.build_curve(name, counted, index + 1, settings.times))
+        else:
+            of_groups.append(_withhold_curve(name, _SIZE_WITHHELD))
+
+    whole = _grid_curves.build_curve(ALL, counted, 0, settings.times)
+    notes = [_grid_curves.describe_method(counted), whole.note]
+    if schema.has_groups:
+        notes.append(_INDEPENDENT_ROWS)
+    if len(of_groups) > 1 and not has_test:
+        notes.append(
+            "There is no log-rank test: at sites with rules, it needs the program `regression`, and groups that can be"
+            " compared within sites."
+        )
+    return whole.model_copy(update={"note": " ".join(filter(None, notes))}), *of_groups
+
+
+def _withhold_curve(label: str, note: str) -> SurvivalCurve:
+    return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note)
 
 
 def _find_round_times(grid: Floats, people: Floats, rule: CellRule) -> Mask:
@@ -369,6 +375,7 @@ def _coarsen_counts(rows: Floats, people: Floats, rule: CellRule, is_open: bool,
         is_open: Whether the number of events must stay unknown. The last events and censorings then count as later.
         is_round: The times (k,) at which collections end if they can.
     """
+    exact = rows[:, :-1]
     is_few = rule.is_small(people[:, -1]) | is_open
     has_untimed, untimed = bool(rows[:, -1].any()), (rows[:, -1] * is_few, people[:, -1] * is_few)
     rows, people = rows[:, :-1].copy(), people[:, :-1].copy()
@@ -397,7 +404,7 @@ def _coarsen_counts(rows: Floats, people: Floats, rule: CellRule, is_open: bool,
             ):
                 below = np.cumsum(rows[status, slots])
                 released[status, slots[np.searchsorted(below, below[-1] / 2)]] = below[-1]
-    return _Released(released, steps[1::2], counted[1::2], is_open, has_untimed)
+    return _Released(released, steps[1::2], counted[1::2], is_open, has_untimed, exact)
 
 
 def _find_cuts(people: Floats, allowed: Mask, rule: CellRule) -> Mask:
@@ -443,12 +450,23 @@ def _build_curve(
     )
     survival = np.cumprod(1 - events / np.maximum(at_risk, 0.5))
     variance = np.cumsum(events / np.maximum(at_risk * (at_risk - events), 0.25))
+
+    exact = np.sum([each.exact for each in parts], axis=0)
+    counts = np.pad(exact, ((0, 1), (2, 0)))
+    counts[-1, 0] = exact.sum()  # all rows enter at the start
+    bounds = bound_survival(accumulate_counts(counts), 2 * chosen + 3)
+    withheld = describe_withheld(grid[chosen[~bounds.is_narrow]], _FINER_GRID)
+    values = bounds.clip(survival[chosen])[bounds.is_narrow]
+    chosen = chosen[bounds.is_narrow]
+    followed = [int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)]
+    if rows.sum() != exact.sum():  # the true numbers would show how few rows have no time
+        followed = [None] * len(followed)
     return SurvivalCurve(
         label=label,
         times=(0.0, *grid[chosen].tolist()),
-        survival=(Estimate(value=1.0), *(_add_interval(survival[each], variance[each]) for each in chosen)),
-        at_risk=(int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)),
-        note=" ".join([*notes, *_list_limits(parts)]),
+        survival=(Estimate(value=1.0), *map(add_interval, values, variance[chosen])),
+        at_risk=tuple(followed),
+        note=" ".join([*notes, *_list_limits(parts), *withheld]),
     )
 
 
@@ -458,14 +476,6 @@ def _is_followed(at_risk: Floats, is_listed: Mask) -> Mask:
     return np.asarray(at_risk[starts[np.cumsum(is_listed) - is_listed]] > 0)
 
 
-def _add_interval(survival: float, variance: float) -> Estimate:
-    """Return a survival probability with its interval, given the variance of its logarithm."""
-    if not 0 < survival < 1:
-        return Estimate(value=survival)
-    factor = math.exp(_Z * math.sqrt(variance) / -math.log(survival))
-    return Estimate(value=survival, lower=survival**factor, upper=survival ** (1 / factor))
-
-
 def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
     """Return the note that explains how the Kaplan-Meier curves were computed and approximated."""
     sentences = ["Numbers at risk count the rows that are still followed after each time."]
@@ -473,8 +483,10 @@ def _describe_method(min_cell: int, is_off_grid: bool, has_groups: bool) -> str:
         sentences.append("Rows that are censored between two times of the grid count half in that interval.")
     if min_cell > 1:
         sentences.append(f"Events and censorings are collected until there are {min_cell}, so curves are approximate.")
+    if is_off_grid or min_cell > 1:
+        sentences.append(f"Each value is within {TOLERANCE} of the pooled rows' estimate.")
     if has_groups:
-        sentences.append("Intervals and tests treat the rows of one person as independent.")
+        sentences.append(_INDEPENDENT_ROWS)
     return " ".join(sentences)
 
 
@@ -486,30 +498,17 @@ def _list_limits(parts: Sequence[_Released]) -> Iterator[str]:
             " censorings."
         )
     if any(each.has_untimed for each in parts):
-        yield "Rows without a valid time are left out; where their number must stay unknown, they remain at risk."
+        yield "Rows without a valid time are left out; where their number must stay unknown, so do the numbers at risk."
 
 
-def _describe_log_rank(rows: Floats, grouped: int) -> list[str]:
-    """Return the sentences on the log-rank test; see `compute_log_rank`.
-
-    Args:
-        grouped: The number of people in one group of each site together; 0 if the counts are exact.
-    """
-    from scipy.special import chdtrc
-
+def _describe_log_rank(rows: Floats) -> list[str]:
+    """Return the sentence on the log-rank test, if there is one; see `compute_log_rank`."""
     test = compute_log_rank(rows)
     if test is None:
         return []
-    chi_square, degrees, _ = test
-    events = rows[:, _EVENT, :-1].sum(axis=1)
-    inflation = 1 + _INFLATION * grouped * float(np.mean(1 / events[events > 0]))
-    chi_square /= inflation
-    p_value = float(chdtrc(degrees, chi_square))
+    chi_square, degrees, p_value = test
     p = "< 0.001" if p_value < 0.001 else f"= {p_value:.2g}"
-    sentences = [f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p {p}."]
-    if grouped:
-        sentences.append(f"It was divided by {inflation:.2f}, an empirical allowance for the variance of the groups.")
-    return sentences
+    return [f"Log-rank test on the grid: chi-square {chi_square:.2f} ({degrees} df), p {p}."]
 
 
 def compute_log_rank(rows: Floats) -> tuple[float, int, float] | None:

@@ -9,8 +9,7 @@ from scipy import special, stats
 from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate._disclosure.people.identities import identify_records
 from quorate.core.prng import Rand
-from quorate.core.settings import StudySettings
-from quorate.statistics import Disclosure, Site, evaluation, run_locally, survival
+from quorate.statistics import Disclosure, Site, evaluation, run_locally
 from quorate.tasks.records import Records, Schema, Variable
 
 RULES = Disclosure(has_rules=True, min_sites=3)
@@ -20,7 +19,6 @@ SCHEMA = Schema(
     event=1,
     time=Variable("days"),
 )
-SHOWN = survival.ShownCounts(True, True, np.ones(4, dtype=bool), np.ones(4, dtype=bool))
 
 
 class Scores:
@@ -76,12 +74,6 @@ def evaluate(sites, outcome="binary"):
 
     statistics = evaluation.build_statistics("model", SCHEMA, model, outcome=outcome, baseline=model)
     return run_and_record(validate(), statistics, sites)
-
-
-def estimate_curves(sites, **settings):
-    study = StudySettings(**settings)
-    procedure = survival.estimate_curves(SCHEMA, study, SHOWN, has_rules=True)
-    return run_and_record(procedure, survival.build_statistics(SCHEMA, study), sites)
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -143,24 +135,6 @@ def test_nothing_is_pooled_if_fewer_than_min_sites_have_rows():
     assert not any(each.any() for total in totals[1:] for each in total.values())
 
 
-def test_curves_count_whole_groups_and_stay_close_to_kaplan_meier():
-    sites = [make_site(number) for number in range(3)]
-    (curve, *_), totals = estimate_curves(sites, curves_by="arm")
-    assert not any((each % 5).any() for total in totals for each in total.values())
-    days = np.concatenate([each.train.time for each in sites])
-    died = np.concatenate([each.train.target for each in sites]) == 1
-    expected = stats.ecdf(stats.CensoredData(days[died], right=days[~died])).sf.evaluate(curve.times[:4])
-    assert [each.value for each in curve.survival[:4]] == pytest.approx(expected, abs=0.03)
-    assert "Sites with rules" in curve.note
-
-
-def test_a_sites_only_person_in_a_curve_is_not_counted():
-    site = make_site(0)
-    site.train.values[:, 1] = np.arange(200) == 0
-    _, (total,) = estimate_curves([site], curves_by="arm", times=(100.0, 400.0))
-    assert not total["rows"][1].any()
-
-
 @pytest.mark.integration
 @pytest.mark.parametrize("min_cell", [6, 7, 11])
 def test_a_recipes_higher_min_cell_tells_no_more_than_the_sites_own(min_cell):
@@ -171,5 +145,5 @@ def test_a_recipes_higher_min_cell_tells_no_more_than_the_sites_own(min_cell):
         site.train.values[:] = 0
         site.train.time[:] = 10
         site.train.target[:] = np.arange(200) < events
-        received.append((evaluate([site])[1], estimate_curves([site])[1]))
+        received.append(evaluate([site])[1])
     np.testing.assert_equal(received[1:], received[:-1])

@@ -11,8 +11,10 @@ from quorate._disclosure.answers.cohort_rows import (
     RecordsView,
 )
 from quorate._disclosure.answers.data_checks import ProfilesView
+from quorate._disclosure.answers.exits import ExactTimesView, GridCountsView, GridTestsView
 from quorate._disclosure.answers.first_round import FirstRoundView
 from quorate._disclosure.answers.gate import GatedAnswer
+from quorate._disclosure.answers.hazards import ExactHazardsView, GridHazardsView
 from quorate._disclosure.answers.left_out import ExclusionsView
 from quorate._disclosure.answers.model_rows import ModelView
 from quorate._disclosure.answers.predictions import ComparisonView, PredictionsView
@@ -32,6 +34,12 @@ VIEWS: set[type] = {
     RecordsView,
     CohortView,
     OwnColumnView,
+    # Times
+    GridTestsView,
+    GridCountsView,
+    GridHazardsView,
+    ExactTimesView,
+    ExactHazardsView,
     # Grouped values
     GroupedColumnsView,
     PredictionsView,

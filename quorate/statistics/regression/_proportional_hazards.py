@@ -14,47 +14,18 @@ from scipy.special import chdtrc
 
 from quorate._disclosure.answers.gate import GatedStatistic
 from quorate._disclosure.answers.model_rows import ModelRows, ModelView
-from quorate._disclosure.answers.support import Support
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._risk_sets import RiskSets
 from quorate.statistics.regression._joint_tests import compute_chi_square, group_by_term
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.labels import list_names
-from quorate.statistics.regression.models import Models
-from quorate.statistics.regression.site_sums import NewtonSums, count_triangle, limit_coefficients, pack, unpack
+from quorate.statistics.regression.site_sums import count_triangle, pack, unpack
 from quorate.statistics.results import HypothesisTest
-from quorate.tasks.records import Records
 
 ALL_TERMS = "(all terms)"
 _LEVEL = 0.01
-
-
-@dataclass(frozen=True)
-class CoxStatistic(SingleQuery):
-    """A statistic of a site's risk sets at the fitted coefficients."""
-
-    design: Design
-
-    @property
-    def argument_shapes(self) -> Shapes:
-        return {"coefficients": (self.design.width,)}
-
-    def find_support(self, site: Site, arguments: Arrays) -> Support:
-        of_fit = {"coefficients": arguments["coefficients"][None], "is_wanted": np.ones(1)}
-        return NewtonSums(self.design, Models()).find_support(site, of_fit)
-
-    def build_risk_sets(self, site: Site, arguments: Arrays) -> tuple[Records, RiskSets | None]:
-        """Return a site's complete rows, and their risk sets if they have an event."""
-        design = self.design
-        records = design.select_complete(site.train)
-        event = design.read_outcome(records)
-        if not event.any():
-            return records, None
-        x = design.build_matrix(records, site.number)
-        eta = x @ limit_coefficients(arguments["coefficients"]) + design.read_offset(records)
-        return records, RiskSets(x, event, records.time, records.entry, eta, design.settings.ties == "efron")
 
 
 def build_risk_sets(rows: ModelRows, design: Design) -> RiskSets | None:

@@ -1,0 +1,120 @@
+"""Kaplan-Meier curves of sites with rules. A value is shown where the counts on their grid determine it closely."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT, GridSearch
+from quorate._disclosure.answers.time_tree import build_tree, find_slots
+from quorate.statistics._curve_bounds import (
+    TOLERANCE,
+    Bounds,
+    add_interval,
+    bound_survival,
+    describe_withheld,
+    estimate_survival,
+    format_times,
+)
+from quorate.statistics._grid_counts import CountedGrid
+from quorate.statistics.results import Estimate, SurvivalCurve
+from quorate.statistics.suppression import Mask
+from quorate.tasks.records import Floats
+
+_DEFAULT_TIMES = 60
+
+
+def describe_method(counted: CountedGrid) -> str:
+    """Return the note on how the curves were computed."""
+    threshold = max(each.threshold for each in counted.searches)
+    return (
+        f"Sites with rules count events and censorings only in periods with at least {threshold} people. Each value is"
+        f" within {TOLERANCE} of the pooled rows' estimate; intervals don't include this error. Numbers at risk count"
+        " the rows that are still followed after each time, and are exact or withheld."
+    )
+
+
+def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[float]) -> SurvivalCurve:
+    """Return a curve from time 0 on.
+
+    Args:
+        curve: 0 for all rows, or 1 plus the index of a category.
+        listed: The recipe's `times`.
+    """
+    before = Bounds(counted.before.lower[curve], counted.before.upper[curve])
+    default = _choose_times(counted.searches)
+    times = np.array([each for each in listed if each > 0]) if listed else default
+    bounds, is_shown = _bound_at(before, times)
+
+    remedy = "Select more rows"
+    if curve:
+        remedy += ", or choose `curves_by` with fewer and larger groups"
+    if len(counted.searches) > 1:
+        remedy += ", or set `secure_aggregation = true` in [privacy], with which sites count together"
+    remedy += "."
+    possible = default[_bound_at(before, default)[1]]
+    if listed and len(possible):
+        nearest = np.unique(possible[np.abs(times[~is_shown, None] - possible).argmin(axis=1)])
+        remedy = f"The nearest possible `times` in [study] are {format_times(nearest)}."
+    note = " ".join(describe_withheld(times[~is_shown], remedy))
+    if not is_shown.any():
+        note = note or f"There are too few events for a curve. {remedy}"
+        return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note)
+
+    slots = find_slots(build_tree().times, times[is_shown])
+    survival, variance = estimate_survival(_interpolate_counts(before))
+    bounds = Bounds(bounds.lower[is_shown], bounds.upper[is_shown])
+    values = bounds.clip(_read_at(survival, times[is_shown]).clip(*bounds))
+    return SurvivalCurve(
+        label=label,
+        times=(0.0, *times[is_shown].tolist()),
+        survival=(Estimate(value=1.0), *map(add_interval, values, _read_at(variance, times[is_shown]))),
+        at_risk=(_count_at_risk(before, 1, 1), *(_count_at_risk(before, each + each % 2, each + 1) for each in slots)),
+        note=note,
+    )
+
+
+def _choose_times(searches: Sequence[GridSearch]) -> Floats:
+    """Return the ends of the longest periods with many events or censorings."""
+    tree = build_tree()
+    is_large = np.any([each.is_large[[CENSORED, EVENT]] for each in searches], axis=(0, 1))
+    is_large &= tree.stop % 2 == 0
+    ends = tree.times[tree.stop[is_large] // 2 - 1]
+    starts = tree.times[np.maximum(tree.start[is_large] // 2 - 1, 0)]
+    by_length = dict.fromkeys(ends[np.argsort(starts - ends, kind="stable")])
+    return np.sort(list(by_length)[:_DEFAULT_TIMES])
+
+
+def _bound_at(before: Bounds, times: Floats) -> tuple[Bounds, Mask]:
+    """Return the bounds (k,) of the estimate, and whether they are narrow and somebody is followed that long."""
+    slots = find_slots(build_tree().times, times)
+    bounds = bound_survival(before, slots)
+    lower, upper = (each[[CENSORED, EVENT]] for each in before)
+    reached = slots + 1 - slots % 2
+    is_followed = (lower[:, -1:] > upper[:, reached]).any(axis=0) & (before.lower[ENTERED, slots] > 0)
+    is_followed |= before.lower[ENTERED, slots] > upper[:, reached].sum(axis=0)
+    return bounds, bounds.is_narrow & is_followed
+
+
+def _interpolate_counts(before: Bounds) -> Floats:
+    """Return plausible counts (KINDS, edges), which grow evenly between the times at which their bounds change."""
+    times = np.pad(build_tree().times.repeat(2), 1, mode="edge")
+    estimates = (before.lower + before.upper) / 2
+    for lower, upper, middle in zip(*before, estimates, strict=True):
+        is_known = (np.diff(lower, prepend=-1) > 0) | (np.diff(upper, append=np.inf) > 0)
+        middle[~is_known] = np.interp(times[~is_known], times[is_known], middle[is_known])
+    return np.maximum.accumulate(estimates.clip(*before), axis=1)
+
+
+def _read_at(after_slots: Floats, times: Floats) -> Floats:
+    """Interpolate the values after each slot at some times."""
+    return np.interp(times, build_tree().times.repeat(2), after_slots[:-1])
+
+
+def _count_at_risk(before: Bounds, first: int, last: int) -> int | None:
+    """Return the number of rows that are followed between two edges; None unless it is known exactly."""
+    counts = before.lower[:, first]
+    if (counts != before.upper[:, last]).any():
+        return None
+    return int(counts[ENTERED] - counts[CENSORED] - counts[EVENT])
