@@ -17,6 +17,7 @@ from quorate.core.prng import Rand
 from quorate.tasks.records import Floats, Records
 
 if TYPE_CHECKING:
+    from quorate._disclosure.tables.plan import PlanOutcomes
     from quorate.privacy.secure_aggregation import Participant
     from quorate.tasks._table_facts import TableFacts
 
@@ -80,7 +81,7 @@ class Site:
     get_participant: Callable[[], Participant] | None = None
     read_unfiltered: Callable[[], Records] | None = None
     _read_facts: Callable[[], TableFacts] | None = None
-    _outcomes: Floats | None = None
+    _outcomes: PlanOutcomes | None = None
 
 
 class Contribution(NamedTuple):

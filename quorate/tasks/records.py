@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from quorate._disclosure.tables.plan import PlannedStudy
+    from quorate._disclosure.tables.plan import PlannedStudy, PlanOutcomes
     from quorate.tasks._formula.terms import Formula
     from quorate.tasks._table_facts import TableFacts
     from quorate.tasks.data.stratified import Splitter
@@ -177,5 +177,4 @@ class TaskRecords:
     validation: Records | None = None
     owner_names: dict[int, str] = field(default_factory=dict)
     _facts: TableFacts | None = None
-    _outcomes: Floats | None = None
-    """All outcomes and times (n, k) of an analysis plan that has several, by `Records.position`."""
+    _outcomes: PlanOutcomes | None = None

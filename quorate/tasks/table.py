@@ -154,7 +154,6 @@ def table(
     except MissingFile as error:  # a server knows the features from its clients, and a trained model from its run
         if not given:
             raise
-        selected = None
         loaded, owners = build_absent(given, is_linear, error, roles), dict[int, str]()
         fitted = get_fitted() or _describe_absent_table(data, file, site)
     else:
@@ -210,9 +209,11 @@ def table(
             _facts=loaded._facts,
         ),
     )
-    if roles._planned is not None and selected is not None:
+    if roles._planned is not None and not loaded.train.absent:
         assert task.records is not None
-        task = replace(task, records=add_outcomes(task.records, roles._planned.plan, selected.columns))
+        task = replace(
+            task, records=add_outcomes(task.records, roles._planned.plan, selected.columns, selected.unfiltered)
+        )
     if class_weights is not None:
         return _weigh_classes(task, loaded, class_weights)
     if answer.categories:

@@ -73,8 +73,19 @@ class PlanScope(Scope):
 
     @cached_property
     def of_model(self) -> Scope:
-        """The scope that the study would have without its plan."""
-        return Scope(self.schema, self.sites, self.design)
+        """The scope of the study's own terms, and of the plan's other functions of the columns that it transforms."""
+        own = self.schema._formula
+        assert own is not None
+        transformed = _find_transformed(own.atoms)
+        known = set(map(frozenset, own.terms))
+        terms = list(own.terms)
+        for term in self.study.design.terms:
+            has_columns = all(name in own.columns for atom in term for name in atom.expression.columns)
+            is_other = frozenset(term) not in known and self._division not in term
+            if is_other and has_columns and transformed & _find_transformed(term):
+                terms.append(term)
+        matrix = Matrix(replace(own, terms=tuple(terms)), self.schema.predictors)
+        return Scope(self.schema, self.sites, self.design, plan_matrix=matrix)
 
     @property
     def _whole(self) -> Matrix:
@@ -214,6 +225,10 @@ class PlanScope(Scope):
         return np.array(is_kept)
 
 
+def _find_transformed(atoms: Sequence[Atom]) -> set[str]:
+    return {name for atom in atoms if not atom.column for name in atom.expression.columns}
+
+
 def count_cells(scope: Scope) -> int:
     """Return the number of the cells of all predictors and terms."""
     assert scope.terms is not None
@@ -254,16 +269,18 @@ def _count_outcomes(
     rows = scope.select_complete(site.train)
     people = get_people(rows)
     is_event = list(list_outcomes(study.plan).values())
-    values = site._outcomes[rows.position]
-    outcomes = [_code_as_indicator(each) for each in values.T[: len(is_event)]]
-    marks = np.hstack([mark_numbers(each, each if _is_measured(each) else np.arange(2.0)) for each in outcomes])
+    outcomes = site._outcomes.of_rows[rows.position].T[: len(is_event)]
+    of_table = site._outcomes.of_table.T[: len(is_event)]
+    bases = [each[np.isfinite(each)] if _is_measured(each) else np.arange(2.0) for each in of_table]
+    marks = np.hstack(list(map(mark_numbers, outcomes, bases)))
     recoding = site.recoding
     if stage != CELLS:
         shared = count_shared_people(people, marks, marks)
+        table_marks = np.hstack(list(map(mark_numbers, of_table, bases)))
         outcome = np.arange(marks.shape[1]) // 2
-        occurs = (shared > 0) & (outcome[:, None] < outcome)  # one outcome may imply another
+        occurs = (table_marks.T @ table_marks) & (outcome[:, None] < outcome)  # one outcome may imply another
         return {
-            "outcome_leverage": _object(_has_isolating_outcomes(scope, site, rows, values)),
+            "outcome_leverage": _object(_has_isolating_outcomes(site, rows)),
             "outcome_pairs": _require(site, shared, recoding.min_pair, occurs),
         }
 
@@ -278,17 +295,26 @@ def _count_outcomes(
     }
 
 
-def _has_isolating_outcomes(scope: Scope, site: RecodedSite, rows: Records, values: Floats) -> bool:
-    """Return whether numeric outcomes and times (n, k) single out a few people, also with numeric predictors."""
-    numeric = [index for index, each in enumerate(scope.schema.predictors) if not each.categories]
-    measured = [each for each in values.T if _is_measured(each)]
+def _has_isolating_outcomes(site: RecodedSite, rows: Records) -> bool:
+    """Return whether numeric outcomes and times single out a few people, also together with numeric predictors."""
+    known = site._outcomes
+    assert known is not None
+    measured = [index for index, each in enumerate(known.of_table.T) if _is_measured(each)]
     if len(measured) < 2:
         return False
-    predictors = [each for each in rows.values.T[numeric] if _is_measured(each)]
-    matrix = np.column_stack([*measured, *predictors])
+    kept = [
+        index for index, each in known.numbers.items() if _is_measured(each) and not site.recoding.is_dropped(index)
+    ]
+    of_table = np.column_stack([known.of_table[:, measured], *(known.numbers[index] for index in kept)])
+    of_rows = np.hstack([known.of_rows[rows.position][:, measured], rows.values[:, kept]])
     limits = site.disclosure
-    found = find_isolating_columns(matrix, get_people(rows), limits.min_cell, limits.max_leverage)
-    return any(index < len(measured) for index in found)
+    # Each alone, too, since a criterion on any other of these columns makes a row of the table incomplete.
+    alone = [(known.of_table[:, [index]], known.people) for index in measured]
+    for matrix, people in (*alone, (of_table, known.people), (of_rows, get_people(rows))):
+        is_complete = np.isfinite(matrix).all(axis=1)
+        if find_isolating_columns(matrix[is_complete], people[is_complete], limits.min_cell, limits.max_leverage):
+            return True
+    return False
 
 
 def _mark_used_cells(scope: Scope, site: RecodedSite, counts: dict[str, Counts]) -> tuple[Mask, Mask]:
@@ -302,14 +328,7 @@ def _mark_used_cells(scope: Scope, site: RecodedSite, counts: dict[str, Counts])
 
 
 def _is_measured(values: Floats) -> bool:
-    return len(np.unique(values)) > 2
-
-
-def _code_as_indicator(values: Floats) -> Floats:
-    """Return two codes as 0 and 1, and other numbers as they are."""
-    if _is_measured(values) or np.isin(values, (0, 1)).all():
-        return values
-    return np.asarray(values > values.min(), dtype=np.float64)
+    return len(np.unique(values[np.isfinite(values)])) > 2
 
 
 def _require(site: RecodedSite, counts: np.ndarray, least: int, is_used: Mask) -> Counts:

@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, Self
 
+import numpy as np
+from numpy.typing import NDArray
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from quorate.core.errors import RecipeError, suggestion
@@ -198,6 +200,23 @@ class PlannedStudy:
     plan: AnalysisPlan
     design: Formula
     subgroup: Subgroup | None
+
+
+class PlanOutcomes(NamedTuple):
+    """A site's values of all outcomes of a plan, followed by all its times. Two codes are 0 and 1.
+
+    Args:
+        of_rows: The values (n, k) of the plan's rows, by `Records.position`.
+        of_table: The values (m, k) of the whole table, which decide what is empty or extreme. Otherwise, a verdict
+            would tell whether an unusual person meets the plan's criteria.
+        numbers: The whole table's values (m,) of each numeric predictor, by its index.
+        people: The person (m,) of each of its rows.
+    """
+
+    of_rows: NDArray[np.float64]
+    of_table: NDArray[np.float64]
+    numbers: Mapping[int, NDArray[np.float64]]
+    people: NDArray[np.int64]
 
 
 def read_plan(table: object) -> AnalysisPlan:

@@ -22,6 +22,7 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
+from quorate.statistics._screening.plans import warn_of_subgroup
 from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
 from quorate.statistics.regression.design import Design, build_design
@@ -52,7 +53,7 @@ class Regression(Federated):
         if recipe.study.risk_at and design.family == "cox":
             note = _RISKS.format(", ".join(f"{each:g}" for each in recipe.study.risk_at))
             return adapt_task(task, design.family, [note], recipe.study.risk_at)
-        return adapt_task(task, design.family, describe_predictions(design))
+        return adapt_task(task, design.family, [*describe_predictions(design), *warn_of_subgroup(design.schema)])
 
     def describe_topic(self, recipe: Recipe, about: str) -> list[tuple[str, str]]:
         """Return the federation's lines and warnings on weak settings for the topic "readers", else nothing."""

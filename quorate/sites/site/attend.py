@@ -405,9 +405,10 @@ class Attendant:
             training.why = f"{violations.UNABLE}the recipe can't be checked here"
             self.site.save(training)
             decided = training
+        has_checked_plan = decided.plan and decided.files
         if decided.state == "asked":
             self._asked[training.id] = rules
-        elif decided.state == "accepted" and (rules.approve == "rules" or training.approver):
+        elif decided.state == "accepted" and (rules.approve == "rules" or training.approver or has_checked_plan):
             self._allowed[training.id] = rules  # not if a person has approved it just now, before its data were read
         if decided.warning and decided.state != "refused":
             self._log(Problem(decided.warning), decided)

@@ -39,7 +39,7 @@ def translate_verdicts(scope: Scope, failed: Mapping[str, Mask]) -> Mapping[str,
             )
         if failed["outcome_differences"][0].any():
             raise _refuse_outcomes()
-        by_cell = np.hstack([failed["outcome_cells"], failed["outcome_differences"]]).any(axis=1, keepdims=True)[1:]
+        by_cell = np.hstack([failed["outcome_cells"], failed["outcome_differences"]])[1:].max(axis=1, keepdims=True)
         usual["cell_outcomes"] = usual["cell_outcomes"] | by_cell[: len(scope.cells)]
         usual["term_cells"] = usual["term_cells"] | by_cell[len(scope.cells) :]
     causes = [name for name, each in failed.items() if each.any()]
@@ -123,6 +123,7 @@ def _list_blamed(scope: Scope, failed: Mapping[str, Mask]) -> Iterator[str]:
     labels = dict.fromkeys(("varied", "third_values"), predictors)
     labels |= dict.fromkeys(("cells", "cell_sites", "cell_outcomes"), cells)
     labels |= dict.fromkeys(("term_cells", "term_sites", "term_pairs"), scope.terms.names)
+    labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels["pairs"] = [f"{cells[first]}` with `{cells[second]}" for first, second in scope.pairs]
     numbers = (*scope.schema.predictors, scope.schema.target, scope.schema.time or scope.schema.target)

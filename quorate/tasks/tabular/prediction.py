@@ -95,6 +95,8 @@ class TableReader(Preprocessing):
         conditions = [
             each for each in self.roles.conditions if normalize_name(each.column) != normalize_name(self.roles.target)
         ]
+        if self.roles._planned is not None:  # new rows need no value in the plan's other columns
+            conditions = [each for each in conditions if each.column in self.roles._planned.plan.rows]
         if not conditions:
             return []
         kinds: dict[str, Kind] = {

@@ -183,3 +183,12 @@ def test_site_holds_another_coding_a_study_outside_the_plan_and_other_sites(tmp_
     federation.places[3].site._withdraw_plan(first.id)
     outcome = federation.run(format_study("Surv(days, died) ~ sex", plan, features=agreed))
     assert "with other sites" in site.load(outcome.id).details
+
+
+@pytest.mark.integration
+def test_extreme_outcome_is_refused_even_if_the_criteria_leave_its_person_out(tmp_path):
+    tables = make_tables()
+    tables[0][0] |= {"age": 30, "days": 1_000_000}
+    federation = Federation(tmp_path, tables)
+    approve(federation, format_study("sick ~ age"))
+    assert "outcomes together single out" in federation.run(format_study("sick ~ age")).why

@@ -9,7 +9,7 @@ from quorate._disclosure.overlaps.plans import describe_coding
 from quorate._disclosure.screening.plan_tests import build_scope
 from quorate._disclosure.screening.recoding import Recoding
 from quorate._disclosure.screening.screened import add_screening
-from quorate._disclosure.tables.plan import PlannedStudy, read_plan
+from quorate._disclosure.tables.plan import PlannedStudy, PlanOutcomes, read_plan
 from quorate.core.errors import DataError, Forbidden
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
@@ -33,7 +33,10 @@ def screen_in_plan(wards, formula, subgroup=None, relapsed=None, **changes):
     wards.scope = build_scope(*regression)
     wards.statistics = {each.name: each for each in add_screening(wards.scope, regression.build_statistics(), [])}
     secrets = SimulatedSecrets(3, PrivacySettings())
-    values = None if relapsed is None else np.column_stack([wards.died, relapsed])
+    values = None
+    if relapsed is not None:
+        both = np.column_stack([wards.died, relapsed])
+        values = PlanOutcomes(both, both, {}, wards.person)
     wards.is_selected = np.ones(ROWS, dtype=bool)
     wards.sites = [replace(wards._build_site(number, RULES, secrets), _outcomes=values) for number in range(3)]
     wards.screening = wards.run(screen(wards.scope, 5))
@@ -43,7 +46,7 @@ def screen_in_plan(wards, formula, subgroup=None, relapsed=None, **changes):
 def test_thresholds_of_two_models_cannot_differ_by_one_person():
     wards = Wards()
     wards.age[0] = 60.0
-    with pytest.raises(DataError):
+    with pytest.raises(DataError, match="age"):
         screen_in_plan(wards, f"died ~ {OLD}", terms=["job + dose", OLD, "I(age > 60)"])
 
 
@@ -86,7 +89,7 @@ def test_thresholds_of_two_models_cannot_differ_by_one_person_of_a_subgroup():
     between = (wards.dose > 4.5) & (wards.dose <= 5.5)
     wards.dose[np.flatnonzero(between & (wards.age >= 60))[1:]] += 1
     plan = {"terms": "job + I(dose > 4.5) + I(dose > 5.5)", "subgroups": [OLD]}
-    with pytest.raises(DataError):
+    with pytest.raises(DataError, match="in a subgroup"):
         screen_in_plan(wards, "died ~ I(dose > 4.5)", {OLD: True}, **plan)
 
 
