@@ -179,7 +179,8 @@ class Queue:
             old = [each.model_dump() for each in before]
             after = change(before)
             if [each.model_dump() for each in after] != old or not self._file.exists():
-                content = {"trainings": [each.model_dump(exclude_defaults=True) for each in after]}
+                trainings = [each.model_dump(exclude_defaults=True) | {"state": each.state} for each in after]
+                content = {"trainings": trainings}
                 write_atomically(self._file, (to_json(content, indent=1) + "\n").encode())
 
     def update(self, name: str, **facts: Any) -> None:
