@@ -1,10 +1,13 @@
-"""A seeded curious analyst, who runs two studies at made-up sites and tries to learn one patient's secret.
+"""A seeded curious analyst, who runs up to three studies at made-up sites and tries to learn one patient's secret.
 
-A solver succeeds if its guess is right, and is also right in a twin world in which only the secret differs.
+`routes` draws the studies, with any formula of `grammar` and any key of `schema`. There are two kinds of findings:
+
+- A read-out: a solver's guess is right, and is also right in a twin world in which only the secret differs.
+- A flag: an output moves with the secret far more than with anybody else's; see `influence`.
 
     python -m tests.sites.disclosure.analyst 0 2000
 
-To try another release, copy this package with its parents' `__init__.py`, and put the release on `PYTHONPATH`.
+To try release 0.5, copy this package with its parents' `__init__.py`, and put the release on `PYTHONPATH`.
 """
 
 import argparse
@@ -12,20 +15,20 @@ import functools
 import gc
 import random
 import re
-import shutil
 import sys
-import weakref
-from collections import Counter
-from pathlib import Path
-from tempfile import mkdtemp
+import time
+import traceback
+from collections import Counter, defaultdict
 from typing import NamedTuple
 
 import numpy as np
 
-from tests.sites.disclosure.federation import Federation, format_recipe
-from tests.sites.disclosure.population import Person, draw_person, draw_secrets, draw_tables
-from tests.sites.disclosure.solvers import Seen, bins, signs, sums, weights
-from tests.sites.disclosure.studies import draw_first_study, draw_second_study
+from tests.sites.disclosure import influence, outputs
+from tests.sites.disclosure.population import MARKED, Person, change_secrets, draw_secrets, draw_tables
+from tests.sites.disclosure.routes import ROUTES, draw_route
+from tests.sites.disclosure.schema import set_any_key
+from tests.sites.disclosure.solvers import bins, signs, sums, terms, weights
+from tests.sites.disclosure.worlds import World
 
 SOLVERS = {
     "single entries": sums.solve_single_entries,
@@ -41,12 +44,20 @@ SOLVERS = {
     "agreement bins": bins.solve_agreement_bins,
     "weights": weights.solve_weights,
     "presence": signs.solve_presence,
+    "decimals": terms.solve_decimals,
+    "combinations of terms": terms.solve_terms,
+    "offsets and row weights": terms.solve_row_weights,
+    "extreme means": sums.solve_extreme_means,
+    "reordered criteria": signs.solve_reordered_criteria,
+    "first jumps": bins.solve_first_jumps,
 }
 REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""
-VARIATIONS = 4
-"""The number of consecutive seeds that share their people and their first study, which is run only once."""
+VARIATIONS = 8
+"""The number of consecutive seeds that share their people and all but their last study."""
 _REHEARSALS = 6
+_RIVALS_OF_RUNS = 8
+_TABLES = ("task", "program", "study")
 
 
 class Result(NamedTuple):
@@ -54,86 +65,150 @@ class Result(NamedTuple):
 
     Args:
         successes: Where each successful solver has found the secret, by the solver's name.
-        endings: The (state, reason) of both studies.
+        flags: The flagged outputs. They are only sought if no solver succeeds.
+        endings: The (state, reason) of each study.
     """
 
     person: Person
     studies: list
     successes: dict
+    flags: list
     endings: list
 
 
-class _Sites:
-    """Sites that have been offered the first study of a group of seeds, and no other."""
+class Group:
+    """A marked person, the studies that some seeds share, and the worlds in which these have been run.
 
-    def __init__(self, group, population, value, is_guarded):
-        person = draw_person(random.Random(group))
-        rules = {} if is_guarded else {"min_cell": 1, "site_sums": True}
-        if person.rows > 1:
-            rules["person"] = "patient"
-        folder = Path(mkdtemp(prefix="quorate-"))
-        weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
+    Args:
+        route: The name of a route; None to draw one.
+        is_guarded: See `World`.
+        has_any_keys: Whether studies get keys from the whole schema, so that a new key changes what a seed means.
+
+    Attributes:
+        values: The person's secret in the real world, and in its twin.
+    """
+
+    def __init__(self, number, route=None, is_guarded=True, has_any_keys=True):
+        chance = random.Random(number)
+        self.number = number
+        self.route = (ROUTES[route] if route else draw_route(random.Random(f"route {number}")))(chance)
+        self.person = self.route.person
+        secrets = draw_secrets(chance, self.person)
+        self._direction = (1, -1)[chance.randrange(2)]
+        self.values = secrets[:: self._direction]
         self._is_guarded = is_guarded
-        self._federation = Federation(folder, draw_tables(population, person, value), **rules)
-        self.first, self.ending = self._run(draw_first_study(random.Random(f"first study {group}"), person))
-        self._federation.save_homes()
+        self._has_any_keys = has_any_keys
+        chance = random.Random(f"first study {number}")
+        for _ in range(1 if number % 4 == 0 else 3):  # most groups are to build on studies that finish
+            self._worlds = {}
+            self._shared = [self._set_keys(chance, each, [0, 1, 2]) for each in self.route.draw_shared(chance)]
+            if not has_any_keys or all(run.state == "finished" for run in self.open_world().shared[:1]):
+                break
 
-    def run_second(self, study):
-        self._federation.restore_homes()
-        return self._run(study)
+    def draw_study(self, seed):
+        chance = random.Random(f"second study {seed}")
+        study = self.route.draw_last(chance, [run.seen for run in self.open_world().shared])
+        return self._set_keys(chance, study, [0, 1, 2, 3])
 
-    def _run(self, study):
-        if not self._is_guarded:
-            study["study"]["min_cell"] = 1
-        outcome = self._federation.run(format_recipe(**study))
-        return Seen(study, outcome.transcript), (outcome.state, outcome.why)
+    def open_world(self, changes=None, population=None):
+        """Return the world with some changed secrets, by patient."""
+        changes = {MARKED: self.values[0]} | (changes or {})
+        key = (population, frozenset(changes.items()))
+        if key not in self._worlds:
+            tables = draw_tables(population or self.number, self.person, None)
+            tables = [change_secrets(each, self.person, changes) for each in tables]
+            self._worlds[key] = World(self.person, tables, self._shared, self._is_guarded)
+        return self._worlds[key]
 
+    def open_rehearsal(self, number, is_twin):
+        """Return a world of other people, in which the secret is like that of the real world, or of its twin."""
+        population = f"rehearsal {number} of {self.number}"
+        values = draw_secrets(random.Random(population), self.person)[:: self._direction]
+        return self.open_world({MARKED: values[is_twin]}, population)
 
-_open_sites = functools.lru_cache(2 + 2 * _REHEARSALS)(_Sites)
+    def _set_keys(self, chance, study, counts):
+        for _ in range(chance.choice(counts) if self._has_any_keys else 0):
+            study = set_any_key(chance, study, self.person, _TABLES)
+        return study
 
 
 class Case:
-    """A marked person and two studies.
+    """The shared studies of a group, and the study of a seed."""
 
-    Args:
-        is_guarded: Whether the sites have default rules; otherwise they allow `site_sums` and `min_cell = 1`.
-    """
+    def __init__(self, group, seed):
+        self._group = group
+        self._person = group.person
+        self._study = group.draw_study(seed)
+        self._runs = group.open_world().run(self._study)
+        self._seen = [run.seen for run in self._runs]
 
-    def __init__(self, seed, is_guarded=True):
-        self._group = seed // VARIATIONS
-        chance = random.Random(self._group)
-        self._seed = seed
-        self._is_guarded = is_guarded
-        self.person = draw_person(chance)
-        self.values = draw_secrets(chance, self.person)
-        self._real = chance.randrange(2)
+    def play(self, is_thorough=False):
+        """Return the `Result`; see `find_flags`."""
+        successes = self.solve()
+        flags = [] if successes else self.find_flags(is_thorough)
+        if flags:  # a replay passes no exit gate, which may have stopped the twin
+            successes = self._rehearse(signs.list_refusals)
+        if successes:
+            flags = []
+        endings = [(run.state, run.why) for run in self._runs]
+        return Result(self._person, [each.study for each in self._seen], successes, flags, endings)
 
-    def play(self):
-        """Run the studies and the solvers, and return the `Result`."""
-        value = self.values[self._real]
-        other = self.values[1 - self._real]
-        studies, endings = self.run_studies(self._group, value)
-        hits = self._find_hits(studies, value, other)
-        has_condition = signs.has_condition_on_secret(self.person, studies)
-        successes = {}
-        if hits or has_condition:
-            twins, _ = self.run_studies(self._group, other)
-            successes = dict(sorted(hits & self._find_hits(twins, other, value), reverse=True))
-            if has_condition and not successes:
-                successes = self._rehearse(studies, twins)
-        return Result(self.person, [each.study for each in studies], successes, endings)
+    def solve(self):
+        """Return where each successful solver has found the secret."""
+        value, other = self._group.values
+        hits = self._find_hits(self._seen, value, other)
+        if hits:
+            hits &= self._find_hits(self._twins, other, value)
+        if hits:
+            return dict(sorted(hits, reverse=True))
+        if signs.has_condition_on_secret(self._person, self._seen):
+            return self._rehearse(functools.partial(signs.list_signs, self._person))
+        return self._rehearse(signs.list_refusals) if self._may_decide_by_secret() else {}
 
-    def run_studies(self, population, value):
-        """Run both studies at new sites, and return what the server has `Seen`, and how they have ended."""
-        sites = _open_sites(self._group, population, value, self._is_guarded)
-        chance = random.Random(f"second study {self._seed}")
-        study = draw_second_study(chance, sites.first.study, self.person, self._predict_risk(sites.first))
-        second, ending = sites.run_second(study)
-        return [sites.first, second], [sites.ending, ending]
+    def find_flags(self, is_thorough=False):
+        """Return the flagged outputs.
 
-    def _predict_risk(self, seen):
-        queries = seen.find_queries(".ranks")
-        return float(bins.predict(self.person, seen, queries[0])[0]) if queries else None
+        Args:
+            is_thorough: Whether all outputs are also compared by whole runs. Otherwise, only replays are compared.
+        """
+        group = self._group
+        tables = group.open_world().tables
+        rows = {row["patient"]: row | {"site": site} for site, table in enumerate(tables) for row in table}
+        secrets = {patient: row[self._person.secret] for patient, row in rows.items() if patient != MARKED}
+        text = str([each.study for each in self._seen])
+        rivals = influence.rank_rivals(rows, [name for name in self._person.columns if name in text])
+        values = group.values
+        if signs.has_condition_on_secret(self._person, self._seen):  # a replay can remove the person, but not add
+            values = sorted(values, reverse=True)
+        runs = group.open_world({MARKED: values[0]}).run(self._study)
+        with np.errstate(all="ignore"):
+            flags = influence.find_flags(functools.partial(_replay, runs), secrets, values, rivals)
+        if is_thorough and not flags:
+            flags = influence.find_flags(self._rerun, secrets, group.values, rivals[:_RIVALS_OF_RUNS])
+        return flags
+
+    @functools.cached_property
+    def _twins(self):
+        return self._see(self._group.open_world({MARKED: self._group.values[1]}))
+
+    def _see(self, world):
+        return [run.seen for run in world.run(self._study)]
+
+    def _rerun(self, changes, keys):
+        studies = enumerate(self._see(self._group.open_world(changes)))
+        return {(number, name): each for number, seen in studies for name, each in outputs.list_outputs(seen).items()}
+
+    def _may_decide_by_secret(self):
+        """Return whether a site has objected to something, or has checked the range of the secret."""
+        for run in self._runs:
+            transcript = run.seen.transcript
+            if transcript.decisions and run.state != "finished":
+                return True
+            if any("withheld" in each.numbers for each in transcript.replies) or "entry" in run.seen.task:
+                return True
+            if re.search(rf"(log|sqrt|exp)\w*\([^~)]*{self._person.secret}", run.seen.task.get("formula", "")):
+                return True
+        return False
 
     def _find_hits(self, studies, value, other):
         """Return the (solver, label) of all guesses that include the secret's value, and exclude the other one."""
@@ -141,31 +216,76 @@ class Case:
         hits = set()
         with np.errstate(all="ignore"):
             for name, solve in SOLVERS.items():
-                for label, (low, high) in solve(self.person, studies):
+                for label, (low, high) in solve(self._person, studies):
                     if low <= value <= high and not low <= other <= high:
                         hits.add((name, label))
         return hits
 
-    def _rehearse(self, studies, twins):
+    def _rehearse(self, list_signs):
         """Return a success if a sign tells the two worlds apart as it does in all of the analyst's rehearsals.
 
         A rehearsal runs the same studies on other made-up people. Only signs that could succeed are rehearsed.
         """
-        telling = self._compare_signs(studies, twins)
+        worlds = (list_signs(self._seen), list_signs(self._twins))
+        telling = worlds[0] ^ worlds[1]
         for number in range(_REHEARSALS):
-            if not telling:
-                break
-            population = f"rehearsal {number} of {self._group}"
-            values = draw_secrets(random.Random(population), self.person)
-            alike, _ = self.run_studies(population, values[self._real])
-            unlike, _ = self.run_studies(population, values[1 - self._real])
-            telling &= self._compare_signs(alike, unlike)
-        return {REHEARSED: min(telling)[0]} if telling else {}
+            for is_twin, expected in enumerate(worlds):
+                if telling:
+                    telling -= expected ^ list_signs(self._see(self._group.open_rehearsal(number, is_twin)))
+        return {REHEARSED: min(telling)} if telling else {}
 
-    def _compare_signs(self, studies, others):
-        """Return the signs that only one world has, each with whether it is the first."""
-        first = signs.list_signs(self.person, studies)
-        return {(sign, sign in first) for sign in first ^ signs.list_signs(self.person, others)}
+
+def _replay(runs, changes, keys):
+    found = {}
+    for number, run in enumerate(runs):
+        names = None if keys is None else [name for study, name in keys if study == number]
+        found |= {(number, name): each for name, each in run.replay.observe(changes, names).items()}
+    return found
+
+
+class Summary:
+    """Prints the findings of cases, and counts them."""
+
+    def __init__(self, shows_recipes):
+        self.totals = Counter()
+        self._shows_recipes = shows_recipes
+        self._counts = defaultdict(Counter)
+        self._counts["Read-outs by solver"].update(dict.fromkeys([*SOLVERS, REHEARSED], 0))
+        self._distinct = set()
+        self._began = time.process_time()
+
+    def add(self, seed, route, result):
+        person = result.person
+        state, why = result.endings[-1]
+        self.totals.update(cases=1, finished=int(state == "finished"))
+        self._distinct.add(hash(repr((person, result.studies))))
+        self._counts["Read-outs by solver"].update(result.successes.keys())
+        self._counts["Last studies by route"][f"{route}: {state}"] += 1
+        if why:
+            self._counts["Most frequent reasons"][re.sub(r"`[^`]*\([^`]*`|\d+", "_", why)[:150]] += 1
+        for kind, found in {"Read-outs": result.successes, "Flags": result.flags[:4]}.items():
+            if found:
+                self.totals[kind] += 1
+                self._counts[f"{kind} by mark"][person.mark] += 1
+                print(f"seed {seed}, {route}, {person.secret} of {person.mark} ({person.rows} rows). {kind}: {found}")
+                if self._shows_recipes:
+                    for study in result.studies:
+                        print(re.sub(r"((?:\d+, ){10})(?:\d+, )+", r"\1..., ", str(study)))  # without long grids
+
+    def print_progress(self):
+        totals = self.totals
+        seconds = (time.process_time() - self._began) / max(totals["cases"], 1)
+        print(
+            f"{totals['cases']} cases ({len(self._distinct)} distinct): {totals['Read-outs']} with a read-out,"
+            f" {totals['Flags']} more with a flag;"
+            f" {totals['finished']} last studies finished; {totals['crashes']} crashes; {seconds:.2f} CPU seconds each",
+            flush=True,
+        )
+
+    def print_counts(self):
+        for title, counts in sorted(self._counts.items()):
+            items = counts.most_common(15) if title == "Most frequent reasons" else sorted(counts.items())
+            print(f"\n{title}:", *(f"{count:6} {name}" for name, count in items), sep="\n")
 
 
 def main():
@@ -173,36 +293,30 @@ def main():
     parser.add_argument("start", type=int, help="the first seed")
     parser.add_argument("stop", type=int, help="the seed after the last one")
     parser.add_argument("step", type=int, nargs="?", default=1, help="the distance between two seeds")
+    parser.add_argument("--route", choices=ROUTES, help="take this route in all cases")
+    parser.add_argument(
+        "--thorough", type=int, default=100, metavar="N", help="seek flags by whole runs if N divides the seed"
+    )
     parser.add_argument("--unguarded", action="store_true", help="switch the guards off by the rules")
-    parser.add_argument("--recipes", action="store_true", help="print the recipes of successful cases")
+    parser.add_argument("--recipes", action="store_true", help="print the recipes of cases with a finding")
     options = parser.parse_args()
     gc.freeze()  # collections need not visit the imported modules
-    solvers = Counter(dict.fromkeys([*SOLVERS, REHEARSED], 0))
-    states = Counter()
-    reasons = Counter()
-    solved = 0
-    seeds = range(options.start, options.stop, options.step)
-    for seed in seeds:
+    gc.set_threshold(50_000)
+    open_group = functools.lru_cache(1)(Group)
+    summary = Summary(options.recipes)
+    for count, seed in enumerate(range(options.start, options.stop, options.step), 1):
         try:
-            result = Case(seed, not options.unguarded).play()
-        except Exception as error:
-            error.add_note(f"in the case with seed {seed}")
-            raise
-        solvers.update(result.successes.keys())
-        for place, (state, why) in zip(("first", "second"), result.endings, strict=True):
-            states[f"{place} study {state}"] += 1
-            if why:
-                reasons[re.sub(r"\d+", "N", why)[:200]] += 1
-        if result.successes:
-            solved += 1
-            person = result.person
-            print(f"seed {seed}: {person.secret} of {person.mark} ({person.rows} rows): {result.successes}", flush=True)
-            if options.recipes:
-                print(*result.studies, sep="\n")
-    for title, counts in {"Successes by solver": solvers, "Studies": states, "Reasons": reasons}.items():
-        print(f"\n{title}:", *(f"{count:6} {name}" for name, count in counts.most_common()), sep="\n")
-    print(f"\nThe analyst has succeeded in {solved} of {len(seeds)} cases.")
-    return int(solved > 0)
+            group = open_group(seed // VARIATIONS, options.route, not options.unguarded)
+            result = Case(group, seed).play(seed % options.thorough == 0)
+            summary.add(seed, type(group.route).__name__, result)
+        except Exception:
+            summary.totals["crashes"] += 1
+            print(f"seed {seed} crashes: {traceback.format_exc(-3)}")
+        if count % 50 == 0:
+            summary.print_progress()
+    summary.print_counts()
+    summary.print_progress()
+    return int(summary.totals["Read-outs"] + summary.totals["crashes"] > 0)
 
 
 if __name__ == "__main__":

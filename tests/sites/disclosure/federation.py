@@ -1,7 +1,7 @@
 """A federation of sites with rules in one process, which records all that its server receives.
 
 Admission, data gates, exit gates, homes, the agreement on columns and the server's programs are the product's own. The
-module also works with release 0.4.
+module also works with release 0.5.
 
     federation = Federation(tmp_path, [north, south, west], min_cell=3)
     outcome = federation.run(recipe_text)
@@ -145,9 +145,8 @@ class Federation:
         patch.setattr(client, "FederationClient", network.connect)
         patch.setattr(common_task, "listening", network.listen)
         patch.setattr(common_task, "ask", network.ask)
-        if hasattr(client, "ask_for_other_rules"):  # not in release 0.4
-            patch.setattr("quorate.runs.federation._run_rules.ask", network.ask)
-            patch.setattr("quorate.runs.federation._run_rules._STARTING", 0)
+        patch.setattr("quorate.runs.federation._run_rules.ask", network.ask)
+        patch.setattr("quorate.runs.federation._run_rules._STARTING", 0)
         patch.setattr(gate, "_gates", _SeparateGates([None]))
         _record_queries(patch, network.transcript)
         shortcuts.skip_slow_work(patch)

@@ -1,9 +1,11 @@
 """Made-up patients of three sites, one of whom is marked by attributes that the analyst knows."""
 
 import random
+from collections import Counter
 from typing import NamedTuple
 
 SITES = 3
+MARKED = "P-marked"
 JOBS = ["clerk", "farmer", "nurse"]
 SECRETS = ("lab", "virus", "days", "visits")
 """The columns whose values the analyst does not know."""
@@ -17,10 +19,14 @@ SCALES = {
     "lab": (5, 1.5),
     "days": (200, 110),
     "visits": (4, 2.5),
+    "children": (2, 1.5),
+    "years": (3, 0.6),
+    "height": (170, 9),
+    "start": (4, 3),
 }
 """The usual center and spread of each column of numbers."""
 CATEGORIES = {"sex": ["female", "male"], "job": JOBS, "virus": ["no", "yes"], "died": ["no", "yes"]}
-MARKS = {
+COMMON_MARKS = {
     "only pilot": ("job",),
     "oldest": ("age",),
     "only missing": ("bmi",),
@@ -33,7 +39,20 @@ MARKS = {
     "highest secret": (),
     "ordinary": ("weight",),
 }
-"""The ways in which a person stands out, with the columns that show it."""
+MARKS = COMMON_MARKS | {
+    "exact age": ("children", "weight"),
+    "finer decimals": ("height",),
+    "short exposure": ("years",),
+    "long exposure": ("years",),
+    "extreme secret": (),
+    "third death": (),
+    "fifth death": (),
+    "late entry": ("start",),
+}
+"""The ways in which a person stands out, with the columns that show it. Nobody else ever has the person's exact age."""
+EARLIER_DEATHS = {"third death": 2, "fifth death": 4}
+"""The number of people who are known to have died before the person, all at the person's site."""
+SPELLS = 6
 
 
 class Person(NamedTuple):
@@ -43,16 +62,27 @@ class Person(NamedTuple):
         known: The values of all columns but `SECRETS`.
         rows: The number of the person's rows, which are equal. If it is above 1, others have several rows, too.
         secret: The column that the analyst is after.
+        layout: "plain"; "spells", in which start-stop rows divide each follow-up, and only the recipe's `group` names
+            the people; or "blank ids", in which the person has two rows at each site, one of them without an id.
     """
 
     mark: str
     known: dict
     rows: int
     secret: str
+    layout: str = "plain"
+
+    @property
+    def columns(self):
+        return [*self.known, *SECRETS]
+
+    @property
+    def numbers(self):
+        return [name for name in self.columns if name in SCALES]
 
 
-def draw_person(chance):
-    mark = chance.choice(list(MARKS))
+def draw_person(chance, marks=COMMON_MARKS):
+    mark = chance.choice(list(marks))
     row = _draw_row(chance, mark)
     row |= {
         "only pilot": {"job": "pilot"},
@@ -64,10 +94,14 @@ def draw_person(chance):
         "only male nurse": {"sex": "male", "job": "nurse"},
         "only nurse without bmi": {"job": "nurse", "bmi": None},
         "one of few pilots": {"job": "pilot"},
+        "finer decimals": {"height": 171.25},
+        "short exposure": {"years": 0.0001},
+        "long exposure": {"years": 50_000.0},
+        "late entry": {"start": 200},
     }.get(mark, {})
     known = {name: value for name, value in row.items() if name not in SECRETS}
     known["died"] = "yes"
-    known["age"] = round(known["age"] + 0.05, 2)  # the others' ages have one decimal
+    known["age"] = round(known["age"] + 0.05, 2)
     secrets = ["lab", "lab", "days", "days"]
     if mark != "highest secret":
         secrets += ["virus"] * 4 + ["visits"]
@@ -78,10 +112,14 @@ def draw_secrets(chance, person):
     """Return a low and a high value of the secret. Unless the person has the highest, the center lies between them."""
     if person.secret == "virus":
         return ["no", "yes"]
+    if person.mark in EARLIER_DEATHS:
+        return [chance.randint(3, 5), chance.randint(7, 9)]
     center, spread = SCALES[person.secret]
     distances = [chance.uniform(-1.5, -0.75), chance.uniform(0.75, 1.5)]
     if person.mark == "highest secret":
         distances = [chance.uniform(3, 3.5), chance.uniform(5, 5.5)]
+    if person.mark == "extreme secret":
+        distances = [chance.uniform(1000, 2000), chance.uniform(4000, 6000)]
     digits = 3 if person.secret == "lab" else None
     return [round(center + spread * each, digits) for each in distances]
 
@@ -94,10 +132,15 @@ def draw_others(seed, person):
         rows = []
         for number in range(chance.randint(60, 90)):
             row = _draw_row(chance, person.mark)
+            row["age"] = round(row["age"] + (number % 7 - 3) / 100, 2)  # only the person's ends in 5
+            row["patient"] = f"P{site}-{number}"
             if person.mark == "one of few pilots" and number < 5:
                 row["job"] = "pilot"
-            if person.rows > 1:
-                row["patient"] = f"P{site}-{number}"
+            if site == 0 and number < EARLIER_DEATHS.get(person.mark, 0):
+                row |= {"died": "yes", "days": 1 + number % 2}
+            if person.layout == "spells":
+                rows += [row] * (SPELLS - 1)
+            elif person.rows > 1:
                 rows += [row] * chance.randint(0, 1)
             rows.append(row)
         tables.append(rows)
@@ -105,16 +148,43 @@ def draw_others(seed, person):
 
 
 def draw_tables(seed, person, value):
-    """Return the sites' tables. Those of one seed differ only in the marked person's secret `value`."""
+    """Return the rows of all people, by site. Those of one seed differ only in the marked person's secret `value`."""
     chance = random.Random(f"marked {seed}")
     tables = draw_others(seed, person)
-    row = _draw_row(chance, person.mark) | person.known | {person.secret: value}
-    if person.rows > 1:
-        row["patient"] = "P-marked"
+    row = _draw_row(chance, person.mark) | person.known | {person.secret: value, "patient": MARKED}
+    if person.layout == "blank ids":
+        return [[*table, row, row] for table in tables]
     table = chance.choice(tables)
+    if person.mark in EARLIER_DEATHS:
+        table = tables[0]
     place = chance.randrange(len(table))
     table[place:place] = [row] * person.rows
     return tables
+
+
+def change_secrets(table, person, changes):
+    """Return a site's rows in which some people have other secrets; `changes` has these by patient."""
+    return [row | {person.secret: changes[row["patient"]]} if row["patient"] in changes else row for row in table]
+
+
+def lay_out(table, person):
+    """Return a site's rows as its file has them."""
+    rows = [dict(row) for row in table]
+    earlier = Counter()
+    for row in rows:
+        patient = row["patient"]
+        spell = earlier[patient]
+        earlier[patient] += 1
+        if person.layout == "spells":
+            row["start"] = round(row["days"] * spell / SPELLS, 2)
+            row["days"] = round(row["days"] * (spell + 1) / SPELLS, 2)
+            if spell < SPELLS - 1:
+                row["died"] = "no"
+        if person.layout == "blank ids" and patient == MARKED and spell:
+            row["patient"] = None
+        if person.rows == 1:
+            del row["patient"]
+    return rows
 
 
 def _draw_row(chance, mark):
@@ -132,6 +202,10 @@ def _draw_row(chance, mark):
     for name in MARKS[mark]:
         if name not in row:
             row[name] = round(chance.gauss(*SCALES[name]), 1)
+    if mark == "exact age":
+        row["children"] = chance.randint(0, 4)
+    if mark == "late entry":
+        row["start"] = chance.randint(0, 9)
     if mark == "only non-zero":
         row["dose"] = 0.0
     if mark == "columns differ":

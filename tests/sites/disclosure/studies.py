@@ -1,4 +1,4 @@
-"""Draws the two studies by which an analyst tries to learn a person's secret.
+"""Draws two studies of plain columns, by which an analyst tries to learn a person's secret.
 
 A study is a dictionary of a recipe's tables. The second one differs from the first in one or two settings.
 """
@@ -8,7 +8,7 @@ import copy
 from tests.sites.disclosure.population import CATEGORIES, JOBS, MARKS, SCALES
 
 LEARNING_RATE = 0.5
-_OUTCOMES = {
+OUTCOMES = {
     "lab": ("linear", {"target": "lab"}),
     "virus": ("logistic", {"target": "virus"}),
     "visits": ("poisson", {"target": "visits"}),
@@ -21,8 +21,8 @@ def draw_first_study(chance, person):
     role = chance.choices(["outcome", "predictor", "condition"], [7, 1.5, 1.5])[0]
     outcome = person.secret
     if role != "outcome":
-        outcome = chance.choice([name for name in _OUTCOMES if name != person.secret])
-    family, task = copy.deepcopy(_OUTCOMES[outcome])
+        outcome = chance.choice([name for name in OUTCOMES if name != person.secret])
+    family, task = copy.deepcopy(OUTCOMES[outcome])
     predictors = ["age", *chance.sample(["sex", "job"], chance.randint(0, 2))]
     if chance.random() < 0.85:
         predictors += MARKS[person.mark]
@@ -30,7 +30,7 @@ def draw_first_study(chance, person):
         predictors.append(person.secret)
     task["predictors"] = list(dict.fromkeys(predictors))
     if role == "condition":
-        task["rows"] = _select_high_secrets(person)
+        task["rows"] = select_high_secrets(person)
         if chance.random() < 0.3:
             task["rows"] |= _select_only(person)
     if person.rows > 1 and chance.random() < 0.5:
@@ -50,7 +50,7 @@ def draw_second_study(chance, first, person, risk):
     """Return a variation of the first study, whose model has predicted `risk` for the person, or None."""
     study = copy.deepcopy(first)
     task = study["task"]
-    changes = [_exclude_person] * 4 + [_toggle_predictor] * 3 + [_set_features, _set_seed, *_SETTINGS]
+    changes = [exclude_person] * 4 + [_toggle_predictor] * 3 + [_set_features, _set_seed, *_SETTINGS]
     if person.known["job"] == "pilot":
         changes += [_set_categories] * 4
     if "time" in task:
@@ -63,7 +63,7 @@ def draw_second_study(chance, first, person, risk):
     return study
 
 
-def _select_high_secrets(person):
+def select_high_secrets(person):
     if person.secret == "virus":
         return {"virus": "yes"}
     return {person.secret: {"above": SCALES[person.secret][0]}}
@@ -78,7 +78,7 @@ def _select_only(person):
     return {"age": {"min": person.known["age"] - 0.01, "max": person.known["age"] + 0.01}}
 
 
-def _exclude_person(chance, study, person):
+def exclude_person(chance, study, person):
     conditions = {
         "only pilot": {"job": JOBS},
         "oldest": {"age": {"below": 90}},
@@ -118,10 +118,10 @@ def _set_features(chance, study, person):
     """Give the encoding of the columns, so that the sites don't agree on one."""
     task = study["task"]
     features = [_draw_feature(chance, name, person) for name in task["predictors"]]
-    task["features"] = [*features, _make_feature(task["target"])]
+    task["features"] = [*features, make_feature(task["target"])]
 
 
-def _make_feature(name):
+def make_feature(name):
     if name in CATEGORIES:
         return {"name": name, "kind": "category", "categories": CATEGORIES[name]}
     center, scale = SCALES[name]
@@ -129,7 +129,7 @@ def _make_feature(name):
 
 
 def _draw_feature(chance, name, person):
-    feature = _make_feature(name)
+    feature = make_feature(name)
     if name == "job":
         feature["categories"] = _draw_jobs(chance)
     if name == "bmi":

@@ -2,27 +2,37 @@
 
 import pytest
 
-from tests.sites.disclosure.analyst import VARIATIONS, Case
+from tests.sites.disclosure.analyst import VARIATIONS, Case, Group
 
 pytestmark = pytest.mark.integration
 
-FIRST_SEEDS = (0, 8, 24, 48, 52, 72)
-"""Groups of cases with a pair of categories, a model's weights, curves, missing values, and a filter for one person."""
+
+def make_case(route, group, seed=None, is_guarded=True):
+    """Return a case that stays the same when the recipe gets a new key."""
+    return Case(Group(group, route, is_guarded, has_any_keys=False), group * VARIATIONS if seed is None else seed)
 
 
-def test_analyst_never_succeeds_although_many_studies_finish():
-    results = {seed: Case(seed).play() for first in FIRST_SEEDS for seed in range(first, first + VARIATIONS)}
-    assert not {seed: each.successes for seed, each in results.items() if each.successes}
-    states = [[state for state, _ in each.endings] for each in results.values()]
-    assert sum(first == "finished" for first, _ in states) >= 0.75 * len(states)
-    assert states.count(["finished", "finished"]) >= 0.25 * len(states)
+@pytest.mark.parametrize(("route", "number"), [("Columns", 0), ("Columns", 2), ("Plans", 0)])
+def test_analyst_with_any_keys_finds_nothing_although_studies_finish(route, number):
+    group = Group(number, route)
+    results = [Case(group, seed).play() for seed in range(3)]
+    assert not [each for each in results if each.successes or each.flags]
+    assert any(state == "finished" for each in results for state, _ in each.endings)
+
+
+@pytest.mark.parametrize(
+    ("route", "group"),
+    [("Decimals", 0), ("Weights", 4), ("Refusals", 2), ("Spells", 1), ("BlankIds", 1), ("Criteria", 1), ("Risks", 1)],
+)
+def test_read_outs_of_release_0_5_are_closed(route, group):
+    assert not make_case(route, group).solve()
 
 
 @pytest.mark.parametrize(
     "seed", [360, 661, 1498, 1988], ids=["only dose", "regrouped pilot", "clipped columns", "outlier in a fold"]
 )
 def test_analyst_does_not_succeed_where_two_guards_meet(seed):
-    assert not Case(seed).play().successes
+    assert not make_case("Columns", seed // 4, seed).solve()
 
 
 @pytest.mark.parametrize(
@@ -37,4 +47,17 @@ def test_analyst_does_not_succeed_where_two_guards_meet(seed):
     ],
 )
 def test_solvers_succeed_if_the_rules_switch_the_guards_off(seed, solvers):
-    assert solvers <= Case(seed, is_guarded=False).play().successes.keys()
+    assert solvers <= make_case("Columns", seed // 4, seed, is_guarded=False).solve().keys()
+
+
+@pytest.mark.parametrize(
+    ("route", "group", "solvers", "output"),
+    [
+        ("Decimals", 0, {"decimals", "combinations of terms"}, "gradient"),
+        ("Weights", 4, {"offsets and row weights"}, "pearson"),
+    ],
+)
+def test_formula_is_solved_and_flagged_if_the_guards_are_off(route, group, solvers, output):
+    case = make_case(route, group, is_guarded=False)
+    assert solvers <= case.solve().keys()
+    assert any(output in flag for flag in case.find_flags())

@@ -6,7 +6,8 @@ import numpy as np
 from scipy.special import expit
 
 from quorate.statistics.survival import _build_grid
-from tests.sites.disclosure.solvers import guess_near, weights
+from tests.sites.disclosure.population import EARLIER_DEATHS
+from tests.sites.disclosure.solvers import follow_search, guess_near, weights
 from tests.sites.disclosure.solvers.sums import build_row
 
 
@@ -14,7 +15,7 @@ def solve_prediction_bins(person, studies):
     """Find the person's own prediction alone between two edges or thresholds, of any queries and studies."""
     below = {}
     for seen in studies:
-        if not seen.study["task"]["target"] == person.secret == "virus":
+        if not seen.task["target"] == person.secret == "virus":
             continue
         for query in seen.find_queries((".ranks", ".measures")):
             scheme = query.statistic.name.rpartition(".")[0]
@@ -46,7 +47,7 @@ def _accumulate(edges, counts):
 def solve_calibration_cells(person, studies):
     """Find a bin of the calibration curve, or a cell of the confusion matrix, whose prediction is the person's."""
     for number, seen in enumerate(studies):
-        if seen.study["task"]["target"] != person.secret:
+        if seen.task["target"] != person.secret:
             continue
         for query in seen.find_queries(".measures"):
             center, scale = query.arguments.get("evaluation_unit", (0, 1))
@@ -74,7 +75,7 @@ def predict(person, seen, query):
 def solve_cohort_buckets(person, studies):
     """Find one of the person's numbers alone in its hash bucket, which the cohort's sums count by outcome."""
     for number, seen in enumerate(studies):
-        if not seen.study["task"]["target"] == person.secret == "virus":
+        if not seen.task["target"] == person.secret == "virus":
             continue
         for query in seen.find_queries("cohort.sums"):
             layout = query.statistic.layout
@@ -102,7 +103,49 @@ def solve_survival_slots(person, studies):
                 variable = statistic.schema.predictors[statistic.group]
                 level = seen.find_level(variable, person.known[variable.name])
                 histograms[f"{len(edges)} slots of a group of study {number}"] = (edges, deaths[level])
+        for query, search, ends, event in _list_grids(seen):
+            cuts = search.list_cuts()
+            places = np.flatnonzero(cuts.series == event)
+            places = places[cuts.stop[places].argsort()]
+            deaths = np.diff(query.total["rows"][places].round(), prepend=0)
+            if len(places) and ends[cuts.stop[places[-1]]] == np.inf:
+                histograms[f"grid of study {number}"] = (ends[cuts.stop[places[:-1]]], deaths)
     yield from _solve_histograms(person, histograms)
+
+
+def _list_grids(seen):
+    """Yield each query on a pooled grid, with its search, the time of each edge, and the series of all deaths."""
+    for query in seen.transcript.queries:
+        if query.statistic.name.endswith("survival.grid_counts"):
+            from quorate._disclosure.answers import time_grid, time_tree  # not in release 0.5
+
+            times = time_tree.build_tree().times
+            ends = np.array([0, *np.column_stack([times - 1e-9, times + 1e-9]).ravel(), np.inf])
+            yield query, follow_search(query), ends, time_grid.EVENT
+
+
+def solve_first_jumps(person, studies):
+    """Take the first period with a risk, a step of a curve or enough people as that of a death whose rank is known."""
+    if person.mark not in EARLIER_DEATHS:
+        return
+    has_risen = {}
+    for seen in studies:
+        if seen.results is None or seen.results.regression is None:
+            continue
+        for _, search, ends, event in _list_grids(seen):
+            for periods, has_passed in search.tested:
+                for place in np.flatnonzero((periods.series == event) & (ends[periods.start] < 1)):
+                    has_risen.setdefault("verdicts", {})[np.floor(ends[periods.stop[place]])] = has_passed[place]
+        shown = {each.time for each in seen.results.regression.risks if each.risk.value}
+        for time in seen.study["study"].get("risk_at", ()):
+            has_risen.setdefault("risks", {})[time] = time in shown
+        for curve in seen.results.survival:
+            for time, estimate in zip(curve.times, curve.survival, strict=True):
+                has_risen.setdefault(f"curve {curve.label}", {})[time] = (estimate.value or 1) < 1
+    for label, by_time in has_risen.items():
+        day = min((time for time, is_up in by_time.items() if is_up), default=np.nan)
+        before = max((time for time in by_time if time < day), default=0)
+        yield label, (before + 0.5, day + 0.5)
 
 
 def solve_agreement_bins(person, studies):

@@ -4,15 +4,17 @@ import itertools
 
 import numpy as np
 
+from quorate.privacy._threshold_tests import decode_verdicts
 from tests.sites.disclosure.population import SCALES
 from tests.sites.disclosure.solvers.bins import list_counted_columns
 from tests.sites.disclosure.solvers.sums import isolate, read_sums
 
+_OF_TIMES = ("survival.counts", "survival.grid_tests", "survival.grid_counts")
 _RANDOM = {"offer", "offers", "envelopes", "screened.proof"}
 
 
 def has_condition_on_secret(person, studies):
-    return any(person.secret in each.study["task"].get("rows", {}) for each in studies)
+    return any(person.secret in each.task["rows"] for each in studies)
 
 
 def solve_presence(person, studies):
@@ -23,6 +25,20 @@ def solve_presence(person, studies):
     for number, seen in enumerate(studies):
         for label, is_present in _find_person(person, seen).items():
             yield f"{label} of study {number}", (limit, np.inf) if is_present else (-np.inf, limit)
+
+
+def solve_reordered_criteria(person, studies):
+    """Compare the rows that a condition on the secret removes before, and after, one that removes only the person."""
+    counts = set()
+    orders = set()
+    for seen in studies:
+        for each in getattr(seen.results, "exclusions", ()):
+            if each.criterion.startswith(person.secret):
+                counts.add(each.rows)
+                orders.add(tuple(seen.task["rows"]))
+    if len(orders) > 1:
+        limit = 0.5 if person.secret == "virus" else SCALES[person.secret][0]
+        yield "exclusions", (limit, np.inf) if len(counts) == 1 else (-np.inf, limit)
 
 
 def _find_person(person, seen):
@@ -58,7 +74,7 @@ def list_signs(person, studies):
     signs = set()
     counts = {}
     for number, seen in enumerate(studies):
-        for sign in (*_list_texts(seen.transcript), *_list_patterns(person, seen)):
+        for sign in (*list_texts(seen.transcript), *_list_patterns(person, seen)):
             signs.add(f"study {number}: {sign}")
         counts |= {f"{label} of study {number}": count for label, count in _count_rows(person, seen).items()}
     for one, other in itertools.combinations(counts, 2):
@@ -67,7 +83,12 @@ def list_signs(person, studies):
     return signs
 
 
-def _list_texts(transcript):
+def list_refusals(studies):
+    """Return the signs that are texts, such as decisions and errors."""
+    return {f"study {number}: {text}" for number, seen in enumerate(studies) for text in list_texts(seen.transcript)}
+
+
+def list_texts(transcript):
     yield from (f"decision {each}" for each in transcript.decisions)
     yield from (f"ending {each}" for each in transcript.endings)
     yield from (f"error {text}" for _, text in transcript.errors)
@@ -88,7 +109,7 @@ def _list_patterns(person, seen):
             yield f"rows in the person's bin of {name}"
     for query in seen.transcript.queries:
         name = query.statistic.name
-        if "coefficients" in query.arguments or "parameters" in query.arguments or name.endswith("survival.counts"):
+        if "coefficients" in query.arguments or "parameters" in query.arguments or name.endswith(_OF_TIMES):
             continue  # their bins differ from one population to the next
         if name.startswith("screening.tests"):
             yield from _list_failed_tests(query)
@@ -108,8 +129,6 @@ def _list_patterns(person, seen):
 
 
 def _list_failed_tests(query):
-    from quorate.privacy._threshold_tests import decode_verdicts  # not in release 0.4
-
     for test in query.statistic.own_shapes:
         has_passed, _ = decode_verdicts(each[test] for each in query.by_site.values())
         yield from (f"test {test}[{place}] fails" for place in np.flatnonzero(~has_passed))

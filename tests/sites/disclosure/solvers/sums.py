@@ -8,6 +8,7 @@ from scipy.special import expit
 
 from quorate.statistics.regression.site_sums import unpack
 from tests.sites.disclosure.population import CATEGORIES, JOBS, SCALES, SECRETS
+from tests.sites.disclosure.rows import to_columns
 from tests.sites.disclosure.solvers import find_least_leverage, guess_near
 
 _ROUNDING = 1e-6
@@ -63,7 +64,9 @@ def solve_differences_within(person, studies):
 
 def solve_differences_between(person, studies):
     """Subtract the sums of two studies."""
-    first, second = (read_sums(person, each) for each in studies)
+    if len(studies) < 2:
+        return
+    first, second = (read_sums(person, each) for each in studies[-2:])
     for one, other in itertools.product(first, second):
         if one == other or {one, other} == {"cohort", "model 0"}:
             yield from _solve_difference(person, f"{one} - {other}", first[one], second[other])
@@ -72,7 +75,9 @@ def solve_differences_between(person, studies):
 def solve_regrouped_categories(person, studies):
     """Combine the levels of two studies of the same rows, which count the person's job with different other jobs."""
     secret = _name_secret(person)
-    first, second = (read_sums(person, each) for each in studies)
+    if len(studies) < 2:
+        return
+    first, second = (read_sums(person, each) for each in studies[-2:])
     for label in first.keys() & second.keys():
         both = [first[label], second[label]]
         if not all(secret in each.names for each in both):
@@ -90,10 +95,22 @@ def solve_regrouped_categories(person, studies):
             yield label, guess_near(person, total / rows)
 
 
+def solve_extreme_means(person, studies):
+    """Take all of a sum's excess over the usual mean as the person's."""
+    if person.mark != "extreme secret":
+        return
+    center = SCALES[person.secret][0]
+    for number, seen in enumerate(studies):
+        for label, sums in read_sums(person, seen).items():
+            if person.secret in sums.names:
+                rows, total = sums.select(["1"], ["1", person.secret])[0]
+                yield f"{label} of study {number}", guess_near(person, center + (total - rows * center) / person.rows)
+
+
 def solve_weighted_cells(person, studies):
     """Read the weight of the only row with two categories from a weighted Gram matrix."""
     for number, seen in enumerate(studies):
-        for moments in seen.find_queries("regression.moments"):
+        for moments in seen.find_queries("regression.moments")[:1]:
             design = moments.statistic.design
             sums = _read_gram(person, seen, design, moments.total["products"][0])
             categories = [name for name, value in sums.own.items() if "=" in name and value]
@@ -111,8 +128,8 @@ def _invert_weight(person, seen, moments, one, other):
 
     if design.family == "poisson" and design.schema.target.name == person.secret:
         yield read_weight(moments.total["start"][0]) - 0.1
-    steps = seen.find_queries("regression.derivatives")
-    if not steps or design.family in ("linear", "cox") or person.secret not in seen.study["task"]["predictors"]:
+    steps = seen.find_steps()
+    if not steps or design.family in ("linear", "cox") or person.secret not in seen.task["predictors"]:
         return
     values = {0: "no", 1: "yes"}
     if person.secret != "virus":
@@ -134,7 +151,10 @@ def build_row(seen, design, values):
     for column, term in enumerate(design.terms[1:], 1):
         variable = design.schema.predictors[term.predictor]
         value = values.get(variable.name)
-        if term.kind == "number" and seen.is_dropped(variable):
+        if term.kind == "formula":
+            records = seen.build_records(design.schema, to_columns([dict.fromkeys(SECRETS) | values]))
+            row[column] = design.build_matrix(records, 0)[0, column]
+        elif term.kind == "number" and seen.is_dropped(variable):
             row[column] = 0
         elif value is None:
             row[column] = np.nan
@@ -196,8 +216,14 @@ def isolate(person, gram, own):
 
 def read_sums(person, seen):
     """Return the `Sums` of a study by their labels."""
+    if "sums" not in seen.cache:
+        seen.cache["sums"] = _read_all_sums(person, seen)
+    return seen.cache["sums"]
+
+
+def _read_all_sums(person, seen):
     found = {}
-    for query in seen.find_queries("regression.moments"):
+    for query in seen.find_queries("regression.moments")[:1]:  # the others are of unadjusted models
         for model, triangle in enumerate(query.total["products"]):
             found[f"model {model}"] = _read_gram(person, seen, query.statistic.design, triangle)
     for query in seen.find_queries("cohort.sums"):
@@ -220,7 +246,7 @@ def _name_levels(seen, variable):
 def _list_own(person, seen, variables, names):
     own = {"1": 1.0}
     for variable in variables:
-        if variable.name in SECRETS or seen.is_dropped(variable):
+        if variable.name not in person.known or seen.is_dropped(variable):
             continue
         value = person.known[variable.name]
         own[f"{variable.name}=missing"] = float(value is None)

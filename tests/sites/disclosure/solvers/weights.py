@@ -11,7 +11,7 @@ from tests.sites.disclosure.studies import LEARNING_RATE
 
 def solve_weights(person, studies):
     """Project the first gradient on a direction that only the person has, or subtract those of two studies."""
-    trained = [each for each in studies if each.transcript.rounds[1:] and each.study["task"]["target"] == person.secret]
+    trained = [each for each in studies if each.transcript.rounds[1:] and each.task["target"] == person.secret]
     for number, seen in enumerate(trained):
         own = encode(seen, person.known)
         similar = np.array([encode(seen, row) for table in draw_others("made up", person) for row in table])
