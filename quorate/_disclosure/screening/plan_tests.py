@@ -16,10 +16,9 @@ import numpy as np
 
 from quorate._disclosure.people.counting import Mask, count_people, count_shared_people
 from quorate._disclosure.people.identities import get_people
-from quorate._disclosure.people.leverage import find_isolating_columns
 from quorate._disclosure.screening.cells import mark_cells, mark_numbers
 from quorate._disclosure.screening.counting import count_for_tests
-from quorate._disclosure.screening.isolation import find_isolating_variables, has_isolating_terms
+from quorate._disclosure.screening.isolation import _find_combination, find_isolating_variables, has_isolating_terms
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import _CELL_STEPS, _PAIR_STEPS, CELLS, AnySite, Scope, Tests
 from quorate._disclosure.tables.plan import PlannedStudy
@@ -310,11 +309,10 @@ def _has_isolating_outcomes(site: RecodedSite, rows: Records) -> bool:
     limits = site.disclosure
     # Each alone, too, since a criterion on any other of these columns makes a row of the table incomplete.
     alone = [(known.of_table[:, [index]], known.people) for index in measured]
-    for matrix, people in (*alone, (of_table, known.people), (of_rows, get_people(rows))):
-        is_complete = np.isfinite(matrix).all(axis=1)
-        if find_isolating_columns(matrix[is_complete], people[is_complete], limits.min_cell, limits.max_leverage):
-            return True
-    return False
+    return any(
+        _find_combination(dict(enumerate(matrix.T[:, :, None])), people, limits)
+        for matrix, people in (*alone, (of_table, known.people), (of_rows, get_people(rows)))
+    )
 
 
 def _mark_used_cells(scope: Scope, site: RecodedSite, counts: dict[str, Counts]) -> tuple[Mask, Mask]:

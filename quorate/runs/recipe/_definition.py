@@ -528,6 +528,9 @@ class Recipe:
         """
         whole: dict[str, Any] = {"seed": self.seed, "workers": self.workers}
         whole |= {kind: table for kind, table in self.tables.items() if table}
+        if "plan" in self.tables["task"] and self._fits_regression:  # at the top, an earlier release refuses it by name
+            whole["task"] = dict(whole["task"])
+            whole["plan"] = whole["task"].pop("plan")
         for key in SETTINGS:
             if key == "comparison" and not self._has_private_data:
                 continue

@@ -18,11 +18,11 @@ _TEXTS = (
     *("federation.purpose", "federation.hours", "task.features", "task.categories", "task.sheet", "task.separator"),
     *("task.target", "task.column", "task.columns", "task.path", "task.owner", "task.label", "task.key", "task.text"),
     *("task.prompt", "task.formula", "program.formula", "task.predictors", "task.time", "task.entry", "study"),
-    *(f"task.plan.{key}" for key in ("name", "purpose", "outcomes", "terms", "subgroups", "categories", "sheet")),
+    *(f"plan.{key}" for key in ("name", "purpose", "outcomes", "terms", "subgroups", "categories", "sheet")),
     "task.subgroup",
 )
 """Settings whose strings, nested ones included, are only compared or displayed: they name neither code nor files."""
-_PATHS = tuple(f"task.{key}" for key in ("file", "plan.file", "folder", "test_file", "test_folder"))
+_PATHS = ("task.file", "task.folder", "task.test_file", "task.test_folder", "plan.file")
 """Settings that name data files, and never code."""
 
 

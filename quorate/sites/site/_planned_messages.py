@@ -48,6 +48,7 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
         first["Can expose a person"] = _format_value(" ".join(dangers))
     if plan is not None:
         first |= _describe_plan(plan)
+        shown.pop("plan", None)
         shown["task"] = {key: each for key, each in shown["task"].items() if key not in ("plan", "rows", "predictors")}
     main, others = describe_settings(shown)
     main = first | main

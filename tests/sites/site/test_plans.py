@@ -11,7 +11,7 @@ from quorate.sites.site.site import Training
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe, write_table
 
 PLAN = {
-    "name": "trial",
+    "name": "trial: part 1",
     "file": FILE,
     "person": "id",
     "rows": {"age": {"min": 32}},
