@@ -192,3 +192,14 @@ def test_extreme_outcome_is_refused_even_if_the_criteria_leave_its_person_out(tm
     federation = Federation(tmp_path, tables)
     approve(federation, format_study("sick ~ age"))
     assert "outcomes together single out" in federation.run(format_study("sick ~ age")).why
+
+
+@pytest.mark.integration
+def test_a_column_of_the_plan_may_be_constant_at_one_site(tmp_path):
+    tables = make_tables(4)
+    for row in tables[0]:
+        row["stage"] = 1
+    federation = Federation(tmp_path, tables)
+    approve(federation, format_study("sick ~ age"))
+    assert federation.run(format_study("sick ~ age")).state == "finished"
+    assert offer(federation, format_study("sick ~ arm")).state == "accepted"
