@@ -29,11 +29,13 @@ def round_records(records: Records, decimals: Sequence[int]) -> Records:
     if all(each == EXACT for each in decimals):
         return records
     columns = np.column_stack([records.values, records.target, records.time])
-    for values, kept in zip(columns.T, decimals, strict=True):
+    for index, (values, kept) in enumerate(zip(columns.T, decimals, strict=True)):
         if kept == EXACT:
             continue
-        # Away from 0, so that a logarithm stays defined, and a time stays after its entry.
-        rounded = np.sign(values) * np.ceil(np.abs(values) * 10**kept) / 10**kept
+        steps = np.rint(np.abs(values) * 10**kept).clip(min=1)  # never 0, whose logarithm is undefined
+        if index == len(decimals) - 1:
+            steps += steps / 10**kept <= records.entry  # a time stays after its entry
+        rounded = np.sign(values) * steps / 10**kept
         values[:] = np.where(_is_finer(values, kept), rounded, values)
     return replace(records, values=columns[:, :-2], target=columns[:, -2], time=columns[:, -1])
 

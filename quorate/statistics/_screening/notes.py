@@ -24,7 +24,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
     for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
         if column is not None and decimals < EXACT:
             yield (
-                f"`{column.name}` is rounded up to steps of {10.0**-decimals:g}, because fewer than {recoding.min_pair}"
+                f"`{column.name}` is rounded to steps of {10.0**-decimals:g}, because fewer than {recoding.min_pair}"
                 " people have finer values, whom the decimals of a sum would show (the sites' rule `min_pair`)."
             )
     for index, reasons in sorted(causes.items()):
