@@ -24,7 +24,7 @@ write_tables <- function(data, folder) {
   write_table("ist", ist, IST$COUNTRY)
   lung <- transform(subset(lung, !is.na(inst)), sex = c("male", "female")[sex], status = status - 1)
   write_table("lung", lung, lung$inst)
-  write_table("cgd", transform(cgd, days = tstop - tstart), cgd$hos.cat)
+  write_table("cgd", cgd, cgd$hos.cat)
   write_table("flchain", flchain, flchain$sample.yr)
   write_table("nmes", transform(NMES1988, any_visit = as.integer(visits > 0)), NMES1988$region)
   write_table("cps", CPS1988, CPS1988$region)
@@ -49,6 +49,7 @@ fit_model <- function(folder, asked) {
   if (asked$family == "cox") {
     fit <- coxph(update(formula, ~ . + strata(site)), rows, eps = 1e-11, model = TRUE)
   } else {
+    if (startsWith(asked$formula, "Surv(")) formula <- update(formula, status ~ . + offset(log(tstop - tstart)))
     family <- switch(asked$family, linear = gaussian, logistic = binomial, poisson = poisson)
     fit <- glm(formula, family, rows, epsilon = 1e-14)
   }

@@ -12,7 +12,8 @@ columns, and stratifies Cox models by site. The tables are the International Str
 and Czlonkowska, doi:10.7488/ds/104, ODC-By), `lung`, `cgd` and `flchain` of T. Therneau's R package survival, and
 `NMES1988` (Deb and Trivedi 1997) and `CPS1988` (Bierens and Ginther 2001) of the R package AER. The sites are groups
 of countries (`ist`), groups of hospitals (`lung`, `cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, and is
-divided by the year of the sample.
+divided by the year of the sample. The rate of infections takes its offset from the start-stop rows: the sites refuse a
+plan that has `status` as a second outcome with `offset(log(days))`, as only four people of one site have a second row.
 """
 
 from __future__ import annotations
@@ -202,7 +203,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     table = pl.read_csv(folder / f"{analysis.table}.csv", infer_schema=False)
     plan = build_plan(analysis.table)
     named = re.findall(r"\w+", " ".join([*plan["outcomes"], *plan["terms"], *plan["subgroups"]]))
-    curves = {each.label if place else "all": each for place, each in enumerate(study.survival) if each.times}
+    curves = {each.label if place else "all": each for place, each in enumerate(study.survival) if each.times[1:]}
     risks = [each for each in regression.risks if each.site is None]
     request = {
         "table": analysis.table,
@@ -211,7 +212,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
         "complete": [name for name in table.columns if name in named],
         "subgroup": analysis.subgroup,
         "curves_by": analysis.study.get("curves_by"),
-        "curves": {label: each.times for label, each in curves.items()},
+        "curves": {label: each.times[1:] for label, each in curves.items()},  # the first is the origin
         "risk_at": [each.time for each in risks],
         "profile": regression.risk_profile,
     }
@@ -223,7 +224,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     if len(ours) != len(theirs):
         return Comparison(quote_reason(study, "is left out|merged|counted with"), regression.rows)
     coefficient_error = float((np.abs(np.array(ours) - theirs) / theirs[:, 1:]).max())
-    shares = [point.value for each in curves.values() for point in each.survival]
+    shares = [point.value for each in curves.values() for point in each.survival[1:]]
     shares += [each.risk.value for each in risks]
     curve_error = float(np.abs(np.subtract(shares, expected["shares"])).max()) if shares else None
 
@@ -231,11 +232,11 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     if coefficient_error > MAX_COEFFICIENT_ERROR or (curve_error or 0) > MAX_CURVE_ERROR:
         problem = "differs from R"
     elif len(risks) < len(analysis.study.get("risk_at", ())):
-        problem = quote_reason(study, "no risk")
+        problem = quote_reason(study, "no risk|risk .*withheld")
     elif "curves_by" in analysis.study:
         whole = [each for each in curves.values() if set(each.times) >= set(analysis.study["times"])]
         if len(whole) <= table[analysis.study["curves_by"]].n_unique():
-            problem = quote_reason(study, "withheld|no curve")
+            problem = quote_reason(study, "Withheld|no curve")
     return Comparison(problem, regression.rows, coefficient_error, curve_error)
 
 
