@@ -343,7 +343,9 @@ def _estimate_with_rules(
             of_groups.append(_withhold_curve(name, _SIZE_WITHHELD))
 
     whole = _grid_curves.build_curve(ALL, counted, 0, settings.times)
-    notes = [_grid_curves.describe_method(counted), whole.note]
+    notes = [_grid_curves.describe_method(counted)]
+    if whole.note:
+        notes.append(f"Curve of all rows: {whole.note}")
     if schema.has_groups:
         notes.append(_INDEPENDENT_ROWS)
     if len(of_groups) > 1 and not has_test:
@@ -351,7 +353,7 @@ def _estimate_with_rules(
             "There is no log-rank test: at sites with rules, it needs the program `regression`, and groups that can be"
             " compared within sites."
         )
-    return whole.model_copy(update={"note": " ".join(filter(None, notes))}), *of_groups
+    return whole.model_copy(update={"note": " ".join(notes)}), *of_groups
 
 
 def _withhold_curve(label: str, note: str) -> SurvivalCurve:

@@ -16,7 +16,7 @@ from quorate._disclosure.answers.model_rows import ModelRows, ModelView
 from quorate._disclosure.answers.support import Support
 from quorate._disclosure.answers.time_grid import EVENT, KINDS, GridSearch
 from quorate._disclosure.answers.time_tree import build_tree, find_slots
-from quorate._disclosure.people.counting import Mask, count_people, count_people_by_cell, find_range
+from quorate._disclosure.people.counting import Mask, count_carriers, count_people, count_people_by_cell, find_range
 from quorate._disclosure.people.identities import get_people
 from quorate.statistics import Arrays, Site
 from quorate.statistics.regression.design import Design
@@ -102,7 +102,18 @@ class GridHazardsView:
         return Hazards(rows, counts, int((event_slots < end).sum()), is_followed, begin > 1, is_shown)
 
     def count_support(self, site: Site, data: Hazards) -> Support:
-        return ModelView(self.design).count_support(site, data.rows)
+        """Each sum ends with a risk set, to which extreme coefficients could leave only one person's weight."""
+        rows = data.rows
+        support = ModelView(self.design).count_support(site, rows)
+        share = site.disclosure.max_leverage
+        records = rows.records
+        counts = np.unique(np.minimum(data.counts, data.usable))
+        for time in np.sort(records.time[rows.y > 0])[counts[counts > 0] - 1]:
+            at_risk = (records.time >= time) & ~(records.entry >= time)
+            eta = rows.etas[0][at_risk]
+            if share < 1 and count_carriers(get_people(records)[at_risk], np.exp(eta - eta.max()), share) == 1:
+                return support._replace(people=[1])
+        return support
 
 
 def list_event_cuts(search: GridSearch) -> Integers:

@@ -11,15 +11,15 @@ from quorate.statistics._grid_counts import search_grid
 from quorate.statistics.regression._absolute_risk import BaselineBounds, bound_risks
 from quorate.statistics.regression.fit import fit_regression
 from quorate.statistics.regression.plan import plan_regression
-from tests.statistics.trials import Trial
+from tests.statistics.trials import RULES, Trial
 
 
-def ask_first_site(trial, times):
+def ask_first_site(trial, times, coefficient=0.0):
     grid = Grid(trial.schema, None)
     design = plan_regression(trial.schema, {}, trial.study, 3).design
     _, proof = trial.run(search_grid(grid, 5))
     return BaselineBounds(design, times, grid).compute(
-        trial.sites[0], {"coefficients": np.zeros(design.width), **proof}
+        trial.sites[0], {"coefficients": np.full(design.width, coefficient), **proof}
     )
 
 
@@ -40,6 +40,15 @@ def test_an_event_with_few_people_at_risk_ends_the_follow_up(early, has_ended):
     summed = ask_first_site(Trial(time, time > 0, entry=entry), (150,)).summed
     assert summed["ended"] == has_ended
     assert summed["slope"].any() != has_ended
+
+
+@pytest.mark.parametrize(("coefficient", "is_withheld"), [(1.0, False), (8.0, True)])
+def test_a_late_risk_set_must_not_be_one_persons_by_its_weights(coefficient, is_withheld):
+    time = np.arange(1, 91) * 10
+    trial = Trial(time, time > 0, rules=replace(RULES, max_leverage=0.95))
+    rows = trial.sites[0].train
+    rows.values[:, 0] = (rows.time < 300) | (rows.time == rows.time.max())
+    assert (1 in ask_first_site(trial, (550,), coefficient).count_support().people) == is_withheld
 
 
 @pytest.mark.parametrize("size", [120, pytest.param(900, marks=pytest.mark.integration)])

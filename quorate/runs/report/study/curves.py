@@ -89,6 +89,8 @@ def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
     """Return the footnotes of the curves."""
     is_marked = any(label.text == WITHHELD for each in drawings for label in each.labels)
     notes = [f"{WITHHELD} Withheld to protect people, or beyond the end of the curve."] * is_marked
+    if drawings:
+        notes.append("Straight lines join the estimates at the times in `survival.csv`.")
     if study.survival and study.survival[0].times and study.survival[0] not in _choose_curves(study):
         notes.append("The curve of all rows is in `survival.csv`.")
     notes += [each.note for each in study.survival[:1] if each.note]
@@ -125,7 +127,7 @@ def _draw_curves(curves: Sequence[SurvivalCurve], axis: Axis, time: str, title: 
     for curve, colour, dashes in zip(curves, COLOURS, _DASHES, strict=False):
         estimates = [(each.value, each.lower, each.upper) for each in curve.survival]
         values, lower, upper = (
-            _trace_steps(chart, curve.times, [each[0] if each[i] is None else each[i] for each in estimates])
+            _trace_curve(chart, curve.times, [each[0] if each[i] is None else each[i] for each in estimates])
             for i in range(3)
         )
         if len(curves) <= _WITH_BANDS:
@@ -145,11 +147,10 @@ def _draw_curves(curves: Sequence[SurvivalCurve], axis: Axis, time: str, title: 
     return drawing
 
 
-def _trace_steps(chart: Chart, times: Sequence[float], values: Sequence[float | None]) -> list[Point]:
-    """Return the corners of a step function that begins at 1."""
-    points, before = [chart.place(chart.across.low, 1.0)], 1.0
+def _trace_curve(chart: Chart, times: Sequence[float], values: Sequence[float | None]) -> list[Point]:
+    """Return the points of a curve that begins at 1. Steps would show too high a value between distant times."""
+    points = [chart.place(chart.across.low, 1.0)]
     for time, value in zip(times, values, strict=False):
         if value is not None:
-            points += [chart.place(time, before), chart.place(time, value)]
-            before = value
+            points.append(chart.place(time, value))
     return points
