@@ -458,7 +458,7 @@ def _build_curve(
     counts[-1, 0] = exact.sum()  # all rows enter at the start
     bounds = bound_survival(accumulate_counts(counts), 2 * chosen + 3)
     withheld = describe_withheld(grid[chosen[~bounds.is_narrow]], _FINER_GRID)
-    values = bounds.clip(survival[chosen])[bounds.is_narrow]
+    values = bounds.clip(survival[chosen].astype(np.float64))[bounds.is_narrow]
     chosen = chosen[bounds.is_narrow]
     followed = [int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)]
     if rows.sum() != exact.sum():  # the true numbers would show how few rows have no time

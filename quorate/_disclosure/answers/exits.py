@@ -89,7 +89,7 @@ class _Series:
 
     def count_people(self, periods: Periods) -> Integers:
         first, last = self._locate(periods)
-        counts = np.zeros_like(first)
+        counts: Integers = np.zeros_like(first)
         for index in np.flatnonzero(last > first):
             counts[index] = count_people(self._people[first[index] : last[index]])
         return counts

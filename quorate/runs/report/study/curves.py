@@ -90,7 +90,7 @@ def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
     is_marked = any(label.text == WITHHELD for each in drawings for label in each.labels)
     notes = [f"{WITHHELD} Withheld to protect people, or beyond the end of the curve."] * is_marked
     if drawings:
-        notes.append("Straight lines join the estimates at the times in `survival.csv`.")
+        notes.append("Straight lines join the estimates at the times in `survival.csv`. Time 0 precedes all events.")
     if study.survival and study.survival[0].times and study.survival[0] not in _choose_curves(study):
         notes.append("The curve of all rows is in `survival.csv`.")
     notes += [each.note for each in study.survival[:1] if each.note]
