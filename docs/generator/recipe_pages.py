@@ -14,6 +14,7 @@ import docstrings
 import pages
 from annotations import QUANTITIES, Field, default, fields_of, models_in, quantities, words
 
+from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.core import cluster, registry, tiers
 from quorate.exchange.codecs import Codec
 from quorate.runs.recipe import cluster_file, recipe, schema
@@ -53,7 +54,7 @@ def _overview() -> str:
         if kind in registry.KINDS
     ]
     unnamed = {kind: _annotated(kind) for kind in schema.PARTS if kind not in registry.KINDS}
-    settings = [_settings(name, model) for name, model in {**unnamed, **recipe.SETTINGS}.items()]
+    settings = [_settings(name, model) for name, model in {**unnamed, **recipe.SETTINGS, "plan": AnalysisPlan}.items()]
     units = [(name, pages.text(how)) for name, how in quantities(cluster).items()]
     introduction = docstrings.of(recipe)
     return pages.page(

@@ -123,6 +123,14 @@ def test_missing_values_of_one_person_are_not_reported(rows_per_person, reported
     assert (summed["missing"][0], summed["counts"][0]) == (reported, 92 + reported)
 
 
+@pytest.mark.parametrize(("center", "people"), [(1e7, []), (1e17, [1])])
+def test_center_that_rounds_a_column_to_steps_is_refused(center, people):
+    site = make_site()
+    site.train.values[:, 0] = np.arange(100)
+    design = build_design(replace(DEATHS, predictors=(Variable("age", center=center),)), RegressionSettings(), 3)
+    assert find_support(Moments(design, Models()).compute(site, {})).people == people
+
+
 def draw_visits(site):
     chance = np.random.default_rng(site)
     return [

@@ -89,7 +89,7 @@ class FirstRoundView:
         return FirstRound(rows, counts, np.array(missing, dtype=np.float64), offset, first_rows, blur, people)
 
     def count_support(self, site: Site, data: FirstRound) -> Support:
-        return Support(sums_by_term=True)
+        return ModelView(self.design, self.models).count_support(site, data.rows)
 
     def _count_rows(self, site: Site, rows: ModelRows) -> dict[str, int]:
         limits = site.disclosure

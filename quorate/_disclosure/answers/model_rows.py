@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -23,6 +23,7 @@ from quorate.tasks.records import Floats, Integers, Records
 
 MAX_COEFFICIENT = 1e12
 """The limit of a coefficient in a query, so that answers are finite."""
+_FAR = 1e6  # a center of this relative size still leaves ten digits of a value
 
 
 @dataclass(frozen=True)
@@ -89,7 +90,7 @@ class ModelView:
         if limits.max_leverage >= 1:
             return Support(sums_by_term=True)
         people = get_people(data.records)
-        counts = list[int]()
+        counts = [1] if _has_far_center(self.design, data.records, site.number) else []
         if self.design.family != "linear":
             for model, eta in data.etas.items():
                 counts += self._count_in_hessian(data.records.select(data.selections[model]), eta, limits)
@@ -125,6 +126,18 @@ class ModelView:
 def limit_coefficients(coefficients: Floats) -> Floats:
     """Replace NaN in a query's coefficients with 0, and clip them to `MAX_COEFFICIENT`."""
     return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
+
+
+def _has_far_center(design: Design, records: Records, site: int) -> bool:
+    """Return whether subtracting one of the server's centers rounds a term to steps, which no screening has counted."""
+    centers = np.abs([term.center for term in design.terms])
+    if centers.max() < _FAR or not len(records):
+        return False
+    unscaled = replace(design, terms=tuple(term._replace(center=0.0, scale=1.0) for term in design.terms))
+    sizes = np.abs(unscaled.build_matrix(records, site)).mean(axis=0)
+    is_used = sizes > 0
+    # Only the power of ten decides, so that refusals don't give the size.
+    return bool((centers[is_used] > _FAR * 10 ** np.ceil(np.log10(sizes[is_used]))).any())
 
 
 def _list_wanted(arguments: Arrays) -> Iterator[tuple[int, Floats]]:

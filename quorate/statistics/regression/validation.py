@@ -130,6 +130,9 @@ def predict_rows(design: Design, records: Records, site: int, coefficients: Floa
 
 def list_schemes(design: Design, models: Models, has_test_rows: bool = True) -> list[Scheme]:
     """Return the validation schemes that apply to a regression."""
+    planned = design.schema._planned
+    if planned is not None and planned.subgroup is not None:
+        return []  # a site's metrics for all people, minus these, could show a few events among its other people
     wanted: dict[evaluation.Design, object] = {
         "apparent": True,
         "held_out": has_test_rows,
