@@ -12,8 +12,8 @@ columns, and stratifies Cox models by site. The tables are the International Str
 and Czlonkowska, doi:10.7488/ds/104, ODC-By), `lung`, `cgd` and `flchain` of T. Therneau's R package survival, and
 `NMES1988` (Deb and Trivedi 1997) and `CPS1988` (Bierens and Ginther 2001) of the R package AER. The sites are groups
 of countries (`ist`), groups of hospitals (`lung`, `cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, and is
-divided by the year of the sample. The rate of infections takes its offset from the start-stop rows: the sites refuse a
-plan that has `status` as a second outcome with `offset(log(days))`, as only four people of one site have a second row.
+divided by the year of the sample. One value of `kappa` in `flchain` has a fourth decimal, and is rounded with a
+warning.
 """
 
 from __future__ import annotations
@@ -73,6 +73,11 @@ class Comparison(NamedTuple):
     rows: int | None = None
     coefficient_error: float | None = None
     curve_error: float | None = None
+
+    @property
+    def has_equal_coefficients(self) -> bool:
+        """Whether the model is R's, whatever its curves and risks are."""
+        return self.coefficient_error is not None and self.coefficient_error <= MAX_COEFFICIENT_ERROR
 
 
 def read_analyses() -> list[Analysis]:
@@ -279,6 +284,7 @@ def main() -> None:
         analyses = [each for each in analyses if each.table == "lung"][:1]
     approvals = {each.table: Counter[str]() for each in analyses}
     as_asked = 0
+    equal = 0
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_tables(data / "textbook", folder)
@@ -291,8 +297,11 @@ def main() -> None:
                     comparisons.append(compare_with_r(folder, analysis, model, study))
                 record_analysis(analysis, comparisons)
                 as_asked += not any(each.problem for each in comparisons)
+                equal += all(each.has_equal_coefficients for each in comparisons)
     table = f"{len(analyses)} analyses"
-    row = "analyses whose three models all come back as asked"
+    row = "analyses whose three models all have R's coefficients"
+    figure(row, equal, table=table, row=row)
+    row = "analyses that come back as asked, with each point of their curves and risks"
     figure(row, as_asked, None if is_quick else 10, table=table, row=row)
     row = "most approvals by one site for one table"
     most = max(each[site] for each in approvals.values() for site in SITES)

@@ -124,7 +124,10 @@ def _find_combination(columns: dict[int, Floats], people: Integers, limits: Disc
     people = people[is_complete]
     added = _stand_in_for_other_sites(matrix, variable, people, limits.min_cell)
     everybody = np.append(people, people.max() + 1 + np.arange(len(added)))
-    found = find_isolating_columns(np.vstack([matrix, added]), everybody, limits.min_cell, limits.max_leverage)
+    # At a small site, several columns nearly fit all but a few people by chance. As many may share two categories.
+    exact_from = max(3, limits.min_pair) if len(columns) > 1 else None
+    matrix = np.vstack([matrix, added])
+    found = find_isolating_columns(matrix, everybody, limits.min_cell, limits.max_leverage, exact_from)
     return set(variable[found].tolist())
 
 

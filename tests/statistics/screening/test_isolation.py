@@ -1,4 +1,4 @@
-"""An interaction whose cell is small at one site, and large overall."""
+"""Combinations of columns that rest on a few people of one site."""
 
 import numpy as np
 import pytest
@@ -36,3 +36,11 @@ def test_it_is_refused_if_it_singles_out_somebody_else(wards):
     wards.age[3] += 1
     with pytest.raises(DataError, match="single out"):
         wards.screen(formula=FORMULA)
+
+
+@pytest.mark.parametrize(("people", "noise", "is_dropped"), [(2, 1e-3, True), (3, 1e-3, False), (3, 0, True)])
+def test_three_people_are_singled_out_only_by_an_exact_combination(people, noise, is_dropped):
+    wards = Wards()
+    wards.dose = wards.age + noise * wards.dose
+    wards.dose[: 3 * people : 3] += 1
+    assert wards.screen().recoding.is_dropped(2) == is_dropped
