@@ -46,6 +46,7 @@ fit_model <- function(folder, asked) {
   formula <- as.formula(gsub("]", ")", gsub("[", "c(", asked$formula, fixed = TRUE), fixed = TRUE))
   rows <- rows[complete.cases(rows[c(all.vars(formula), unlist(asked$complete))]), ]
   for (name in names(asked$subgroup)) rows <- rows[rows[[name]] %in% asked$subgroup[[name]], ]
+  outcome <- update(formula, ~ 1)
   if (asked$family == "cox") {
     fit <- coxph(update(formula, ~ . + strata(site)), rows, eps = 1e-11, model = TRUE)
   } else {
@@ -62,7 +63,7 @@ fit_model <- function(folder, asked) {
   found <- list(coefficients = unname(cbind(coef(fit), sqrt(diag(covariance)))))
   for (label in names(asked$curves)) {
     group <- if (label == "all") rows else rows[rows[[asked$curves_by]] == label, ]
-    curve <- survfit(update(formula, ~ 1), group)
+    curve <- survfit(outcome, group)
     found$shares <- c(found$shares, summary(curve, asked$curves[[label]], extend = TRUE)$surv)
   }
   for (time in asked$risk_at) {

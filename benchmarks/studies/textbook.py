@@ -13,7 +13,8 @@ and Czlonkowska, doi:10.7488/ds/104, ODC-By), `lung`, `cgd` and `flchain` of T. 
 `NMES1988` (Deb and Trivedi 1997) and `CPS1988` (Bierens and Ginther 2001) of the R package AER. The sites are groups
 of countries (`ist`), groups of hospitals (`lung`, `cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, and is
 divided by the year of the sample. One value of `kappa` in `flchain` has a fourth decimal, and is rounded with a
-warning.
+warning. The rate of infections takes its offset from the start-stop rows. With a column of days in the same plan, the
+sites ask for a second approval.
 """
 
 from __future__ import annotations
