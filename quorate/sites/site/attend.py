@@ -44,7 +44,7 @@ _PRELOADED = (  # what most trainings import, which takes longer than to decide 
 _ATTEMPTS = 3  # to take part in a training whose process ends without a result
 _ENDED_EARLY = "the server has ended it early"
 _UNDECIDED_ROWS = (
-    "its rows or functions are new or too similar to those of an earlier study, or the rows are too few or don't fit"
+    "its rows, terms or sites are new or too similar to an earlier study's, or the rows are too few or don't fit"
     " (hint: ask the site's operator, whose log says which; or select more rows, or stay within an approved plan)"
 )
 _AGAIN = 60.0  # seconds after which this site looks again at data that it could not use
