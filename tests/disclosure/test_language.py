@@ -9,7 +9,7 @@ import torch
 
 from quorate._disclosure.requests.language import list_unsafe_terms
 from quorate._disclosure.screening.ranges import list_knot_ranges, list_threshold_ranges
-from quorate._disclosure.tables.undefined import blank_undefined
+from quorate._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._formula.splines import mark_intervals
 from quorate.tasks.columns import ByName
@@ -81,6 +81,14 @@ def test_ranges_lie_between_the_edges_of_all_terms(list_ranges, right, expected)
 def test_only_undefined_values_of_many_people_are_left_to_be_refused(term, values, rows, blanked):
     gate = SimpleNamespace(rules=SimpleNamespace(group_size=5), count_people_in_rows=lambda it: len(it["x"].values))
     columns = ByName({"x": Column("x", "number", pl.Series([*values, 50], dtype=pl.Float64))})
-    found = blank_undefined(gate, [parse_formula(f"y ~ {term}")], columns, parse_conditions(rows))
+    found = blank_undefined(gate, parse_formula(f"y ~ {term}").atoms, columns, parse_conditions(rows))
     assert found["x"].values.null_count() == blanked
     assert not columns["x"].values.null_count()
+
+
+def test_rare_negative_time_and_late_entry_count_as_missing():
+    gate = SimpleNamespace(rules=SimpleNamespace(group_size=5))
+    table = pl.DataFrame({"start": [0.0, 0.0, 9.0], "stop": [5.0, -1.0, 5.0]})
+    columns = ByName({each.name: Column(each.name, "number", each) for each in table})
+    found = blank_undefined(gate, list_checked_atoms([], "stop", "start"), columns, ())
+    assert found["stop"].values.to_list() == [5, None, None]

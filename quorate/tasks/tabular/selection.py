@@ -14,7 +14,7 @@ import polars as pl
 from quorate._disclosure.tables import site_checks
 from quorate._disclosure.tables.plan import PlannedStudy
 from quorate._disclosure.tables.plan_outcomes import require_readable
-from quorate._disclosure.tables.undefined import blank_undefined
+from quorate._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
@@ -243,9 +243,10 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     for name in filter(None, (*counted, roles.owner, roles.group)):
         if not is_key(gate, name):
             require_countable(gate, name)
-    if roles._formula is not None:
-        formulas = [roles._formula] if roles._planned is None else roles._planned.plan.formulas
-        columns = blank_undefined(gate, formulas, columns, roles.conditions)
+    formulas = [] if roles._formula is None else [roles._formula]
+    if roles._planned is not None:
+        formulas = roles._planned.plan.formulas
+    columns = blank_undefined(gate, list_checked_atoms(formulas, roles.time, roles.entry), columns, roles.conditions)
     judged = ByName(columns)
     for name in map(columns.resolve_name, counted):
         judged[name] = site_checks.blank_excluded(columns[name], roles.conditions)
