@@ -246,7 +246,11 @@ def _judge_whole_table(gate: DataGate, columns: ByName[Column], roles: Roles, no
     formulas = [] if roles._formula is None else [roles._formula]
     if roles._planned is not None:
         formulas = roles._planned.plan.formulas
-    columns = blank_undefined(gate, list_checked_atoms(formulas, roles.time, roles.entry), columns, roles.conditions)
+    defined = blank_undefined(gate, list_checked_atoms(formulas, roles.time, roles.entry), columns, roles.conditions)
+    for name in columns:
+        if defined[name] is not columns[name]:
+            notes.append(f"`{name}`: rare values that don't fit the formula, or are impossible times, count as missing")
+    columns = defined
     judged = ByName(columns)
     for name in map(columns.resolve_name, counted):
         judged[name] = site_checks.blank_excluded(columns[name], roles.conditions)

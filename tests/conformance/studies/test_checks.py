@@ -16,7 +16,7 @@ pytestmark = pytest.mark.integration
 ALL_CASES = bool(os.environ.get("QUORATE_ALL_CASES"))
 CRITERIA = {"height": {"min": -5}, "ward": {"not": "day"}}
 RECIPES = {
-    "cox": {"formula": "Surv(start, stop, y) ~ age + smoker + arm + offset(years / 1000)", "event": 1},
+    "cox": {"formula": "Surv(start, stop, y) ~ age + smoker + arm + offset(log(years))", "event": 1},
     "linear": {"formula": "y ~ age + creatinine + arm"},
     "grouped": {"formula": "Surv(start, stop, y) ~ age", "group": "patient"},
 }

@@ -66,8 +66,10 @@ def test_refusal_is_the_same_with_and_without_the_marked_person(ward, task, mark
     assert training.details
 
 
-def test_negative_time_counts_unless_a_condition_on_the_time_leaves_it_out(ward):
+def test_frequent_negative_time_is_refused_unless_a_condition_on_the_time_leaves_it_out(ward):
     rows = make_rows(virus="no", days=-1)
+    for row in rows[1:5]:
+        row |= {"virus": "no", "days": -1}
     assert "negative" in decide(ward, FILTER + 'time = "days"', rows).details
     assert "negative" not in decide(ward, 'rows = {days = {min = 0}}\ntime = "days"', rows).details
 
