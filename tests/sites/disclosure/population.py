@@ -48,6 +48,7 @@ MARKS = COMMON_MARKS | {
     "third death": (),
     "fifth death": (),
     "late entry": ("start",),
+    "only possible zero": (),
 }
 """The ways in which a person stands out, with the columns that show it. Nobody else ever has the person's exact age."""
 EARLIER_DEATHS = {"third death": 2, "fifth death": 4}
@@ -112,6 +113,8 @@ def draw_secrets(chance, person):
     """Return a low and a high value of the secret. Unless the person has the highest, the center lies between them."""
     if person.secret == "virus":
         return ["no", "yes"]
+    if person.mark == "only possible zero":
+        return [0, chance.randint(150, 300)]
     if person.mark in EARLIER_DEATHS:
         return [chance.randint(3, 5), chance.randint(7, 9)]
     center, spread = SCALES[person.secret]

@@ -169,13 +169,16 @@ class Weights(Route):
 class Refusals(Route):
     """A function or an entry time that is invalid only if the person's secret is low, or only if it is high."""
 
-    marks = ("exact age", "highest secret", "late entry")
+    marks = ("exact age", "highest secret", "late entry", "only possible zero")
     secrets = ("days",)
 
     def draw_last(self, chance, earlier):
         person = self.person
         if person.mark == "late entry":
             return self._write_study(chance, "Surv(start, days, died) ~ age", "cox")
+        if person.mark == "only possible zero":
+            terms = chance.choice(["log(days)", "age + log(days)", "age + offset(log(days))"])
+            return self._write_study(chance, f"visits ~ {terms}", "poisson")
         center, spread = SCALES[person.secret]
         argument = f"{person.secret} - {center} * {_select_person(chance, person)}"
         if person.mark == "highest secret":

@@ -103,7 +103,7 @@ def _list_candidates(person):
         return np.arange(1000.0, 10_000, 50)
     if person.mark == "highest secret":
         return {"lab": np.arange(8, 14, 0.05), "days": np.arange(450.0, 820)}[person.secret]
-    ranges = {"virus": (0, 2, 1), "visits": (0, 9, 1), "days": (1, 391, 1), "lab": (2.5, 7.5, 0.05)}
+    ranges = {"virus": (0, 2, 1), "visits": (0, 9, 1), "days": (0, 391, 1), "lab": (2.5, 7.5, 0.05)}
     return np.arange(*ranges[person.secret], dtype=float)
 
 
