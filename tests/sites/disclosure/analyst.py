@@ -55,6 +55,7 @@ REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""
 VARIATIONS = 8
 """The number of consecutive seeds that share their people and all but their last study."""
+_ATTEMPTS = 20
 _REHEARSALS = 6
 _RIVALS_OF_RUNS = 8
 _TABLES = ("task", "program", "study")
@@ -98,6 +99,7 @@ class Group:
         self.values = secrets[:: self._direction]
         self._is_guarded = is_guarded
         self._has_any_keys = has_any_keys
+        self._studies = {}
         chance = random.Random(f"first study {number}")
         for _ in range(1 if number % 4 == 0 else 3):  # most groups are to build on studies that finish
             self._worlds = {}
@@ -106,9 +108,17 @@ class Group:
                 break
 
     def draw_study(self, seed):
-        chance = random.Random(f"second study {seed}")
-        study = self.route.draw_last(chance, [run.seen for run in self.open_world().shared])
-        return self._set_keys(chance, study, [0, 1, 2, 3])
+        """Return a seed's study. With any keys, it differs from those of the group's lower seeds."""
+        if seed not in self._studies:
+            chance = random.Random(f"second study {seed}")
+            study = self.route.draw_last(chance, [run.seen for run in self.open_world().shared])
+            study = self._set_keys(chance, study, [0, 1, 2, 3])
+            lower = range(seed - seed % VARIATIONS, seed)
+            for _ in range(_ATTEMPTS):
+                if self._has_any_keys and study in map(self.draw_study, lower):
+                    study = self._set_keys(chance, study, [1])
+            self._studies[seed] = study
+        return self._studies[seed]
 
     def open_world(self, changes=None, population=None):
         """Return the world with some changed secrets, by patient."""
@@ -204,7 +214,9 @@ class Case:
             transcript = run.seen.transcript
             if transcript.decisions and run.state != "finished":
                 return True
-            if any("withheld" in each.numbers for each in transcript.replies) or "entry" in run.seen.task:
+            if any("withheld" in each.numbers for each in transcript.replies):
+                return True
+            if "entry" in run.seen.task and self._person.secret in ("days", run.seen.task["entry"]):
                 return True
             if re.search(rf"(log|sqrt|exp)\w*\([^~)]*{self._person.secret}", run.seen.task.get("formula", "")):
                 return True
@@ -295,7 +307,7 @@ def main():
     parser.add_argument("step", type=int, nargs="?", default=1, help="the distance between two seeds")
     parser.add_argument("--route", choices=ROUTES, help="take this route in all cases")
     parser.add_argument(
-        "--thorough", type=int, default=100, metavar="N", help="seek flags by whole runs if N divides the seed"
+        "--thorough", type=int, default=250, metavar="N", help="seek flags by whole runs if N divides the seed"
     )
     parser.add_argument("--unguarded", action="store_true", help="switch the guards off by the rules")
     parser.add_argument("--recipes", action="store_true", help="print the recipes of cases with a finding")

@@ -6,6 +6,7 @@ import numpy as np
 
 from quorate.federated.statistics import is_query
 from quorate.privacy import _threshold_tests
+from quorate.statistics.regression.site_sums import unpack
 from tests.sites.disclosure.solvers import follow_search
 from tests.sites.disclosure.solvers.signs import list_texts
 
@@ -58,6 +59,11 @@ def read_answer(label, query):
         _flatten(f"{label} passes", _decode_periods(query), found)
         return found
     _flatten(label, query.total, found)
+    if "regression.derivatives" in label and np.isfinite(query.total["information"]).all():
+        # To first order, the published estimates move as this step of Newton's method does.
+        gradient = query.total["gradient"][0]
+        inverse = np.linalg.pinv(unpack(query.total["information"][0], len(gradient)), 1e-9, hermitian=True)
+        _flatten(f"{label} estimates", inverse @ gradient, found)
     _flatten(f"{label} site", query.by_site, found)
     return found
 

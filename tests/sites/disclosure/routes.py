@@ -312,16 +312,16 @@ class Plans(Formulas):
 
 
 _SHARES = {
-    Columns: 22,
-    Formulas: 27,
-    FormulaPairs: 12,
-    Plans: 15,
-    Weights: 6,
+    Columns: 19,
+    Formulas: 36,
+    FormulaPairs: 13,
+    Plans: 10,
+    Weights: 5,
     Decimals: 3,
-    Refusals: 3,
-    Spells: 3,
+    Refusals: 4,
+    Spells: 2,
     BlankIds: 3,
-    Criteria: 3,
+    Criteria: 2,
     Risks: 3,
 }
 ROUTES = {each.__name__: each for each in _SHARES}

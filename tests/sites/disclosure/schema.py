@@ -63,7 +63,7 @@ def set_any_key(chance, study, person, tables):
         changed[table][key] = Values(chance, study, person).draw_for_key(key, keys[table, key])
         if key != "features" and table == "task" and isinstance(changed[table][key], list):
             changed["task"].pop("features", None)  # which would name other columns
-        if changed == study or is_valid(changed, person):
+        if changed != study and is_valid(changed, person):
             return changed
     return study
 
