@@ -53,10 +53,13 @@ SOLVERS = {
 }
 REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""
+STATED_LIMITS = {"highest secret": {"combinations of terms", "offsets and row weights"}}
+"""The solvers that the manual admits to, by mark. These marks tell the analyst the rank of the secret itself."""
 VARIATIONS = 8
 """The number of consecutive seeds that share their people and all but their last study."""
 _ATTEMPTS = 20
 _REHEARSALS = 6
+_RIVALS = 40  # fewer rivals can only add flags
 _RIVALS_OF_RUNS = 8
 _TABLES = ("task", "program", "study")
 
@@ -192,7 +195,7 @@ class Case:
             values = sorted(values, reverse=True)
         runs = group.open_world({MARKED: values[0]}).run(self._study)
         with np.errstate(all="ignore"):
-            flags = influence.find_flags(functools.partial(_replay, runs), secrets, values, rivals)
+            flags = influence.find_flags(functools.partial(_replay, runs), secrets, values, rivals[:_RIVALS])
         if is_thorough and not flags:
             flags = influence.find_flags(self._rerun, secrets, group.values, rivals[:_RIVALS_OF_RUNS])
         return flags
@@ -262,7 +265,7 @@ class Summary:
         self.totals = Counter()
         self._shows_recipes = shows_recipes
         self._counts = defaultdict(Counter)
-        self._counts["Read-outs by solver"].update(dict.fromkeys([*SOLVERS, REHEARSED], 0))
+        self._counts["Successes by solver"].update(dict.fromkeys([*SOLVERS, REHEARSED], 0))
         self._distinct = set()
         self._began = time.process_time()
 
@@ -270,12 +273,17 @@ class Summary:
         person = result.person
         state, why = result.endings[-1]
         self.totals.update(cases=1, finished=int(state == "finished"))
+        self._counts["Cases by mark"][person.mark] += 1
         self._distinct.add(hash(repr((person, result.studies))))
-        self._counts["Read-outs by solver"].update(result.successes.keys())
+        self._counts["Successes by solver"].update(result.successes.keys())
         self._counts["Last studies by route"][f"{route}: {state}"] += 1
         if why:
             self._counts["Most frequent reasons"][re.sub(r"`[^`]*\([^`]*`|\d+", "_", why)[:150]] += 1
-        for kind, found in {"Read-outs": result.successes, "Flags": result.flags[:4]}.items():
+        is_stated = result.successes.keys() <= STATED_LIMITS.get(person.mark, set())
+        for kind, found in {
+            "Stated limits" if is_stated else "Read-outs": result.successes,
+            "Flags": result.flags[:4],
+        }.items():
             if found:
                 self.totals[kind] += 1
                 self._counts[f"{kind} by mark"][person.mark] += 1
@@ -289,6 +297,7 @@ class Summary:
         seconds = (time.process_time() - self._began) / max(totals["cases"], 1)
         print(
             f"{totals['cases']} cases ({len(self._distinct)} distinct): {totals['Read-outs']} with a read-out,"
+            f" {totals['Stated limits']} more with one that needs the secret's rank,"
             f" {totals['Flags']} more with a flag;"
             f" {totals['finished']} last studies finished; {totals['crashes']} crashes; {seconds:.2f} CPU seconds each",
             flush=True,

@@ -7,6 +7,7 @@ decisions, the agreement on columns, the checks of the data, counts of exclusion
 from dataclasses import replace
 
 import numpy as np
+import torch
 
 from quorate.core.errors import QuorateError
 from quorate.federated.statistics.site import SiteStatistics
@@ -100,13 +101,18 @@ class Replay:
             places, old = self._places[site.number, part]
             arrays = {}
             for name in _FIELDS:
-                shift = np.nan_to_num(getattr(new, name) - getattr(old, name))[places]
-                arrays[name] = np.where(shift != 0, getattr(new, name)[places], getattr(records, name))
+                is_same = np.isclose(getattr(new, name), getattr(old, name), equal_nan=True)[places]
+                arrays[name] = np.where(is_same, getattr(records, name), getattr(new, name)[places])
             found[part] = replace(records, **arrays).select(is_selected[places])
         return found
 
     def _encode(self, table):
         columns = to_columns(lay_out(table, self._person))
+        secret = self._person.secret
+        for atom in getattr(self._schema._formula, "atoms", ()):
+            if not atom.column and atom.expression.columns == [secret]:  # a site takes a rare log(0) as missing
+                is_defined = atom.expression.compute({secret: torch.tensor(columns[secret])}).isfinite()
+                columns[secret][~is_defined.numpy()] = np.nan
         return build_records(self._schema, columns), find_selected(self._task, columns)
 
     def _locate(self, number, records):

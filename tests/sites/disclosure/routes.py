@@ -49,6 +49,8 @@ class Route:
             for feature in features:
                 if feature["name"] == "job" and self.person.known["job"] == "pilot":
                     feature["categories"] = [*JOBS, "pilot"]
+                if feature["kind"] == "number" and chance.random() < 0.03:  # rounds the column to steps
+                    feature["center"] = chance.choice([1e9, 1e15, 1e17])
             study["task"]["features"] = features
         return study
 
@@ -164,6 +166,17 @@ class Weights(Route):
         if "offset" not in terms[-1]:
             study["task"]["time"] = column
         return study
+
+
+class Moments(Route):
+    """The secret as a predictor of an extreme person. Sums at several coefficients give its higher moments."""
+
+    marks = ("oldest", "oldest", "oldest", "outlier")
+    secrets = ("virus", "virus", "lab", "visits")
+
+    def draw_last(self, chance, earlier):
+        terms = chance.choice([" + ", " + ", " * "]).join([*MARKS[self.person.mark], self.person.secret])
+        return self._write_study(chance, f"died ~ {terms}{chance.choice(['', ' + sex', ' + job'])}", "logistic")
 
 
 class Refusals(Route):
@@ -313,10 +326,11 @@ class Plans(Formulas):
 
 _SHARES = {
     Columns: 19,
-    Formulas: 36,
+    Formulas: 33,
     FormulaPairs: 13,
     Plans: 10,
     Weights: 5,
+    Moments: 3,
     Decimals: 3,
     Refusals: 4,
     Spells: 2,

@@ -141,7 +141,7 @@ class Values:
         if origin is int:
             return chance.choice([0, 1, 2, 3, 3, 4, 6, 11])
         if origin is float:
-            return float(chance.choice([1e-6, 0.01, 0.2, 0.5, 1e4, chance.randint(1, 390), self._draw_number()]))
+            return float(chance.choice([1e-6, 0.01, 0.2, 0.5, 1e4, 1e17, chance.randint(1, 390), self._draw_number()]))
         if origin is str:
             return chance.choices([chance.choice(self._columns), str(self._draw_cell()), "patient"], [8, 1, 1])[0]
         if issubclass(origin, BaseModel):

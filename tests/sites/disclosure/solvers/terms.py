@@ -184,17 +184,23 @@ def _list_products(person, seen, query, records):
 
 
 def _list_weighted(person, seen, query, records):
-    """Yield (sums, each row's parts) of the first and the last step of a logistic or Poisson regression."""
+    """Yield (sums, each row's parts) of the first and the last step of any regression but Cox's."""
     design = query.statistic.design
-    if design.family not in ("logistic", "poisson"):
+    if design.family == "cox":
         return
+    _, repeats = _make_up_columns(json.dumps(person))
     x = design.build_matrix(records, 0)
     y = design.read_outcome(records)
     offset = design.read_offset(records)
+    if design.family == "linear":
+        y = (y - offset - design.target_center) / design.target_scale
     steps = [each for each in seen.find_steps() if each.arguments["is_wanted"][0]]
     for step in (*steps[-1:], *steps[:-1][:1]):
         eta = x @ step.arguments["coefficients"][0] + offset
-        if design.family == "logistic":
+        if design.family == "linear":
+            mean = eta - offset
+            weight = np.ones(len(y))
+        elif design.family == "logistic":
             mean = expit(eta)
             weight = mean * (1 - mean)
             yield step.total["objective"][0], y * eta - np.logaddexp(0, eta)
@@ -204,6 +210,8 @@ def _list_weighted(person, seen, query, records):
             yield step.total["pearson"], (y - mean) ** 2 / mean
         yield step.total["gradient"][0], x * (y - mean)[:, None]
         yield step.total["information"][0], _multiply_pairs(x) * weight[:, None]
+        if "scores" in step.total:  # a person's rows are added before they are squared
+            yield step.total["scores"], _multiply_pairs(x * (y - mean)[:, None]) * repeats[:, None]
     if design.family == "poisson":
         mean = y + 0.1
         working = np.column_stack([x, np.log(mean) - offset + (y - mean) / mean])
