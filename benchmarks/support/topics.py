@@ -84,7 +84,8 @@ TOPICS = (
         "Studies of several sites",
         "studies.md",
         "Regressions under secure aggregation equal statsmodels on the pooled rows, and intervals have about their"
-        " nominal coverage.",
+        " nominal coverage. Under default rules, 10 of 12 textbook analyses have R's coefficients; one of these"
+        " withholds a point of a curve.",
         ("textbook", "heart", "regressions", "intervals", "cohort"),
     ),
     Topic(
