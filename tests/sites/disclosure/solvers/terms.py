@@ -184,7 +184,7 @@ def _list_products(person, seen, query, records):
 
 
 def _list_weighted(person, seen, query, records):
-    """Yield (sums, each row's parts) of the first and the last step of any regression but Cox's."""
+    """Yield (sums, each row's parts) of the first steps and the last one of any regression but Cox's."""
     design = query.statistic.design
     if design.family == "cox":
         return
@@ -195,7 +195,7 @@ def _list_weighted(person, seen, query, records):
     if design.family == "linear":
         y = (y - offset - design.target_center) / design.target_scale
     steps = [each for each in seen.find_steps() if each.arguments["is_wanted"][0]]
-    for step in (*steps[-1:], *steps[:-1][:1]):
+    for step in (*steps[-1:], *steps[:-1][:3]):
         eta = x @ step.arguments["coefficients"][0] + offset
         if design.family == "linear":
             mean = eta - offset
