@@ -59,6 +59,7 @@ def test_steep_outcome_is_listed():
         (list_threshold_ranges, "cut(x, [-Inf, 2, Inf]) + I(z * (x < 7))", "012 3456 789"),
         (list_knot_ranges, "rcs(x, [1, 4, 8]) + I(x >= 4)", "01 23 4567 89"),
         (list_knot_ranges, "bs(x / 10, [0.3], 1, 0, 1) + bs(log2(x + 1), [3], 1, 0, 9)", "0123 4567 789"),
+        (list_knot_ranges, "bs(log1p(x), [1.5], 1, 0, 3)", "0123 456789"),
     ],
 )
 def test_ranges_lie_between_the_edges_of_all_terms(list_ranges, right, expected):

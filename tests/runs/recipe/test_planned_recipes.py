@@ -60,6 +60,10 @@ def test_hash_ignores_spaces_and_defaults_but_not_the_order_of_criteria():
         ({"task": {"subgroup": {"arm": "a"}}}, "subgroups by `arm`"),
         ({"task": {"subgroup": {"sex": "f"}}}, "single value"),
         ({"task": {"subgroup": {"sex": "f"}, "formula": "sick ~ age"}, "study": {"describe": True}}, "`describe`"),
+        (
+            {"task": {"subgroup": {"sex": "f"}, "formula": "Surv(days, died) ~ age"}, "study": {"risk_at": [365]}},
+            "in a subgroup can't have `risk_at`",
+        ),
         ({"seed": 1}, "`seed`"),
         ({"partition": {"name": "iid"}}, "`partition`"),
         ({"study": {"min_cell": 6}}, "`min_cell`"),
