@@ -396,12 +396,13 @@ class OverlapGuard(OverlapChecks):
         for limit in limits:
             people = count_isolated(new, earlier, memory, limit)
             if people:
-                names = ", ".join(list(dict.fromkeys(f"`{each.name}`" for each in earlier))[-_MOST_SHOWN:])
+                linked = _select_linked(memory, members, earlier) or earlier
+                names = ", ".join(list(dict.fromkeys(f"`{each.name}`" for each in linked))[-_MOST_SHOWN:])
                 text = (
                     f"together with earlier studies, most recently {names}, it isolates {people} of the {counted}, if"
                     " sums over their rows, splits and categories are added and subtracted"
                 )
-                yield Finding(text, frozenset(each.plan or each.training for each in earlier))
+                yield Finding(text, frozenset(each.plan or each.training for each in linked))
 
     def _compare_sites(self, memory: Memory, summed: SummedWith) -> Iterator[Finding]:
         """Yield a finding for each earlier sum of the same people whose sites differ by fewer than `min_sites`."""
@@ -461,6 +462,16 @@ class OverlapGuard(OverlapChecks):
         if len(criteria) > 1:  # the hash sorts keys, but an approval must not cover another order
             whole["order"] = criteria
         return _hash_json(whole)
+
+
+def _select_linked(memory: Memory, members: Members, answers: Sequence[Answer]) -> list[Answer]:
+    """Return the answers that share people with `members`, directly or through others. Only these can isolate one."""
+    people = [int.from_bytes(memory.read_members(each).everybody.tobytes(), "little") for each in answers]
+    reached = int.from_bytes(members.everybody.tobytes(), "little")
+    while adding := [each for each in people if each & reached and each & ~reached]:
+        for each in adding:
+            reached |= each
+    return [answer for answer, each in zip(answers, people, strict=True) if each & reached]
 
 
 def _describe_nearest(memory: Memory, members: Members, counted: str) -> Iterator[str]:
