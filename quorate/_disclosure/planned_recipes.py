@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorate._disclosure.tables.plan import AnalysisPlan, get_target, read_plan, spell_out_criteria
 from quorate.core import files
-from quorate.core.errors import RecipeError
+from quorate.core.errors import RecipeError, nearest
 from quorate.runs.recipe.schema import fill_defaults
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._formula.terms import Formula, is_plain, name_term
@@ -170,7 +170,11 @@ def _require_terms(plan: AnalysisPlan, formula: Formula) -> None:
         is_column = is_plain(term) and term[0].role != "offset" and term[0].column in design.columns
         if frozenset(term) not in known and not is_column:
             knots = " with these knots" if any(atom.spline for atom in term) else ""
-            raise plan.refuse(f"the term `{name_term(term)}`{knots}", "add it to `terms`")
+            error = plan.refuse(f"the term `{name_term(term)}`{knots}", "add it to `terms`")
+            unknown = [name for atom in term for name in atom.expression.columns if name not in design.columns]
+            if unknown and (close := nearest(unknown[0], design.columns)):
+                raise RecipeError(error.problem, f"did you mean `{close}`? If not, {error.hint}")
+            raise error
 
 
 def _fix_task(plan: AnalysisPlan, task: dict[str, Any], design: Formula) -> None:

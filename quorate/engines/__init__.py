@@ -80,4 +80,6 @@ def describe_wait(seconds: float) -> str:
 
 def make_stop_error(rank: int, step: int, error: QuorateError) -> RunError:
     """Wrap an error in a `RunError` that names the rank and the step (counted from 1) at which the run stopped."""
-    return RunError(f"rank {rank}, step {step}: {error.problem}", error.hint)
+    located = RunError(f"rank {rank}, step {step}: {error.problem}", error.hint)
+    located.__cause__ = error
+    return located

@@ -30,7 +30,7 @@ from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
 from quorate.statistics._details import OLD_SITES, Details
 from quorate.statistics._log_rank import describe_test
-from quorate.statistics._screening.notes import NOT_SCREENED, list_notes
+from quorate.statistics._screening.notes import NOT_SCREENED, list_lost_groups, list_notes
 from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
 from quorate.statistics._screening.procedure import Screening, screen
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
@@ -200,7 +200,7 @@ async def regression(
     if recoding is not None:
         notes += list_notes(schema, recoding)
     parameters = to_parameters(fit.model, details)
-    warnings = (*warn_of_subgroup(schema), *screening.warnings)
+    warnings = (*warn_of_subgroup(schema), *screening.warnings, *list_lost_groups(schema, study, recoding))
     return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details)
 
 

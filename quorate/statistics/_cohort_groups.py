@@ -50,6 +50,6 @@ def find_grouping(schema: Schema, settings: StudySettings) -> Grouping | None:
     if count > most:
         raise RecipeError(
             f"`describe_by` in [study] is `{settings.describe_by}`, which has {count} categories; at most {most} fit",
-            "list the main ones below [task.categories]",
+            f"list the main ones below [{schema._section}.categories]",
         )
     return Grouping(schema, index)

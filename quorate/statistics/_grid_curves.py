@@ -56,7 +56,9 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
     possible = default[_bound_at(before, default)[1]]
     if listed and len(possible):
         nearest = np.unique(possible[np.abs(times[~is_shown, None] - possible).argmin(axis=1)])
-        remedy = f"The nearest possible `times` in [study] are {format_times(nearest)}."
+        nearest = np.setdiff1d(nearest, times[is_shown])
+        if len(nearest):
+            remedy = f"The nearest possible `times` in [study] are {format_times(nearest)}."
     note = " ".join(describe_withheld(times[~is_shown], remedy))
     if not is_shown.any():
         note = note or f"There are too few events for a curve. {remedy}"

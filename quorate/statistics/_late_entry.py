@@ -32,7 +32,7 @@ _METHOD = (
     f" about {_FINE:,}. Each value is within {TOLERANCE} of the pooled rows' estimate, which is unstable if few rows"
     " are at risk early."
 )
-_REMEDY = f"{survival._FINER_GRID} If few rows are at risk early, leave out the earliest times with `rows` in [task]."
+_REMEDY = f"{survival._FINER_GRID} If few rows are at risk early, leave out the earliest times with `rows`."
 
 
 @dataclass(frozen=True)

@@ -371,7 +371,8 @@ def _list_notes(layout: Layout, min_cell: int, columns: _Columns, occurs: Mask) 
             yield f"{OTHER} of `{variable.name}` holds missing values and rare categories."
         elif variable.categories and occurs[part][-2]:
             yield (
-                f"{OTHER} of `{variable.name}` holds rare categories. List them below [task.categories] to tell them"
+                f"{OTHER} of `{variable.name}` holds rare categories. List them below"
+                f" [{layout.schema._section}.categories] to tell them"
                 " apart."
             )
     if len(layout.schema.target.categories) > MOST_OUTCOMES:

@@ -53,7 +53,7 @@ _FINER_GRID = "List more `times` in [study] before these, which makes the grid f
 _TOO_FEW = "There are too few people."
 _SIZE_WITHHELD = (
     "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
-    " another or no category, leave them out with `rows` in [task]."
+    " another or no category, leave them out with `rows` in [task] or [plan]."
 )
 _INDEPENDENT_ROWS = "Intervals and tests treat the rows of one person as independent."
 

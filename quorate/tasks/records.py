@@ -71,6 +71,11 @@ class Schema:
     """The target's classes before `event` has merged some."""
     _planned: PlannedStudy | None = None
 
+    @property
+    def _section(self) -> str:
+        """The section of the recipe that has `rows` and `categories`, for hints."""
+        return "task" if self._planned is None else "plan"
+
 
 @dataclass(frozen=True)
 class Records:

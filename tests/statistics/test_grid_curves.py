@@ -78,6 +78,8 @@ def test_the_last_day_of_a_fixed_follow_up_is_shown_and_no_later_one():
     assert curve.times == (0, 180, 365)
     assert trial.measure_errors(curve).max() < 0.01
     assert "Withheld at 400" in curve.note
+    assert "nearest possible" not in curve.note
+    (curve,) = Trial(time, np.arange(211) < 60, times=(180, 400)).estimate_curves()
     assert "nearest possible `times` in [study] are 365" in curve.note
 
 

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from quorate._disclosure.requests.language import list_unsafe_terms
+from quorate._disclosure.screening.plan_tests import build_scope
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
 from quorate.federated.client import make_client
-from quorate.federated.statistics.catalog import build_statistics
+from quorate.federated.statistics.catalog import build_statistics, check_units
 from quorate.runs.federation.checks import description
 from quorate.runs.federation.regression_results import _word_checks, describe_random_sites
 from quorate.runs.federation.site_names import name_local_sites
@@ -22,11 +23,12 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
+from quorate.statistics import cohort
 from quorate.statistics._screening.plans import warn_of_subgroup
 from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
 from quorate.statistics.regression.design import Design, build_design
-from quorate.statistics.regression.plan import read_settings
+from quorate.statistics.regression.plan import list_models, read_settings
 from quorate.statistics.regression.summary import describe_model, describe_predictions
 from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
@@ -45,6 +47,7 @@ class Regression(Federated):
     def adapt(self, recipe: Recipe, task: Any) -> Any:
         """Return a table's task with its model replaced by that of the regression."""
         design = _build_design(recipe, task)
+        _require_fitting_settings(recipe, design)
         if recipe.study.min_cell > 1:
             task = replace(task, notes=drop_counts(task.notes))
         facts = task.records._facts
@@ -140,6 +143,15 @@ class Regression(Federated):
 
     def forecast_memory(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Return None: the forecast of memory is about gradients and optimizers."""
+
+
+def _require_fitting_settings(recipe: Recipe, design: Design) -> None:
+    """Refuse settings that don't fit the columns, before a site meets the error and has to conceal it."""
+    study = recipe.study
+    check_units(design.schema, study)
+    if study.describe is not False:
+        cohort.build_statistics(design.schema, study, recipe.workers)
+    build_scope(design, list_models(study, recipe.workers))
 
 
 def _build_design(recipe: Recipe, task: Task) -> Design:

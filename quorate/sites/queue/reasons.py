@@ -19,6 +19,8 @@ def describe_too_few(tally: Tally, needed: int, names: Sequence[str], repeat: st
     """
     count = f"{len(tally.willing)} of at least {needed} clients take part"
     advice = f"`{repeat}` begins a new training" if tally.ended else ""
+    if tally.refusing and not tally.ended and tally.able < needed:
+        advice = "it can't start while so many refuse"
     return "; ".join(filter(None, [count, describe_left_out(tally, names), advice]))
 
 
@@ -52,7 +54,7 @@ def _describe_reasons(label: str, clients: Iterable[int], tally: Tally, names: S
     """Return a phrase for each of the first few reasons, with the clients that give it."""
     groups = dict[str, list[int]]()
     for number in clients:
-        why = tally._reasons.get(number, "")
+        why = tally._reasons.get(number, "").removesuffix(".")
         if why not in groups and len(groups) >= _SHOWN:
             why = "see the queue's events"
         groups.setdefault(why, []).append(number)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NamedTuple
 
-from quorate.core.errors import QuorateError, RunError, Stopped
+from quorate.core.errors import DataError, QuorateError, RecipeError, RunError, Stopped
 from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc.listener import shared_port
@@ -335,15 +335,16 @@ class QueueServer:
             return _interruption_outcome(_describe_error(error))
         except (Exception, SystemExit) as error:  # a recipe can name code
             if training._is_study and isinstance(error, RunError):
-                await asyncio.sleep(
-                    _GRACE
-                )  # the cause may be a site's hold, which `_until_stopped` is about to hear of
+                # The cause may be a site's hold, which `_until_stopped` is about to hear of.
+                await asyncio.sleep(_GRACE)
             return self._outcome_after_error(training, error)
         accuracy = result.get("accuracy")
         return _Outcome("finished", "", "finished" + ("" if accuracy is None else f": test accuracy {accuracy:.4f}"))
 
     def _outcome_after_error(self, training: OpenTraining, error: BaseException) -> _Outcome:
         """Decide whether a training run that raised an error is retried or has failed, and return that outcome."""
+        if training._is_study and isinstance(error, RunError) and type(error.__cause__) in (DataError, RecipeError):
+            error = error.__cause__ or error  # the study's own refusal, which another attempt would repeat
         why = _describe_error(error)
         if _is_disk_full(error):
             self._paused_until = time.monotonic() + _DISK_PAUSE

@@ -36,7 +36,6 @@ from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Spent, Training
 from quorate.sites.site.study_rules import require_allowed
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
-from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.columns.counting import own_columns
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.data import readable
@@ -213,9 +212,6 @@ def _check_task(
     try:
         loaded = load_federated_training(recipe, place.data)
         loaded.task.train.require_all()
-        records = loaded.task.records
-        if records is not None and records.schema._planned is not None:
-            Matrix(records.schema._planned.design, records.schema.predictors)  # fails if a column is constant here
         clients = make_client(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
         usage = measure_usage(gate, clients, number, loaded.shards[0])
     except QuorateError as error:  # until the sites agree, one that has a single class can't load the task alone

@@ -159,6 +159,11 @@ class Site:
         if has_new_plan and not refuse and training.state in ("cancelled", "ended"):
             self._approve_plan(training, who or getpass.getuser())
             return training
+        if training.state == "offered":
+            raise RecipeError(
+                f"the training `{training.name}` is not waiting for a decision yet: the site has still to check it",
+                'that can take minutes while other studies run; try again when the log says "waits for you"',
+            )
         if training.state not in ("asked", "accepted") and not (training.state == "refused" and training.decided_by):
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules" and not (training.is_waiting or refuse):

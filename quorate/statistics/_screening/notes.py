@@ -31,7 +31,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
-            yield f"`{variable.name}` is left out, because {because}. {_suggest_keeping(variable)}"
+            yield f"`{variable.name}` is left out, because {because}. {_suggest_keeping(variable, schema._section)}"
             continue
         names = (*variable.categories, cohort.OTHER)
         merges = []
@@ -39,25 +39,35 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
             joined = [name for level, name in enumerate(names) if level != kept == recoding.levels[index][level]]
             if joined:
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
-        hint = _suggest_merging(variable)
+        hint = _suggest_merging(variable, schema._section)
         yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
 
 
-def _suggest_keeping(variable: Variable) -> str:
+def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:
+    """Yield a warning for each result that is missing because the column of its groups was dropped."""
+    results = {"curves_by": "are no curves and no log-rank test", "describe_by": "is no table"}
+    for setting, result in results.items():
+        name = getattr(settings, setting)
+        if name and recoding is not None and recoding.is_dropped(survival._find_categories(schema, name, setting)):
+            yield f"There {result} by `{name}` (`{setting}`), because that column is left out."
+
+
+def _suggest_keeping(variable: Variable, section: str) -> str:
     if len(variable.categories) > 2:
         return (
-            f"To keep it, select categories with `rows = {{{toml_key(variable.name)} = [...]}}` in [task], or let the"
-            " sites join some with `values` in site.toml."
+            f"To keep it, select categories with `rows = {{{toml_key(variable.name)} = [...]}}` in [{section}], or let"
+            " the sites join some with `values` in site.toml."
         )
     return "Remove it or a column that is named with it, select other `rows`, or lower the limit that is named."
 
 
-def _suggest_merging(variable: Variable) -> str:
+def _suggest_merging(variable: Variable, section: str) -> str:
     key = toml_key(variable.name)
     if variable._order:
-        return f"To exclude categories instead, select the others with `rows = {{{key} = [...]}}` in [task]."
+        return f"To exclude categories instead, select the others with `rows = {{{key} = [...]}}` in [{section}]."
     return (
-        f"To merge neighbours instead, list all categories in their order as `{key} = [...]` below [task.categories]."
+        f"To merge neighbours instead, list all categories in their order as `{key} = [...]`"
+        f" below [{section}.categories]."
     )
 
 
@@ -78,7 +88,7 @@ def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
     if hosts:
         yield (
             f"If a few people have a category that is not shown, they are counted with {list_names(hosts)}. To count"
-            " them with a neighbour, list all categories in their order below [task.categories]."
+            f" them with a neighbour, list all categories in their order below [{schema._section}.categories]."
         )
     if recoding.min_cell > 1:
         yield (

@@ -9,7 +9,7 @@ import numpy as np
 from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.plan_tests import SUBGROUP, PlanScope
 from quorate._disclosure.screening.recoding import Recoding
-from quorate._disclosure.screening.scope import CELLS, Scope
+from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
 from quorate._disclosure.tables.plan import Subgroup
 from quorate._disclosure.tables.plan_outcomes import list_outcomes
 from quorate.core.errors import DataError
@@ -109,6 +109,14 @@ def _refuse_subgroup(scope: PlanScope, failed: Mapping[str, Mask]) -> DataError:
             " (`min_cell`, `min_pair`, `min_sites`)",
             f"leave that out of `formula`, or {instead}",
         )
+    numbers = [each.name for each in scope.schema.predictors if not each.categories]
+    if numbers and np.any(failed.get(f"{SUBGROUP}objections_{COMBINATIONS}", False)):
+        # Sites give one verdict for all columns, so these are only the candidates.
+        return DataError(
+            f"{start} the plan's terms single out a few people at a site (`max_leverage`), usually by an extreme value"
+            f" of one of {list_names(numbers)}. Terms outside `formula` count, since other studies may fit them",
+            f"limit skewed columns with `rows` in [plan], remove them from `terms`, or {instead}",
+        )
     return DataError(
         f"{start} the plan's terms, outcomes or other subgroups single out a few people (`max_leverage`, `min_pair`)",
         f"{instead}, or write a smaller plan",
@@ -123,7 +131,6 @@ def _list_blamed(scope: Scope, failed: Mapping[str, Mask]) -> Iterator[str]:
     labels = dict.fromkeys(("varied", "third_values"), predictors)
     labels |= dict.fromkeys(("cells", "cell_sites", "cell_outcomes"), cells)
     labels |= dict.fromkeys(("term_cells", "term_sites", "term_pairs"), scope.terms.names)
-    labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels["pairs"] = [f"{cells[first]}` with `{cells[second]}" for first, second in scope.pairs]
     numbers = (*scope.schema.predictors, scope.schema.target, scope.schema.time or scope.schema.target)

@@ -181,8 +181,8 @@ class Remedies:
                 raise DataError(
                     f"sums of `{variable.name}` would reveal a few people with extreme values (the sites' rule"
                     " `max_leverage`)",
-                    f"limit them with rows = {{{variable.name} = {{max = ...}}}} in [task], or ask the sites for"
-                    " max_leverage = 1",
+                    f"limit them with rows = {{{variable.name} = {{max = ...}}}} in [{schema._section}], or ask"
+                    " the sites for max_leverage = 1",
                 )
         cause = (
             "it singles out a few people at a site, by extreme values or together with other columns (that site's rule"

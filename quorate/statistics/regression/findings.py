@@ -184,7 +184,8 @@ def _check_categories(fit: Fit, labels: Labels) -> Iterator[str]:
             yield (
                 f"`{name}[{labels.name_level(factor.predictor, other)}]` joins the categories that are not among the"
                 f" {MOST_CATEGORIES} most frequent, too rare to be named by a site, or missing from the recipe's list."
-                f" To choose the categories, list them as `{name} = [...]` below [task.categories]."
+                f" To choose the categories, list them as `{name} = [...]` below"
+                f" [{problem.design.schema._section}.categories]."
             )
     if empty:
         yield f"No complete row has these categories, so they have no estimate: {labels.list_terms(empty)}."

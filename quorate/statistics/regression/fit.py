@@ -207,7 +207,7 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
                 f"no regression can be fitted: {obstacle}" + f"; missing values: {missing} rows" * bool(missing),
                 "leave out columns with many missing values: predictors = [...] in [task]"
                 if missing
-                else "check `target`, `event` and `rows` in [task]",
+                else f"check `target`, `event` and `rows` in [{design.schema._section}]",
             )
     return problems
 

@@ -64,6 +64,7 @@ def test_hash_ignores_spaces_and_defaults_but_not_the_order_of_criteria():
             {"task": {"subgroup": {"sex": "f"}, "formula": "Surv(days, died) ~ age"}, "study": {"risk_at": [365]}},
             "in a subgroup can't have `risk_at`",
         ),
+        ({"task": {"formula": "sick ~ agee"}}, "did you mean `age`"),
         ({"seed": 1}, "`seed`"),
         ({"partition": {"name": "iid"}}, "`partition`"),
         ({"study": {"min_cell": 6}}, "`min_cell`"),

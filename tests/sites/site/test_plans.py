@@ -203,3 +203,18 @@ def test_a_column_of_the_plan_may_be_constant_at_one_site(tmp_path):
     approve(federation, format_study("sick ~ age"))
     assert federation.run(format_study("sick ~ age")).state == "finished"
     assert offer(federation, format_study("sick ~ arm")).state == "accepted"
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("task", "study", "hint"),
+    [({"subgroup": {"sex": "femal"}}, {}, "did you mean `female`"), ({}, {"curves_by": "age"}, "write C(age)")],
+)
+def test_setting_that_does_not_fit_the_columns_fails_at_the_server(tmp_path, task, study, hint):
+    federation = Federation(tmp_path, make_tables())
+    text = format_recipe({"formula": "Surv(days, died) ~ age", **task}, {"name": "regression"}, plan=PLAN, study=study)
+    approve(federation, text)
+    for _ in range(2):  # the second offer is compared with the site's memory
+        outcome = federation.run(text)
+        assert hint in outcome.why
+        assert "similar_studies" not in outcome.why

@@ -13,6 +13,7 @@ from quorate._disclosure.tables.plan import PlannedStudy, PlanOutcomes, read_pla
 from quorate.core.errors import DataError, Forbidden
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.statistics._screening.notes import list_changes, list_lost_groups
 from quorate.statistics._screening.procedure import screen
 from quorate.statistics.regression.plan import plan_regression
 from quorate.tasks._formula.parsing import parse_formula
@@ -115,3 +116,21 @@ def test_coding_tells_apart_merges_drops_and_roundings_but_not_outputs():
     ]
     assert len({repr(describe_coding(SCHEMA, each)) for each in recodings}) == len(recodings)
     assert describe_coding(SCHEMA, replace(first, has_folds=False)) == describe_coding(SCHEMA, first)
+
+
+def test_value_that_is_extreme_only_in_a_subgroup_is_explained():
+    wards = Wards()
+    is_old = wards.age >= 60
+    wards.dose[is_old] = 5 + (wards.dose[is_old] - 5) / 100
+    wards.dose[np.flatnonzero(is_old)[0]] = 7
+    with pytest.raises(DataError, match=r"extreme value of one of .*`dose`"):
+        screen_in_plan(wards, "died ~ age", {OLD: True}, subgroups=[OLD])
+
+
+def test_dropped_column_names_the_plan_and_the_lost_curves():
+    wards = Wards()
+    recoding = screen_in_plan(wards, "died ~ job").drop(1)
+    (change,) = list_changes(wards.scope.schema, recoding, {1: ["it is rare"]})
+    assert "in [plan]" in change
+    (lost,) = list_lost_groups(SCHEMA, StudySettings(curves_by="job"), recoding)
+    assert "no curves" in lost

@@ -177,7 +177,7 @@ TASKS = {
             "class_weights": seldom(one("balanced", {"yes": 2.0})),
             "split_seed": seldom(one(1)),
             # Training programs refuse these; tests/conformance/studies offers them to sites with rules.
-            **dict.fromkeys(("formula", "entry"), lambda draw, folder: None),
+            **dict.fromkeys(("formula", "entry", "plan", "subgroup"), lambda draw, folder: None),
             "preprocessing": seldom(one("0.3")),
             **_TABLE_FILE,
         },
