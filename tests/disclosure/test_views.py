@@ -131,18 +131,6 @@ def test_center_that_rounds_a_column_to_steps_is_refused(center, people):
     assert find_support(Moments(design, Models()).compute(site, {})).people == people
 
 
-@pytest.mark.parametrize("limits", [LIMITS, Disclosure()])
-def test_rules_blur_the_last_digits_of_all_but_the_gradient_and_repeat_their_noise(limits):
-    site = replace(make_site(), disclosure=limits)
-    first, second = (NewtonSums(POISSON, Models()).compute(site, AT_ZERO).summed for _ in range(2))
-    np.testing.assert_equal(first, second)
-    assert not first["gradient"].any()
-    for name, exact in {"information": [100, 50, 0, 50, 0, 0], "objective": 0, "pearson": 0}.items():
-        error = np.abs(first[name] - exact).max()
-        assert error < 2e-3
-        assert (error > 1e-6) == limits.has_rules
-
-
 def draw_visits(site):
     chance = np.random.default_rng(site)
     return [

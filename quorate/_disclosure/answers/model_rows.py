@@ -11,7 +11,6 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from quorate._disclosure.answers.last_digits import Blur
 from quorate._disclosure.answers.support import Support, find_group_size
 from quorate._disclosure.people.counting import Mask, count_carriers, count_people, count_people_in, find_range
 from quorate._disclosure.people.identities import get_people
@@ -38,7 +37,6 @@ class ModelRows:
         etas: The linear predictor of these rows, for each model that the query asks about.
         people: `Contribution.people`.
         least_mean: The smallest expected count by which a squared residual may be divided.
-        blur: The noise for all sums at these coefficients but the gradient.
     """
 
     records: Records
@@ -48,7 +46,6 @@ class ModelRows:
     etas: dict[int, Floats]
     people: int
     least_mean: float
-    blur: Blur
 
 
 @dataclass(frozen=True)
@@ -86,11 +83,7 @@ class ModelView:
         least_mean = 0.0
         if design.family == "poisson" and 0 in etas:
             least_mean = _find_least_mean(etas[0], get_people(records), site.disclosure)
-        blur = Blur()
-        # Linear regression has no weights, and a row's part in Cox regression depends on all other rows.
-        if design.family in ("logistic", "poisson") and find_group_size(site.disclosure) > 1:
-            blur = Blur(x, y, *etas.values())
-        return ModelRows(records, x, y, selections, etas, people, least_mean, blur)
+        return ModelRows(records, x, y, selections, etas, people, least_mean)
 
     def count_support(self, site: Site, data: ModelRows) -> Support:
         limits = site.disclosure

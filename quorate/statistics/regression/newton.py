@@ -25,7 +25,6 @@ _FLAT = 1e-10  # the information in a direction, relative to that of typical row
 _UNINFORMED = 1e-2  # with separation, the information in all rows below which a direction counts as flat, too
 _MAX_STEP = 4.0  # the change of the linear predictor that one term may cause in a step, beyond doubling
 _NEGLIGIBLE_GAIN = 1e-6  # a step that promises less is not checked, since rounding errors could hide its gain
-_BLURRED = 0.02  # a fall of the log-likelihood that the noise of a hundred sites with rules can explain
 
 
 @dataclass(frozen=True)
@@ -68,7 +67,7 @@ def advance(problem: Problem, state: State, found: Derivatives) -> State:
     objective = _penalised_objective(problem, coefficients, found)
     if state.accepted is not None and state.derivatives is not None and state.gain > _NEGLIGIBLE_GAIN:
         before = _penalised_objective(problem, state.accepted, state.derivatives)
-        if family != "linear" and objective < before - max(_BLURRED, 1e-10 * abs(before)):
+        if family != "linear" and objective < before - 1e-10 * abs(before):
             return replace(state, coefficients=(state.accepted + coefficients) / 2, gain=state.gain / 2)
     # A likelihood above 1/2 means that each row is on its own side, or each event has the highest risk.
     is_perfect = family in ("logistic", "cox") and found.objective > -math.log(2)

@@ -158,16 +158,16 @@ class NewtonSums(_PerModelStatistic, GatedStatistic[ModelRows]):
         summed = {name: np.zeros(shape) for name, shape in self.summed_shapes.items()}
         for model in data.etas:
             found = self._differentiate(data, model, model == 0 and "scores" in summed)
-            summed["objective"][model] = data.blur.blur_number(found.objective)
+            summed["objective"][model] = found.objective
             summed["gradient"][model] = found.gradient
-            summed["information"][model] = pack(data.blur.blur_matrix(found.information))
+            summed["information"][model] = pack(found.information)
             if found.scores is not None:
                 groups, group = np.unique(data.records.person, return_inverse=True)
                 by_group = np.zeros((len(groups), self.design.width))
                 np.add.at(by_group, group, found.scores)
-                summed["scores"] = pack(data.blur.blur_matrix(_gram_matrix(by_group)))
+                summed["scores"] = pack(_gram_matrix(by_group))
             if model == 0 and "pearson" in summed:
-                summed["pearson"][0] = data.blur.blur_number(found.pearson)
+                summed["pearson"][0] = found.pearson
         return Contribution(summed, {}, data.people)
 
     def _differentiate(self, data: ModelRows, model: int, with_scores: bool) -> Derivatives:

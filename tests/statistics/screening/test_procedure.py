@@ -27,9 +27,7 @@ def wards():
 def assert_estimates(wards, *columns):
     expected = sm.Logit(wards.died, np.column_stack([np.ones(ROWS), *columns])).fit(disp=0)
     found = [(each.estimate, each.std_error) for each in wards.summarize().coefficients if each.estimate is not None]
-    estimates, errors = np.transpose(found)
-    np.testing.assert_allclose(estimates, expected.params, rtol=1e-6)
-    np.testing.assert_allclose(errors, expected.bse, rtol=1e-5 if wards.screening.recoding.has_rules else 1e-6)
+    np.testing.assert_allclose(found, np.column_stack([expected.params, expected.bse]), rtol=1e-6)
 
 
 def test_a_category_that_is_small_at_each_site_but_not_at_all_is_kept(wards):

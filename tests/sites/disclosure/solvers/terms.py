@@ -5,26 +5,17 @@ made up itself. So it knows how the columns are distributed and rounded, but no 
 """
 
 import functools
-import importlib
 import json
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
-from scipy.linalg import block_diag
 from scipy.special import expit, xlogy
 
-import quorate
 from quorate.statistics.regression.site_sums import unpack
-from tests.sites.disclosure.population import SITES, Person, draw_others
+from tests.sites.disclosure.population import Person, draw_others
 from tests.sites.disclosure.rows import find_selected, to_columns
 from tests.sites.disclosure.solvers import find_tolerance
 from tests.sites.disclosure.solvers.sums import read_sums
-
-# Beside release 0.5, an editable installation would still find the new module, so the import can't just be tried.
-last_digits = None
-if Path(quorate.__file__).with_name("_disclosure").exists():
-    last_digits = importlib.import_module("quorate._disclosure.answers.last_digits")
 
 _POPULATIONS = 8
 _SEPARATION = 6  # standard deviations of the others' share between two guesses, as in `find_least_leverage`
@@ -36,16 +27,11 @@ _UNKNOWN = (
 
 
 class Parts(NamedTuple):
-    """Some sums (k,), and what each made-up row (n, k) and the person with each candidate (c, k) add to them.
-
-    Args:
-        blur: The covariance (k, k) of the noise that the sites add.
-    """
+    """Some sums (k,), and what each made-up row (n, k) and the person with each candidate (c, k) add to them."""
 
     totals: np.ndarray
     others: np.ndarray
     own: np.ndarray
-    blur: np.ndarray
 
 
 def solve_terms(person, studies):
@@ -92,20 +78,17 @@ def _discriminate(person, studies, readers):
     found = [_compute_parts(person, seen, read) for read in readers for seen in reversed(studies)]
     if not any(found[: len(studies)]):
         return
-    *arrays, blurs = zip(*filter(None, found), strict=True)
-    totals, others, own = (np.hstack(each)[..., :_MAX_SUMS] for each in arrays)
+    totals, others, own = (np.hstack(each)[..., :_MAX_SUMS] for each in zip(*filter(None, found), strict=True))
     if not np.ptp(own, axis=0).any():
         return
     scale = np.sqrt(np.square(others).sum(axis=0) / _POPULATIONS) + 1e-3 * abs(own).max(axis=0) + 1e-6
     residuals = (totals - others.sum(axis=0) / _POPULATIONS - own) / scale
     fitting, measuring = np.array_split(others / scale / np.sqrt(_POPULATIONS / 2), 2)
-    blur = block_diag(*blurs)[:_MAX_SUMS, :_MAX_SUMS] / np.outer(scale, scale)
-    weights = np.linalg.solve(fitting.T @ fitting + blur + 1e-13 * np.eye(len(scale)), residuals.T).T
+    weights = np.linalg.solve(fitting.T @ fitting + 1e-13 * np.eye(len(scale)), residuals.T).T
     best = np.argmin((weights * residuals).sum(axis=1))
     weights = weights - weights[best]
     signal = (weights * (residuals - residuals[best])).sum(axis=1)
     noise = np.linalg.norm(measuring @ weights.T, axis=0) + 1e-7 * np.linalg.norm(weights, axis=1)
-    noise = np.sqrt(noise**2 + (weights @ blur * weights).sum(axis=1))
     candidates = _list_candidates(person)
     distance = abs(candidates - candidates[best]) / (2 * find_tolerance(person))
     is_excluded = signal > _SEPARATION * np.maximum(distance, 1) * noise
@@ -160,16 +143,15 @@ def _read_parts(person, seen, read):
     pairs = list(read(person, seen, queries[0], records))
     if not pairs:
         return None
-    totals = np.hstack([each[0] for each in pairs])
-    blur = block_diag(*(covariance[0] if covariance else 0 * np.eye(np.size(total)) for total, _, *covariance in pairs))
-    parts = np.column_stack([each[1] for each in pairs]) * repeats[:, None]
+    totals = np.hstack([total for total, _ in pairs])
+    parts = np.column_stack([part for _, part in pairs]) * repeats[:, None]
     parts[~find_selected(seen.task, columns) | design.find_missing(records).any(axis=1)] = 0
     parts[~np.isfinite(parts)] = 0
     count = len(_list_candidates(person))
     own, alternative, others = np.split(parts, [count, 2 * count])
     is_usable = np.isclose(own, alternative).all(axis=0) & np.isfinite(totals) & parts.any(axis=0)
     is_usable &= abs(parts).max(axis=0) < 1e100
-    return Parts(totals[is_usable], others[:, is_usable], own[:, is_usable], blur[np.ix_(is_usable, is_usable)])
+    return Parts(totals[is_usable], others[:, is_usable], own[:, is_usable])
 
 
 def _multiply_pairs(matrix):
@@ -202,7 +184,7 @@ def _list_products(person, seen, query, records):
 
 
 def _list_weighted(person, seen, query, records):
-    """Yield (sums, each row's parts, and the covariance of any blur) of the first and last steps; not for Cox."""
+    """Yield (sums, each row's parts) of the first steps and the last one of any regression but Cox's."""
     design = query.statistic.design
     if design.family == "cox":
         return
@@ -212,14 +194,6 @@ def _list_weighted(person, seen, query, records):
     offset = design.read_offset(records)
     if design.family == "linear":
         y = (y - offset - design.target_center) / design.target_scale
-    noise = 0 if last_digits is None or design.family == "linear" else last_digits.NOISE
-    variance = SITES * noise**2
-
-    def read_matrix(triangle, parts):
-        matrix = unpack(triangle, design.width) / query.total["products"][0, 0]
-        i, j = np.triu_indices(design.width)
-        return triangle, parts, variance * (matrix[i][:, i] * matrix[j][:, j] + matrix[i][:, j] * matrix[j][:, i])
-
     steps = [each for each in seen.find_steps() if each.arguments["is_wanted"][0]]
     for step in (*steps[-1:], *steps[:-1][:3]):
         eta = x @ step.arguments["coefficients"][0] + offset
@@ -229,15 +203,15 @@ def _list_weighted(person, seen, query, records):
         elif design.family == "logistic":
             mean = expit(eta)
             weight = mean * (1 - mean)
-            yield step.total["objective"][0], y * eta - np.logaddexp(0, eta), variance
+            yield step.total["objective"][0], y * eta - np.logaddexp(0, eta)
         else:
             mean = weight = np.exp(eta)
-            yield step.total["objective"][0], y - mean - xlogy(y, y / mean), variance
-            yield step.total["pearson"], (y - mean) ** 2 / mean, variance
+            yield step.total["objective"][0], y - mean - xlogy(y, y / mean)
+            yield step.total["pearson"], (y - mean) ** 2 / mean
         yield step.total["gradient"][0], x * (y - mean)[:, None]
-        yield read_matrix(step.total["information"][0], _multiply_pairs(x) * weight[:, None])
+        yield step.total["information"][0], _multiply_pairs(x) * weight[:, None]
         if "scores" in step.total:  # a person's rows are added before they are squared
-            yield read_matrix(step.total["scores"], _multiply_pairs(x * (y - mean)[:, None]) * repeats[:, None])
+            yield step.total["scores"], _multiply_pairs(x * (y - mean)[:, None]) * repeats[:, None]
     if design.family == "poisson":
         mean = y + 0.1
         working = np.column_stack([x, np.log(mean) - offset + (y - mean) / mean])
