@@ -332,7 +332,10 @@ class _Sites:
             self._log(Problem(f"client `{name}` ({number}) {_UNREADABLE}; it can join again with corrected data"))
             return Answer(state="wait")
         self._asked[number] += 1
-        if self._answer.task:
+        # A client may return with corrected data before the others have compared. The counts still have its old data.
+        earlier = self._compared.get(number)
+        has_left = earlier is not None and earlier.ends
+        if self._answer.task and not has_left:
             if question.comparison == self.comparison:
                 self._compared[number] = question.compared
             elif self._asked[number] > _UNANSWERED:

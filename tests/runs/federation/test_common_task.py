@@ -12,6 +12,7 @@ import quorate
 from quorate.core.errors import DataError
 from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Ledger
+from quorate.runs.federation import common_task
 from quorate.runs.federation.client import run_client
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run_folder import read_run_recipe
@@ -100,3 +101,14 @@ def test_the_run_keeps_the_differences_with_which_a_site_took_part(tmp_path, ide
     federated(tmp_path, identities, table_recipe(tmp_path))
     warnings = json.loads((tmp_path / "run" / "run.json").read_text())["data_warnings"]
     assert "the data of client `c2` (2) may not fit the others': `age` has a different scale" in warnings
+
+
+def test_a_site_that_returns_during_the_comparison_still_counts_as_having_left():
+    sites = common_task._Sites(None, None, print)
+    sites._answer = common_task.Answer(state="wait", task={"comparison": 1})
+    sites.comparison = 1
+    own = ({"name": "age", "kind": "number"},)
+    for ends in (True, False):
+        compared = common_task.Compared(why="another scale", ends=ends)
+        sites._reply(2, common_task.Question(own=own, comparison=1, compared=compared))
+    assert sites._compared[2].ends
