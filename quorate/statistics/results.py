@@ -95,6 +95,7 @@ class Regression(_Result):
         rows: The number of rows in the fit.
         incomplete_rows: The number of rows that were left out because a value is missing.
         dispersion: In Poisson regression, Pearson's chi-squared per degree of freedom; 1 is expected.
+        dispersion_is_lower_bound: Whether the true dispersion may be larger, since sites with rules limit residuals.
         iterations: The number of rounds of the fit.
         method: Sentences for a paper's section on methods.
         warnings: Separation, collinearity, missing values and other findings that a reader must know.
@@ -117,6 +118,7 @@ class Regression(_Result):
     tests: tuple[HypothesisTest, ...] = ()
     risks: tuple[Risk, ...] = ()
     risk_profile: dict[str, float | str] = {}
+    dispersion_is_lower_bound: bool = False
 
 
 class CalibrationBin(_Result):

@@ -8,6 +8,7 @@ import numpy as np
 from scipy.special import chdtrc
 
 from quorate.statistics.regression._withholding import list_withheld_terms
+from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
 from quorate.statistics.regression.inference import Inference
 from quorate.statistics.regression.labels import Labels, list_names
@@ -208,11 +209,30 @@ def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterato
         )
     if design.schema.has_groups and (groups := fit.count("people")) < max(_FEW_GROUPS, 2 * terms):
         yield f"There are only {format_count(groups, min_cell)} groups, so robust standard errors may be too small."
-    if design.schema.event is not None:  # Pearson's statistic then reflects the short times alone
+    if design.schema.event is None:  # with an event, Pearson's statistic reflects the short times alone
+        yield from _check_dispersion(design, inference)
+
+
+def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
+    """Yield a warning if counts are overdispersed, or if the standard errors rest on a check that can miss it."""
+    dispersion = inference.dispersion
+    if dispersion is None:
         return
-    dispersion, df = inference.dispersion, inference.residual_df
-    if dispersion is not None and dispersion > 1.1 and chdtrc(df, dispersion * df) < 0.01:
-        effect = f"Standard errors are too small, by a factor of about {dispersion**0.5:.2f}"
-        effect += "; with a `group` in [task], such as the column of the rows' keys, they are robust."
-        effect = "The robust standard errors allow for that." if design.schema.has_groups else effect
-        yield f"Overdispersion: the counts vary {dispersion:.2f} times as much as the Poisson model assumes. {effect}"
+    remedy = "with a `group` in [task], such as the column of the rows' keys, they are robust"
+    if design.schema._planned is not None:
+        remedy = "with a `person` in [plan], they are robust"
+    if dispersion > 1.1 and chdtrc(inference.residual_df, dispersion * inference.residual_df) < 0.01:
+        times = f"{dispersion:.2f}"
+        factor = f"about {dispersion**0.5:.2f}"
+        if design._limits_residuals:
+            times = f"at least {times}"
+            factor += " or more"
+        effect = f"Standard errors are too small, by a factor of {factor}; {remedy}."
+        if design.schema.has_groups:
+            effect = "The robust standard errors allow for that."
+        yield f"Overdispersion: the counts vary {times} times as much as the Poisson model assumes. {effect}"
+    elif design._limits_residuals and not design.schema.has_groups:
+        yield (
+            f"The dispersion of {dispersion:.2f} is a lower bound, as always at sites with rules: it can miss events"
+            f" of a few people with tiny expected counts. Standard errors assume a dispersion of 1; {remedy}."
+        )

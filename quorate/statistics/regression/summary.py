@@ -44,6 +44,7 @@ def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regr
         incomplete_rows=None if is_rounded or 0 < incomplete < min_cell else incomplete,
         log_likelihood=inference.log_likelihood,
         dispersion=inference.dispersion,
+        dispersion_is_lower_bound=problem.design._limits_residuals,
         iterations=fit.rounds,
         converged=fit.model.state.status == "converged",
         method=_describe_method(problem.design, inference),
@@ -164,7 +165,13 @@ def _describe_method(design: Design, inference: Inference) -> str:
         sentences.append("The 95 % confidence intervals and p-values are from the t distribution.")
     else:
         sentences.append("The 95 % confidence intervals and p-values are Wald's.")
-    if inference.dispersion is not None:
+    if inference.dispersion is not None and design._limits_residuals:
+        sentences.append(
+            f"Pearson's chi-squared per degree of freedom is at least {inference.dispersion:.2f}. This is a lower"
+            " bound, since sites with rules limit the residuals of the few people with the smallest expected counts."
+            " Estimates and standard errors don't depend on it."
+        )
+    elif inference.dispersion is not None:
         sentences.append(f"Pearson's chi-squared per degree of freedom is {inference.dispersion:.2f}.")
     return " ".join(sentences)
 
