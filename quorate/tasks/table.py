@@ -168,9 +168,10 @@ def table(
         }
     trained = TrainedColumns.model_validate(fitted["columns"])
     answer = loaded.features[-1]
+    section = "task" if roles._planned is None else "plan"
     if threshold is not None:
-        require_two_classes(answer, "threshold")
-    index, notes = find_event(answer, event)
+        require_two_classes(answer, "threshold", section)
+    index, notes = find_event(answer, event, section)
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
     schema = replace(schema, _classes=loaded.stored_features[-1].categories, _planned=roles._planned)
     if answer.merged:

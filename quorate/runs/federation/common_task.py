@@ -253,7 +253,7 @@ def _derive_settings(
     """Return the settings of [task] that follow from the last counts, and notes on what they leave out."""
     from quorate.tasks.columns._coarse_counts import NOTE, derive_coarse_settings, fill_hidden_classes
     from quorate.tasks.columns.counting import derive_task_settings
-    from quorate.tasks.columns.omissions import list_omissions
+    from quorate.tasks.columns.omissions import _name_section, list_omissions
     from quorate.tasks.tabular.agreement import complete_settings
 
     if is_coarse:
@@ -263,9 +263,9 @@ def _derive_settings(
     if task.get("l2") is not None:
         found["l2"] = task["l2"]
     if is_coarse:
-        log(NOTE)
+        log(NOTE.format(section=_name_section(task)))
         return derive_coarse_settings(found, columns, counts, task)
-    return found, list(list_omissions(columns, counts, noise))
+    return found, list(list_omissions(columns, counts, noise, section=_name_section(task)))
 
 
 def _find_problem(features: Sequence[Mapping[str, Any]], target: str, hidden: Sequence[str]) -> DataError | None:
@@ -357,6 +357,7 @@ class _Sites:
         """
         from quorate.tasks.columns import normalize_name
         from quorate.tasks.columns.encoding import format_value
+        from quorate.tasks.columns.omissions import _name_section
         from quorate.tasks.columns.shared import merge_schemas
         from quorate.tasks.tabular._events import name_censoring
 
@@ -374,6 +375,7 @@ class _Sites:
                 event,
                 _is_quantity=event is None and self._recipe.tables["program"].get("family") in ("linear", "poisson"),
                 _name_second_class=lambda only: name_censoring(only, event) if task.get("time") else None,
+                _section=_name_section(task),
             )
         except QuorateError as error:
             await self.refuse(error)
@@ -434,7 +436,7 @@ async def agree_as_client(
         QuorateError: if this client's data can't be read, or don't fit those of the others.
     """
     from quorate.tasks.columns.deviations import deviations, list_suspect_columns
-    from quorate.tasks.columns.omissions import list_merged_categories
+    from quorate.tasks.columns.omissions import _name_section, list_merged_categories
 
     def charge() -> None:
         """Charge this client's privacy ledger for one release of counts."""
@@ -493,7 +495,8 @@ async def agree_as_client(
                 report_differences(
                     list_suspect_columns(columns, _read_features(columns, answer), site), "the others'", log
                 )
-            for note in list_merged_categories(columns, _read_features(columns, answer)[:-1]):
+            section = _name_section(recipe.tables["task"])
+            for note in list_merged_categories(columns, _read_features(columns, answer)[:-1], section):
                 log(Problem(note))
             *used, target = (each["name"] for each in answer.task["features"])
             log(f"predicts `{target}` from {len(used)} columns that all sites have")

@@ -13,12 +13,12 @@ from quorate._disclosure.tables.stand_ins import MISSING, RARE, StandIns, find_s
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, as_text
 from quorate.tasks.columns.kinds import Column
-from quorate.tasks.columns.omissions import list_omissions
+from quorate.tasks.columns.omissions import _name_section, list_omissions
 from quorate.tasks.columns.shared import LEAST, SharedColumn, quantiles, split_counts_by_column
 
 NOTE = (
     "sites with rules count groups of at least `min_cell` people: centers, scales and class weights are approximate,"
-    " and categories that no site can name count as one, unless [task.categories] lists them"
+    " and categories that no site can name count as one, unless [{section}.categories] lists them"
 )
 _MARK = (1.0,)  # the `edges` of its target by which a site says that it coarsens; earlier servers ignore them
 _RARE_NAME = "(rare categories)"
@@ -91,7 +91,7 @@ def derive_coarse_settings(
     features = _restore_constant_columns(found["features"], agreed, total, task)
     listed = ByName(task.get("categories") or {})
     skipped = [each["name"] for each in features if each not in found["features"] or listed.has(each["name"])]
-    return {**found, "features": features}, list(list_omissions(agreed, total, 0.0, skipped))
+    return {**found, "features": features}, list(list_omissions(agreed, total, 0.0, skipped, _name_section(task)))
 
 
 def fill_hidden_classes(target: SharedColumn, total: np.ndarray) -> np.ndarray:

@@ -34,6 +34,7 @@ def require_named_columns(
     Raises:
         DataError: If something would be lost; the hint gives the setting to write.
     """
+    section = _name_section(task)
     listed, names = set(map(normalize_name, task.get("predictors") or ())), {each.name for each in kept}
     for each in (column for column in counted if normalize_name(column.name) in listed):
         if each.name not in names:
@@ -44,7 +45,7 @@ def require_named_columns(
         if each.kind == "category" and not each.categories:
             raise DataError(
                 f"`predictors` lists `{each.name}`, but no site has enough rows of any of its categories to name it",
-                _list_categories_hint(each.name),
+                _list_categories_hint(each.name, section),
             )
     target = counted[-1]
     is_numbered = len(target.categories) > 2 and all(re.fullmatch(r"-?\d+", each) for each in target.categories)
@@ -58,12 +59,16 @@ def require_named_columns(
             f"column `{target.name}` is read as classes, but no site has {LEAST} rows of some of its numbers",
             "if it is a count or a score, "
             + setting_hint('kind = "number"', target.name, "a site's site.toml")
-            + f"; else {_list_categories_hint(target.name)}",
+            + f"; else {_list_categories_hint(target.name, section)}",
         )
 
 
 def list_omissions(
-    agreed: Sequence[SharedColumn], total: np.ndarray, deviation: float, skipped: Collection[str] = ()
+    agreed: Sequence[SharedColumn],
+    total: np.ndarray,
+    deviation: float,
+    skipped: Collection[str] = (),
+    section: str = "task",
 ) -> Iterator[str]:
     """Yield the server's notes on columns that are dropped from the inputs, and on rare categories that are merged.
 
@@ -71,6 +76,7 @@ def list_omissions(
         total: The last counts of all sites.
         deviation: The standard deviation of their noise.
         skipped: The columns that need no note.
+        section: The section of the recipe that has `categories`, for hints.
     """
     used = {each.name for each in features(agreed, total, deviation)}
     for each, own in split_counts_by_column(agreed, total):
@@ -83,18 +89,18 @@ def list_omissions(
         elif has_unnamed and each is agreed[-1]:
             yield (
                 f"`{each.name}` has classes that are too rare for any site to disclose, and sites that have them can't"
-                f" take part; {_list_categories_hint(each.name)}"
+                f" take part; {_list_categories_hint(each.name, section)}"
             )
         elif each is not agreed[-1] and len(each.categories) > MOST_CATEGORIES:
             yield f"`{each.name}`: all but the {MOST_CATEGORIES} most frequent categories count as one"
         elif has_unnamed:
             yield (
                 f"`{each.name}`: categories that are too rare for any site to disclose count as one; to tell them"
-                f" apart, {_list_categories_hint(each.name)}"
+                f" apart, {_list_categories_hint(each.name, section)}"
             )
 
 
-def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -> Iterator[str]:
+def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature], section: str = "task") -> Iterator[str]:
     """Yield a site's notes on its rare categories that share one input.
 
     The notes name these categories, so they stay at the site.
@@ -107,11 +113,16 @@ def list_merged_categories(columns: ByName[Column], inputs: Sequence[Feature]) -
                 shown = ", ".join(map(excerpt, names[:_SHOWN])) + ", ..." * (len(names) > _SHOWN)
                 yield (
                     f"`{each.name}`: {shown} ({len(others):,} of {len(values):,} rows) and other rare categories"
-                    f" count as one; to tell them apart, {_list_categories_hint(each.name)}. A regression, or a site"
-                    " with rules, still counts fewer than `min_cell` people with another category"
+                    f" count as one; to tell them apart, {_list_categories_hint(each.name, section)}. A regression, or"
+                    " a site with rules, still counts fewer than `min_cell` people with another category"
                 )
 
 
-def _list_categories_hint(name: str) -> str:
+def _name_section(task: Mapping[str, Any]) -> str:
+    """Return the section of the recipe in which the user lists the categories of this [task]."""
+    return "plan" if task.get("plan") else "task"
+
+
+def _list_categories_hint(name: str, section: str) -> str:
     """Return a hint that tells the user to list a column's categories in the recipe."""
-    return f'list all as {toml_key(name)} = ["...", "..."] below [task.categories] in the recipe'
+    return f'list all as {toml_key(name)} = ["...", "..."] below [{section}.categories]'

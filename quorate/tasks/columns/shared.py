@@ -153,6 +153,7 @@ def merge_schemas(
     event: str | None = None,
     _is_quantity: bool = False,
     _name_second_class: Callable[[str], str | None] = lambda only: None,
+    _section: str = "task",
 ) -> tuple[list[SharedColumn], list[str]]:
     """Return the columns that all owners have with the same kind, and a note on each column that is left out.
 
@@ -164,6 +165,7 @@ def merge_schemas(
         event: the class that the recipe names as the event; it may be too rare for any owner to name it.
         _is_quantity: whether the recipe takes a target with more than two whole numbers as numeric.
         _name_second_class: returns a class that no row has, given the target's only one; or None.
+        _section: the section of the recipe that has `categories`, for hints.
 
     Raises:
         DataError: if the target or one of `predictors` differs between owners, or the target has fewer than two
@@ -217,7 +219,7 @@ def merge_schemas(
         raise DataError(
             f"column `{target.name}` can't be predicted: fewer than two of its classes have enough rows at any site to"
             " be disclosed",
-            f'{target.name} = ["...", "..."] below [task.categories]',
+            f'{target.name} = ["...", "..."] below [{_section}.categories]',
         )
     return [*found, target], notes
 

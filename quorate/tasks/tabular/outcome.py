@@ -11,6 +11,7 @@ import polars as pl
 
 from quorate.core.errors import RecipeError
 from quorate.tasks.columns.encoding import Feature, format_value, lookup_indices
+from quorate.tasks.columns.settings import toml_key
 
 _ABSENT = re.compile(
     r"0|-|n|f|false|nein|nee|nie|n\u00e3o|\u043d\u0435\u0442|none|neg|negativ|negative|absent|healthy|gesund|benign"
@@ -23,7 +24,7 @@ _PRESENT = re.compile(
 )
 
 
-def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | None, list[str]]:
+def find_event(target: Feature, event: str | int | bool | None, _section: str = "task") -> tuple[int | None, list[str]]:
     """Return the index of the class that is the event, and a note if it was guessed; None unless there are two classes.
 
     The guess depends on the names alone, so that a server without data and all sites make the same one.
@@ -32,7 +33,7 @@ def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | N
         RecipeError: If the target has no such class, or not exactly two.
     """
     if event is not None:
-        require_two_classes(target, "event")
+        require_two_classes(target, "event", _section)
         return _find_class(target, format_value(event), "event"), []
     if len(target.categories) != 2:
         return None, []
@@ -40,8 +41,11 @@ def find_event(target: Feature, event: str | int | bool | None) -> tuple[int | N
     is_numbered = all(re.fullmatch(r"-?[\d.]+", each) for each in target.categories)
     index = int(is_numbered or second >= first)
     other = json.dumps(target.categories[1 - index], ensure_ascii=False)
+    setting = f"event = {other}"
+    if _section == "plan":
+        setting = f"events = {{{toml_key(target.name)} = {other}}}"
     return index, [
-        f"the event is `{target.name}` = `{target.categories[index]}`; if not, write event = {other} in [task]"
+        f"the event is `{target.name}` = `{target.categories[index]}`; if not, write {setting} in [{_section}]"
     ]
 
 
@@ -50,7 +54,7 @@ def _event_name_score(name: str) -> int:
     return bool(_PRESENT.fullmatch(name)) - bool(_ABSENT.fullmatch(name))
 
 
-def require_two_classes(target: Feature, setting: str) -> None:
+def require_two_classes(target: Feature, setting: str, _section: str = "task") -> None:
     """Raise unless the target has exactly two classes, as the named setting requires.
 
     Raises:
@@ -60,7 +64,7 @@ def require_two_classes(target: Feature, setting: str) -> None:
         found = f"has {len(target.categories)}" if target.categories else "holds numbers"
         raise RecipeError(
             f"`{setting}` is for a target with two classes, but `{target.name}` {found}",
-            "leave it out; or name the `event`, and list all classes below [task.categories] if they are numbers",
+            f"leave it out; or name the event, and list all classes below [{_section}.categories] if they are numbers",
         )
 
 
