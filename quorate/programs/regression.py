@@ -168,9 +168,9 @@ async def regression(
     rounds.restore(initial)
     scope = build_scope(design, models)
     screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
-    if await rounds.can_screen():
+    is_current = await rounds.can_screen()  # sites of 0.4 answer neither a screening nor the details
+    if is_current:
         screening = await rounds.run(screen(scope, study.min_cell))
-    if rounds._has_details:
         screening = await rounds.run(leave_out_ungrouped(screening, study))
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
@@ -179,7 +179,7 @@ async def regression(
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
     details = Details(fit)
-    if rounds._has_details:
+    if is_current:
         for step in details.list_steps(screening, study):
             await run_unless_withheld(step)
     else:
@@ -187,8 +187,8 @@ async def regression(
     description = None
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
-        description = await run_unless_withheld(screening.describe_cohort(study, test, rounds._has_details))
-    if description is not None and schema._criteria and rounds._has_details:
+        description = await run_unless_withheld(screening.describe_cohort(study, test, is_current))
+    if description is not None and schema._criteria and is_current:
         details.exclusions = await run_unless_withheld(count_exclusions(schema, description.cohort)) or ()
 
     schemes = list_schemes(design, models, has_test_rows=fit.count("test_rows") > 0)

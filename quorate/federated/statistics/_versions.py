@@ -8,9 +8,7 @@ from quorate.federated.participants import CONNECTIONS
 from quorate.federated.statistics import STATISTICS
 
 WITH_SCREENING = 2.0
-"""The value of the fact `STATISTICS` since version 0.5. Clients of 0.4 report 1, and those of 0.3 nothing."""
-WITH_DETAILS = 3.0
-"""The value of clients that also answer `quorate.statistics._details`."""
+"""The least value of the fact `STATISTICS` since version 0.5. Clients of 0.4 report 1, and those of 0.3 nothing."""
 WITH_VIEWS = 4.0
 """The value since version 0.6, whose screening and curves have other messages than those of 0.5."""
 COUNTS_ROWS = "counts rows"

@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.exchange.exchange import Exchange
 from quorate.federated import NoClientsLeft, Server
-from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_DETAILS, WITH_SCREENING, WITH_VIEWS, read_version
+from quorate.federated.statistics._versions import COUNTS_ROWS, WITH_SCREENING, WITH_VIEWS, read_version
 from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import REASONS, Format, Reason, Sums, hash_query
 from quorate.federated.statistics.stored_answers import load_answers, save_answers
@@ -84,7 +84,6 @@ class StatisticsRounds:
         """Sentences on the clients that are left out, and on results that are missing."""
         self._is_fixed, self._has_begun = bool(noted), bool(noted)
         self._screens: bool = noted.get("screens", False)
-        self._has_details: bool = noted.get("details", False)
         self._outdated = list[int]()
         self._asked: dict[str, set[str]] = {name: set() for name in self._formats}
         self._failure: RunError | None = None
@@ -194,7 +193,6 @@ class StatisticsRounds:
         self.sites, self._has_begun = able, True
         self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
         self._outdated = [client for client in able if read_version(server.facts(client)) < WITH_VIEWS]
-        self._has_details = all(read_version(server.facts(client)) >= WITH_DETAILS for client in able)
         counting_rows = sum(COUNTS_ROWS in server.facts(client) for client in able)
         if counting_rows:
             self.notes.append(
@@ -268,9 +266,7 @@ class StatisticsRounds:
             )
         self._server.note(
             _SITES,
-            json.dumps(
-                {"sites": self.sites, "notes": self.notes, "screens": self._screens, "details": self._has_details}
-            ),
+            json.dumps({"sites": self.sites, "notes": self.notes, "screens": self._screens}),
         )
         self._is_fixed = True
 

@@ -99,7 +99,7 @@ async def conduct_study(
             notes.append(f"the cohort is not described: {error.problem}; {error.hint}")
         else:
             if can_screen:
-                describing = screen_and_describe(Scope(schema, clients.size), recipe.study, rounds._has_details)
+                describing = screen_and_describe(Scope(schema, clients.size), recipe.study)
             else:
                 describing = cohort.describe(schema, recipe.study, clients.size)
             description = await attempt("the cohort's description", describing)

@@ -131,10 +131,10 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
     )
 
 
-def screen_and_describe(scope: Scope, settings: StudySettings, is_fine: bool = False) -> Procedure[cohort.Description]:
+def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[cohort.Description]:
     """Describe the cohort of a study that has no regression."""
     screening = yield from screen(scope, settings.min_cell)
-    return (yield from screening.describe_cohort(settings, is_fine=is_fine))
+    return (yield from screening.describe_cohort(settings, is_fine=True))
 
 
 def _find_strictest_limits(first: Answers, min_cell: int) -> Disclosure:
