@@ -105,12 +105,10 @@ class FirstRoundView:
             "fractions": 0,
         }
         if self.design.family == "poisson":
-            # On the whole table, or the error would tell whether a filter keeps that person.
-            table = rows.records if site.read_unfiltered is None else site.read_unfiltered()
-            counts["negative_counts"] = int((self.design.read_outcome(table) < 0).sum())
+            counts["negative_counts"] = int((rows.y < 0).sum())  # a site with rules then withholds the answer
             counts["fractions"] = count_left_out(get_people(rows.records)[rows.y != np.round(rows.y)], limits)
         if limits.has_rules:
-            for name in ("test_rows", "negative_times", "negative_counts"):
+            for name in ("test_rows", "negative_times"):
                 counts[name] = min(counts[name], 1)
         return counts
 

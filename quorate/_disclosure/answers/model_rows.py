@@ -87,6 +87,8 @@ class ModelView:
 
     def count_support(self, site: Site, data: ModelRows) -> Support:
         limits = site.disclosure
+        if self.design.family == "poisson" and _has_negative_count(self.design, site):
+            return Support(sums_by_term=True, has_negative_count=True)
         if limits.max_leverage >= 1:
             return Support(sums_by_term=True)
         people = get_people(data.records)
@@ -126,6 +128,17 @@ class ModelView:
 def limit_coefficients(coefficients: Floats) -> Floats:
     """Replace NaN in a query's coefficients with 0, and clip them to `MAX_COEFFICIENT`."""
     return np.clip(np.nan_to_num(coefficients), -MAX_COEFFICIENT, MAX_COEFFICIENT)
+
+
+def _has_negative_count(design: Design, site: Site) -> bool:
+    """Return whether the whole table has a negative count, whichever rows the study selects.
+
+    No sum may leave then: some take such a count as 0 and others don't, so their difference would be that row.
+    """
+    tables = [site.train, site.test]
+    if site.read_unfiltered is not None:
+        tables.append(site.read_unfiltered())
+    return any((design.read_outcome(each) < 0).any() for each in tables)
 
 
 def _has_far_center(design: Design, records: Records, site: int) -> bool:

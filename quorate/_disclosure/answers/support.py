@@ -25,6 +25,7 @@ class Support(NamedTuple):
         screened: The rows of these sums, if they have passed `quorate._disclosure.screening`.
         folds: The fold (n,) of each of their training rows.
         terms: The number of the regression's terms after the screening; 0 without a regression.
+        has_negative_count: Whether the table does not fit a Poisson regression. The gate then withholds the answer.
     """
 
     people: Sequence[int] = ()
@@ -32,6 +33,7 @@ class Support(NamedTuple):
     screened: Site | None = None
     folds: Integers | None = None
     terms: int = 0
+    has_negative_count: bool = False
 
 
 def find_group_size(limits: Disclosure) -> int:

@@ -62,6 +62,8 @@ def judge_support(support: Support | None, rules: Rules) -> Reason | None:
     """Return the rule that forbids an answer with this support; None if it may leave."""
     if support is None:
         return Reason.UNCHECKED
+    if support.has_negative_count:
+        return Reason.NEGATIVE_COUNT
     if support.sums_by_term:
         if support.screened is None:
             return Reason.UNSCREENED

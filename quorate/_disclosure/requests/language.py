@@ -4,7 +4,7 @@
     curve     a line; or the log or sqrt of x, of x in another unit, or of x + 0.1, 0.5 or 1, shifted and scaled
     function  a curve; its square or cube; poly() up to degree 3; a spline of a curve; cut(x); x >= c and the like
     term      a function, or a product of two
-    outcome   a curve, or a threshold
+    outcome   a curve, or a threshold; in Poisson regression, x in any unit, or a threshold
     offset    one log(x), in any unit
 
 No constant in these can point a function at one person, except for knots and thresholds. `screening.terms` counts the
@@ -39,11 +39,15 @@ _HAS_ODD_CONSTANT = (
     " the decimals of a sum"
 )
 _HIDES_THRESHOLD = "has a threshold at which the site can't count people (`I(x >= 65)` needs no approval)"
+_MOVES_ZERO = "is a computed count, whose refusal as negative can show the lowest or highest value of a person"
 _IS_UNKNOWN = "is arithmetic that can give one person a weight by which their value is recognized in a sum"
 
 
-def list_unsafe_terms(task: Mapping[str, Any]) -> list[str]:
+def list_unsafe_terms(task: Mapping[str, Any], family: str = "auto") -> list[str]:
     """Return a sentence for the operator on each part of a [task] that is outside the language.
+
+    Args:
+        family: The `family` in [program].
 
     Raises:
         RecipeError: If the formula is invalid.
@@ -51,14 +55,18 @@ def list_unsafe_terms(task: Mapping[str, Any]) -> list[str]:
     text = task.get("formula")
     if not text or not isinstance(text, str):
         return []
-    return list(dict.fromkeys(f"{part} {danger}." for part, danger in _judge_formula(parse_formula(text)) if danger))
+    is_count = family == "poisson" or (family == "auto" and bool(task.get("time")))
+    verdicts = _judge_formula(parse_formula(text), is_count)
+    return list(dict.fromkeys(f"{part} {danger}." for part, danger in verdicts if danger))
 
 
-def _judge_formula(formula: Formula) -> Iterator[tuple[str, str]]:
+def _judge_formula(formula: Formula, is_count: bool) -> Iterator[tuple[str, str]]:
     """Yield each part's name and danger. Like all `_judge` functions, it gives "" for what is in the language."""
     outcome = formula.outcome
     if not _is_threshold(outcome.expression):
         yield f"The outcome `{outcome.label}`", _judge_curve(outcome.expression)
+        if is_count and not _remove_scale(outcome.expression).column:
+            yield f"The outcome `{outcome.label}`", _MOVES_ZERO
     for term in formula.terms:
         yield f"The term `{name_term(term)}`", _judge_term(term)
     for offset in formula.offsets:

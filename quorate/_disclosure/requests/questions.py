@@ -23,7 +23,7 @@ def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
         return []
     plan = find_plan(recipe)
     if plan is None:
-        return list_unsafe_terms(recipe.tables["task"])
+        return list_unsafe_terms(recipe.tables["task"], recipe.tables["program"].get("family", "auto"))
     return list(dict.fromkeys(text for each in plan.formulas for text in list_unsafe_terms({"formula": each.text})))
 
 

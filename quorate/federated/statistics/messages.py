@@ -49,6 +49,7 @@ class Reason(IntEnum):
     UNCHECKED = 9
     MIN_CELL = 10
     UNSCREENED = 11
+    NEGATIVE_COUNT = 12
 
 
 REASONS = {
@@ -67,7 +68,11 @@ REASONS = {
     ),
     Reason.UNSCREENED: (
         "sums may rest on fewer people than its rules `min_cell`, `min_pair` and `max_leverage` allow; rare categories"
-        " are merged only if the server and all sites have version 0.5"
+        " are merged only if the server and all sites have version 0.6"
+    ),
+    Reason.NEGATIVE_COUNT: (
+        "Poisson regression needs counts, but the outcome has a negative value in its whole table; give that column"
+        ' `{min = 0}` in `rows`, or write family = "linear"'
     ),
 }
 

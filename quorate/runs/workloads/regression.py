@@ -64,7 +64,7 @@ class Regression(Federated):
             return []
         lines = description.describe_federation(recipe, about)
         lines += [("warning", each) for each in description.describe_weak_settings(recipe)]
-        for sentence in list_unsafe_terms(recipe.tables["task"]):
+        for sentence in list_unsafe_terms(recipe.tables["task"], recipe.tables["program"].get("family", "auto")):
             lines.append(("approval", f"{sentence} At a site with rules, it waits for the operator."))
         return lines
 

@@ -1,0 +1,84 @@
+"""Poisson regression at sites with rules: negative counts, and the dispersion."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from quorate._disclosure.requests.language import list_unsafe_terms
+from quorate._disclosure.screening.recoding import Recoding
+from quorate.statistics import Disclosure, run_locally
+from quorate.statistics.regression.fit import build_statistics, fit_regression
+from quorate.statistics.regression.models import Models
+from quorate.statistics.regression.site_sums import Moments, NewtonSums
+from quorate.statistics.regression.summary import summarize_fit
+from tests.disclosure.test_views import AT_ZERO, LIMITS, POISSON, make_site
+from tests.sites.disclosure.federation import Federation, format_recipe
+from tests.statistics.regression.studies import column, simulate
+
+
+def regress(table, limits):
+    design = replace(table.design(), recoding=Recoding.begin(table.schema, limits))
+    sites = [replace(each, disclosure=limits) for each in table.sites]
+    return summarize_fit(run_locally(fit_regression(design, Models()), build_statistics(design, Models()), sites), {})
+
+
+@pytest.mark.parametrize("events", [0, 1])
+def test_dispersion_is_called_a_lower_bound_whatever_her_outcome(events):
+    table = simulate("poisson")
+    table.time[0] = 1e-5
+    table.y[0] = events
+    found = regress(table, LIMITS)
+    exact = regress(table, Disclosure())
+    assert found.dispersion_is_lower_bound
+    assert not exact.dispersion_is_lower_bound
+    assert found.dispersion <= exact.dispersion
+    assert "lower bound" in found.method
+    assert "lower bound" in found.warnings[-1]
+    assert column(found, "std_error") == pytest.approx(column(exact, "std_error"))
+
+
+def test_overdispersion_is_given_as_a_lower_bound():
+    table = replace(simulate("poisson", repeats=2), person=None)
+    assert "the counts vary at least" in regress(table, LIMITS).warnings[-1]
+
+
+@pytest.mark.parametrize("place", ["fitted", "incomplete", "held out", "filtered"])
+@pytest.mark.parametrize("statistic", [Moments, NewtonSums])
+def test_no_sum_leaves_wherever_a_negative_count_is(statistic, place):
+    site = make_site()
+    table = site.train
+    table.target[0] = -1
+    if place == "incomplete":
+        table.values[0] = np.nan
+    elif place == "held out":
+        site = replace(make_site(), test=table)
+    elif place == "filtered":
+        site = replace(make_site(), read_unfiltered=lambda: table)
+    assert statistic(POISSON, Models()).find_support(site, AT_ZERO).has_negative_count
+    table.target[0] = 0
+    assert not statistic(POISSON, Models()).find_support(site, AT_ZERO).has_negative_count
+
+
+@pytest.mark.parametrize(("outcome", "waits"), [("y", False), ("I(y / 2)", False), ("I(90 - y)", True)])
+def test_shifted_count_waits_for_the_operator(outcome, waits):
+    task = {"formula": f"{outcome} ~ a"}
+    assert not list_unsafe_terms(task)
+    assert bool(list_unsafe_terms(task, "poisson")) == waits
+    assert bool(list_unsafe_terms(task | {"time": "years"})) == waits
+
+
+@pytest.mark.integration
+def test_refusal_of_a_negative_count_ignores_the_filter_and_its_remedy_works(tmp_path):
+    chance = np.random.default_rng(0)
+    tables = [[{"age": 30 + row % 40, "y": chance.poisson(3)} for row in range(160)] for _ in range(3)]
+    tables[0][0]["y"] = -1
+    federation = Federation(tmp_path, tables, similar_studies="allow")
+    program = {"name": "regression", "family": "poisson"}
+    with_her, without_her, repaired = (
+        federation.run(format_recipe({"formula": "y ~ age", "rows": rows}, program))
+        for rows in ({"age": {"min": 30}}, {"age": {"min": 35}}, {"y": {"min": 0}})
+    )
+    assert with_her.why == without_her.why
+    assert "`{min = 0}` in `rows`" in with_her.why
+    assert repaired.study.regression.dispersion_is_lower_bound
