@@ -33,6 +33,10 @@ class StatisticsUnavailable(RunError):
     """A query can't be answered by all sites of the study, and waiting for them would not help."""
 
 
+class _OutdatedSites(StatisticsUnavailable):
+    """Some sites need an upgrade, so another attempt would fail in the same way."""
+
+
 class StatisticsRounds:
     """Runs procedures on the sites of a federation. All procedures of a run have the same sites.
 
@@ -119,8 +123,9 @@ class StatisticsRounds:
         if not (self._has_begun or self._sums.has_noise):
             await self._gather_sites()
         if self._screens and self._outdated:
-            raise StatisticsUnavailable(
-                f"client {self._outdated[0]} has version 0.5 of quorate, which checks small groups in another way",
+            sites = "; ".join(f"client {site}: version 0.5" for site in self._outdated[:_NAMED])
+            raise _OutdatedSites(
+                f"some sites have an earlier quorate, which checks small groups in another way: {sites}",
                 "upgrade all sites, and run the study again",
             )
         return self._screens

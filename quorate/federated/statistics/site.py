@@ -90,9 +90,10 @@ class SiteStatistics:
     def _find_format(self, kind: str) -> Format:
         """Return the message format of a kind of query; raise `RunError` if the recipe has no such statistic."""
         if kind not in self._formats:
+            # The server receives no hint, so the remedy is part of the problem.
             raise RunError(
-                f"the server asks for `{kind[:100]}`, which is not a statistic of this client's recipe and columns",
-                "use the same recipe and version of quorate at server and clients",
+                f"this client does not know `{kind[:100]}`: upgrade the server and all sites to the same version of"
+                " quorate, and use one recipe"
             )
         return self._formats[kind]
 

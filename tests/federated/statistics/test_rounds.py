@@ -97,6 +97,14 @@ def test_an_optional_study_leaves_out_who_is_absent_old_or_without_rows():
     ]
 
 
+def test_screening_names_each_site_of_0_5():
+    world = World(4)
+    world.facts = lambda client: {CONNECTIONS: 1.0, STATISTICS: 3.0 + client % 2}
+    _, rounds = world.study(1.0)
+    with pytest.raises(StatisticsUnavailable, match=r"client 0: version 0\.5; client 2: version 0\.5"):
+        rounds.can_screen().send(None)
+
+
 def test_too_few_sites_for_a_secure_sum_send_only_their_own_numbers():
     world = World()
     world.away = {0, 1}
