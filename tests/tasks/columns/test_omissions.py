@@ -16,6 +16,14 @@ def agree(**values):
     return own, columns, 2 * count_rows(own, columns)
 
 
+@pytest.mark.parametrize(("plan", "section"), [(None, "task"), ({"name": "wards"}, "plan")])
+def test_hint_names_the_section_that_lists_categories(plan, section):
+    _, columns, total = agree(ward=list("abcde") * 4, y=["no", "yes"] * 10)
+    with pytest.raises(DataError) as caught:
+        require_named_columns(columns, columns, total, {"predictors": ["ward"], "plan": plan})
+    assert f"[{section}.categories]" in caught.value.hint
+
+
 def test_rare_categories_are_named_at_their_site_only_and_nothing_is_left_out_silently():
     own, columns, total = agree(ward=["a", "b"] * 8 + ["rare"] * 4, unit=["mg"] * 20, y=["no", "yes"] * 10)
     merging, leaving = list_omissions(columns, total, 0.0)
