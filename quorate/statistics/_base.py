@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class SingleQuery:
-    """A statistic that is asked once, and has no arrays but those that a subclass declares."""
+    """A statistic that is asked once and has no arrays, unless a subclass declares otherwise."""
 
     max_queries = 1
     separates_sites = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -16,6 +16,7 @@ from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import Forbidden
 from quorate.privacy import _threshold_tests as threshold_tests
 from quorate.statistics import Arrays, Contribution, Shapes, Site
+from quorate.statistics._base import SingleQuery
 from quorate.tasks.records import Floats
 
 if TYPE_CHECKING:
@@ -67,23 +68,10 @@ def _get_participant(site: Site) -> Participant:
 
 
 @dataclass(frozen=True)
-class ScreeningQuery:
+class ScreeningQuery(SingleQuery):
     """A `Statistic` whose answer has no small count that the server could read at a site with rules."""
 
     scope: Scope
-    separates_sites: ClassVar[bool] = False
-
-    @property
-    def argument_shapes(self) -> Shapes:
-        return {}
-
-    @property
-    def summed_shapes(self) -> Shapes:
-        return {}
-
-    @property
-    def own_shapes(self) -> Shapes:
-        return {}
 
     def compute(self, site: Site, arguments: Arrays) -> Contribution:
         return attach_support(self._answer(site, arguments), ScreeningQuery, Support)
@@ -103,7 +91,6 @@ class Limits(ScreeningQuery):
 
     name = "screening.limits"
     description = "this site's rules on small counts, and a public key"
-    max_queries = 1
 
     @property
     def summed_shapes(self) -> Shapes:
@@ -129,7 +116,6 @@ class Envelopes(ScreeningQuery):
 
     name = "screening.key"
     description = "a key that only the study's other sites can decrypt, if this site is the first"
-    max_queries = 1
 
     @property
     def argument_shapes(self) -> Shapes:
