@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property
-from typing import NamedTuple
 
 import numpy as np
 from torch import Tensor
 
 from quorate import statistics
-from quorate._disclosure.overlaps import sets
+from quorate._disclosure.overlaps import plans, sets
 from quorate._disclosure.overlaps.differences import Sets, count_isolated, find_near_pairs
 from quorate._disclosure.overlaps.filters import (
     Filter,
@@ -24,11 +22,10 @@ from quorate._disclosure.overlaps.filters import (
     normalize_filter,
     normalize_question,
 )
+from quorate._disclosure.overlaps.findings import Finding, hash_json
 from quorate._disclosure.overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
-from quorate._disclosure.overlaps.plans import describe_coding, identify_reading
 from quorate._disclosure.overlaps.sets import RowSet
 from quorate._disclosure.planned_recipes import find_plan
-from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate._disclosure.requests.study_rows import read_whole_table
 from quorate._disclosure.screening.recoding import RecodedSite
@@ -56,13 +53,6 @@ class Held(RuleBroken):
     """A study waits for the operator. The server can't tell this from a refusal of the selected rows."""
 
     overlap: Overlap
-
-
-class Finding(NamedTuple):
-    """A reason to hold a study: a sentence for the operator, and the items of `Overlap.covers` that approve it."""
-
-    text: str
-    covers: frozenset[str]
 
 
 class OverlapChecks:
@@ -120,36 +110,27 @@ class OverlapGuard(OverlapChecks):
     @property
     def _reading(self) -> str:
         """The `Answer.plan` of this run."""
-        return "" if self._plan is None else identify_reading(self._plan, self._data)
+        return "" if self._plan is None else plans.identify_reading(self._plan, self._data)
 
     def require_approved_plan(self) -> None:
         """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
-        if self._plan is not None and read_approval(self._site.home, self._plan.id) is None:
-            raise RuleBroken("`approve`: a person at this site has withdrawn the approval of the analysis plan")
+        if self._plan is not None:
+            plans.require_approval(self._site.home, self._plan)
 
     def admit_recoding(self, screened: statistics.Site, schema: Schema) -> None:
         """Check and record how a study of a plan codes its columns, before `admit_screened`."""
         if self._plan is not None:
             assert isinstance(screened, RecodedSite)
-            self._keep_to_plan(describe_coding(schema, screened.recoding))
+            self._keep_to_plan(plans.describe_coding(schema, screened.recoding))
 
     def _keep_to_plan(self, facts: Mapping[str, object]) -> None:
         """Hold a study that differs in one of these facts from the earlier ones of its plan, or else record them."""
-        hashes = {subject: _hash_json(each) for subject, each in facts.items()}
-        seen = _hash_json(hashes)
+        seen = hash_json(facts)
         if self._plan is None or self._min_cell == 1 or seen in self._admitted:
             return
         with self._open() as memory:
-            known = memory.index.plans.setdefault(self._reading, {})
-            findings = (
-                Finding(f"{subject} is not that of the plan's earlier studies", frozenset([f"{subject} {each}"]))
-                for subject, each in hashes.items()
-                if each not in known.get(subject, {each})
-            )
-            self._hold(self._select_unapproved(memory, findings))
-            for subject, each in hashes.items():
-                known.setdefault(subject, set()).add(each)
-            memory.save()
+            self._hold(self._select_unapproved(memory, plans.compare_facts(memory, self._reading, facts)))
+            plans.record_facts(memory, self._reading, facts)
         self._admitted.add(seen)
 
     @contextmanager
@@ -210,7 +191,7 @@ class OverlapGuard(OverlapChecks):
             return
         found = sets.list_study_sets(clients, number, shard, with_cells=False)
         everybody, trained_on, *_ = found
-        self._keep_to_plan({"the set of people": hashlib.sha256(everybody.origins.tobytes()).hexdigest()})
+        self._keep_to_plan(plans.describe_people(everybody.origins))
         self._is_split = len(trained_on.origins) < len(everybody.origins)
         numbers = sets.list_trained_numbers(clients, number, shard)
         for group in (*self._unfiltered, *self._list_unfiltered_inputs(clients), found, numbers):
@@ -283,7 +264,7 @@ class OverlapGuard(OverlapChecks):
     def _admit(self, group: Sequence[RowSet]) -> None:
         """Check sets of people, and record them unless the study is held."""
         group = self._select_remembered(group)
-        seen = _hash_json([(each.role, each.scope, hashlib.sha256(each.origins.tobytes()).digest()) for each in group])
+        seen = hash_json([(each.role, each.scope, hashlib.sha256(each.origins.tobytes()).digest()) for each in group])
         if not group or seen in self._admitted:
             return
         with self._open() as memory:
@@ -315,7 +296,7 @@ class OverlapGuard(OverlapChecks):
             known.append(KnownSet(role=each.role, label=each.label, digest=digest))
             counts[index] = np.bincount(numbers[places] % SLOTS, weights, memory.slots).astype(np.int64)
         scope = group[0].scope
-        id = _hash_json([scope, sorted((each.role, each.digest) for each in known)])
+        id = hash_json([scope, sorted((each.role, each.digest) for each in known)])
         answer = Answer(
             id=id,
             training=self._training.id,
@@ -461,7 +442,7 @@ class OverlapGuard(OverlapChecks):
         criteria = list(self._recipe.tables["task"].get("rows") or ()) if self._recipe._fits_regression else []
         if len(criteria) > 1:  # the hash sorts keys, but an approval must not cover another order
             whole["order"] = criteria
-        return _hash_json(whole)
+        return hash_json(whole)
 
 
 def _select_linked(memory: Memory, members: Members, answers: Sequence[Answer]) -> list[Answer]:
@@ -489,8 +470,3 @@ def _describe_nearest(memory: Memory, members: Members, counted: str) -> Iterato
         overlaps.append((added + dropped, text))
     if overlaps:
         yield min(overlaps)[1]
-
-
-def _hash_json(value: object) -> str:
-    """Return a hash of plain data."""
-    return hashlib.sha256(json.dumps(value, sort_keys=True, default=str).encode()).hexdigest()[:32]

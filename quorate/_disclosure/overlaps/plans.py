@@ -3,18 +3,52 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
+from quorate._disclosure.overlaps.findings import Finding, hash_json
+from quorate._disclosure.overlaps.memory import Memory
+from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.screening.recoding import Recoding
 from quorate._disclosure.tables.plan import AnalysisPlan
+from quorate.sites.site.rules import RuleBroken
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.data_gate import DataGate
-from quorate.tasks.records import Schema
+from quorate.tasks.records import Integers, Schema
 
 
 def identify_reading(plan: AnalysisPlan, data: DataGate) -> str:
     """Return a hash of a plan, its files and their `site.toml`. After any of these changes, studies are compared."""
     mappings = {repr(each.described) for each in data._column_rules.values()}
     return hashlib.sha256(repr((plan.id, sorted(data.files.values()), sorted(mappings))).encode()).hexdigest()[:32]
+
+
+def require_approval(home: Path, plan: AnalysisPlan) -> None:
+    """Raise `RuleBroken` if the operator has withdrawn the approval of a plan."""
+    if read_approval(home, plan.id) is None:
+        raise RuleBroken("`approve`: a person at this site has withdrawn the approval of the analysis plan")
+
+
+def compare_facts(memory: Memory, reading: str, facts: Mapping[str, object]) -> Iterator[Finding]:
+    """Yield a finding for each fact in which a study differs from the earlier ones with this `identify_reading`."""
+    known = memory.index.plans.get(reading, {})
+    for subject, fact in facts.items():
+        digest = hash_json(fact)
+        if subject in known and digest not in known[subject]:
+            yield Finding(f"{subject} is not that of the plan's earlier studies", frozenset([f"{subject} {digest}"]))
+
+
+def record_facts(memory: Memory, reading: str, facts: Mapping[str, object]) -> None:
+    """Remember a study's facts for `compare_facts`."""
+    known = memory.index.plans.setdefault(reading, {})
+    for subject, fact in facts.items():
+        known.setdefault(subject, set()).add(hash_json(fact))
+    memory.save()
+
+
+def describe_people(origins: Integers) -> dict[str, str]:
+    """Return a hash of a study's rows (n,), by a phrase for the operator."""
+    return {"the set of people": hashlib.sha256(origins.tobytes()).hexdigest()}
 
 
 def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
