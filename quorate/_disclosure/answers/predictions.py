@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, NamedTuple
 import numpy as np
 from scipy import special
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.support import Support, find_group_size, list_group_sizes
 from quorate._disclosure.people.counting import count_people, count_sharing, number_cells
 from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate.statistics import Arrays, Disclosure, Site
+from quorate.statistics._logits import compute_logits
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers
 
-# The package `evaluation` imports this module, so its parts are imported where they are used.
 if TYPE_CHECKING:
     from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows, Source
 
@@ -63,22 +64,20 @@ class ComparisonView(PredictionsView):
     compare: Callable[[Rows, Rows, Outcome], Estimate | None]
 
     def read(self, site: Site, arguments: Arrays) -> Evaluated:
-        from quorate.statistics.evaluation import disclosure
-
         outcome = self.source.outcome
         limits = site.disclosure
         size = find_group_size(limits)
         records, predicted = self.source.predictor.predict(site, arguments)
         exact = self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
         grouped = [coarsen_rows(each, outcome, limits) for each in exact]
-        counts = disclosure.count_people(grouped[1], outcome)
+        counts = metric_reports.count_people(grouped[1], outcome)
         difference = None
-        if disclosure.allows_measures(counts, limits) and not disclosure._has_few_groups(counts, size):
+        if metric_reports.allows_measures(counts, limits) and not metric_reports._has_few_groups(counts, size):
             federated, own = grouped
             if outcome in ("binary", "survival"):
                 federated, own = (_group_predictions(each, limits) for each in exact)
             difference = self.compare(federated, own, outcome)
-        rounded = _round_difference(disclosure.encode_estimate(difference), outcome, size)
+        rounded = _round_difference(metric_reports.encode_estimate(difference), outcome, size)
         return Evaluated(grouped[0], site.number, limits, rounded)
 
 
@@ -106,8 +105,6 @@ def coarsen_rows(rows: Rows, outcome: Outcome, limits: Disclosure) -> Rows:
 
 def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
     """Return rows whose values are those of groups of at least `size` people; no rows if there are fewer people."""
-    from quorate.statistics.evaluation.slope import compute_logits
-
     people = rows._people
     if count_people(people) < size:
         return type(rows)(rows.target[:0], rows.predicted[:0], rows.person[:0], rows.time[:0])

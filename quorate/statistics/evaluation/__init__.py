@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import numpy as np
 
+from quorate._disclosure.answers.metric_reports import find_strictest_limits
 from quorate.statistics import Answers, Arrays, Procedure, Statistic
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
-from quorate.statistics.evaluation.disclosure import find_strictest_limits
 from quorate.statistics.evaluation.findings import Findings
 from quorate.statistics.evaluation.gain import PairedDifference, evaluate_gains
 from quorate.statistics.evaluation.methods import Design, summarize

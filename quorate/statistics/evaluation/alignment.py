@@ -12,8 +12,8 @@ from collections.abc import Collection, Mapping
 
 import numpy as np
 
-from quorate.statistics.evaluation import disclosure
-from quorate.statistics.evaluation.disclosure import EVENTS, Report
+from quorate._disclosure.answers import metric_reports
+from quorate._disclosure.answers.metric_reports import EVENTS, Report
 from quorate.statistics.evaluation.findings import SUBJECTS
 from quorate.statistics.results import Cohort, CohortRow, Estimate, Performance, Study, Validation
 from quorate.statistics.suppression import CellRule
@@ -125,4 +125,6 @@ def _choose_auc_digits(shown: Performance) -> int:
 
 def _round(estimate: Estimate, digits: int) -> Estimate:
     """Round an estimate and its interval to `digits` decimals, avoiding negative zero."""
-    return disclosure.decode_estimate(disclosure.encode_estimate(estimate).round(digits) + 0.0) or estimate  # no -0
+    return (
+        metric_reports.decode_estimate(metric_reports.encode_estimate(estimate).round(digits) + 0.0) or estimate
+    )  # no -0

@@ -12,9 +12,10 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.predictions import Evaluated
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Shapes
-from quorate.statistics.evaluation import curves, disclosure
+from quorate.statistics.evaluation import curves
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.histogram import (
     MAX_EDGES,
@@ -56,8 +57,8 @@ class Ranks(EvaluationStatistic):
         " number of people, and which of its counts are too small to be shown"
     )
     settings: ClassVar[Shapes] = {"threshold": (), "edges": (MAX_EDGES,), "line": (4,)}
-    summed: ClassVar[Shapes] = {**disclosure.SCREENING_SUMMED, "bins": (4, MAX_EDGES + 1), "derivatives": (5, 2)}
-    own: ClassVar[Shapes] = disclosure.SCREENING_OWN
+    summed: ClassVar[Shapes] = {**metric_reports.SCREENING_SUMMED, "bins": (4, MAX_EDGES + 1), "derivatives": (5, 2)}
+    own: ClassVar[Shapes] = metric_reports.SCREENING_OWN
     queries = 10
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
@@ -65,8 +66,8 @@ class Ranks(EvaluationStatistic):
         rows = site.rows
         settings = self.read_settings(arguments)
         line, logits = Line(*settings["line"]), compute_logits(rows.predicted)
-        counts = disclosure.count_people(rows, "binary", float(settings["threshold"]))
-        summed, own = disclosure.screen(counts, site.disclosure)
+        counts = metric_reports.count_people(rows, "binary", float(settings["threshold"]))
+        summed, own = metric_reports.screen(counts, site.disclosure)
         summed |= {
             "bins": sum_bins(rows.target, rows.predicted, settings["edges"]),
             "derivatives": sum_derivatives(line, rows.target, logits, rows._clusters),
@@ -83,14 +84,14 @@ class BinaryMeasures(EvaluationStatistic):
     )
     settings: ClassVar[Shapes] = {
         "threshold": (),
-        "covers": disclosure.COVERS_SHAPE,
+        "covers": metric_reports.COVERS_SHAPE,
         "line": (4,),
         "calibration_edges": (curves.CALIBRATION_BINS - 1,),
         "roc_edges": (curves.ROC_BINS - 1,),
         "influences": (2, curves.ROC_BINS),
     }
     summed: ClassVar[Shapes] = {
-        **disclosure.REPORT_SUMMED,
+        **metric_reports.REPORT_SUMMED,
         "moments": (8, 8),
         "derivatives": (5, 2),
         "curve": curves.CURVE_SHAPE,
@@ -103,11 +104,11 @@ class BinaryMeasures(EvaluationStatistic):
         settings = self.read_settings(arguments)
         is_event, is_positive = rows.target == 1, rows.predicted >= settings["threshold"]
         cells = [is_event & is_positive, is_event & ~is_positive, ~is_event & is_positive, ~is_event & ~is_positive]
-        counts = disclosure.count_people(rows, "binary", float(settings["threshold"]))
+        counts = metric_reports.count_people(rows, "binary", float(settings["threshold"]))
         features = [np.ones_like(rows.target), *cells, rows.predicted, (rows.target - rows.predicted) ** 2]
         moments = Moments.from_rows(features, rows._clusters)
         measures = _estimate_means(moments) | _estimate_exactly(rows, moments)
-        summed, own = disclosure.encode_report(site, rows, counts, measures, settings["covers"])
+        summed, own = metric_reports.encode_report(site, rows, counts, measures, settings["covers"])
         bins = find_bins(rows.predicted, settings["roc_edges"])
         influences = settings["influences"].clip(-1e9, 1e9)[is_event.astype(np.int64), bins]
         by_person, logits = sum_by_person(influences, rows._clusters), compute_logits(rows.predicted)
@@ -192,8 +193,8 @@ def evaluate_binary(name: str, arguments: Arrays, threshold: float) -> Procedure
     histogram, line, answers = yield from _refine_histogram(name, arguments, threshold)
     counts, rows = histogram.counts, float(histogram.counts.sum())
     rows_per_person = rows / max(round(float(answers.total["people"])), 1)
-    limits = disclosure.find_strictest_limits(*answers.by_site.values())
-    covers = disclosure.choose_covers(answers)
+    limits = metric_reports.find_strictest_limits(*answers.by_site.values())
+    covers = metric_reports.choose_covers(answers)
     calibration_cuts, roc_cuts = curves.choose_cuts(histogram, threshold, limits, rows_per_person)
     coarse = np.add.reduceat(counts, roc_cuts[:-1], axis=1)
     answers = yield BinaryMeasures.make_query(

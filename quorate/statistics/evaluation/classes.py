@@ -6,9 +6,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.predictions import Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
 from quorate.statistics.evaluation.predictions import Rows
@@ -28,16 +28,16 @@ class ClassMeasures(EvaluationStatistic):
     subject = (
         "sums of errors over the sites, and this site's accuracy, Brier score and number of rows, unless it is small"
     )
-    settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
-    summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
+    settings: ClassVar[Shapes] = {"covers": metric_reports.COVERS_SHAPE}
+    summed: ClassVar[Shapes] = {**metric_reports.REPORT_SUMMED, "moments": (4, 4)}
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled accuracy and Brier score, and its own report."""
         rows = site.rows
         settings = self.read_settings(arguments)
         moments = Moments.from_rows([np.ones_like(rows.target), *rows._score_classes()], rows._clusters)
-        counts = disclosure.count_people(rows, self.source.outcome)
-        summed, own = disclosure.encode_report(site, rows, counts, _estimate_metrics(moments), settings["covers"])
+        counts = metric_reports.count_people(rows, self.source.outcome)
+        summed, own = metric_reports.encode_report(site, rows, counts, _estimate_metrics(moments), settings["covers"])
         return self._contribute(summed | {"moments": moments.gram}, own, rows, settings["covers"])
 
 
@@ -49,6 +49,6 @@ def _estimate_metrics(moments: Moments) -> dict[str, Estimate | None]:
 
 def evaluate_classes(name: str, arguments: Arrays) -> Procedure[Findings]:
     """Evaluate predicted class probabilities; see `quorate.statistics.evaluation.evaluate`."""
-    covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
+    covers = metric_reports.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield ClassMeasures.make_query(name, arguments, covers=covers)
     return publish(answers, covers, _estimate_metrics(Moments(answers.total["moments"])))

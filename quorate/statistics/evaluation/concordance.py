@@ -13,9 +13,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.predictions import Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.histogram import make_auc_interval
 from quorate.statistics.evaluation.intervals import Moments
@@ -77,16 +77,18 @@ class Concordance(EvaluationStatistic):
         "sums of concordant and comparable pairs over the sites, and this site's concordance with its numbers of rows"
         " and events, unless they are small"
     )
-    settings: ClassVar[Shapes] = {"covers": disclosure.COVERS_SHAPE}
-    summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (4, 4)}
+    settings: ClassVar[Shapes] = {"covers": metric_reports.COVERS_SHAPE}
+    summed: ClassVar[Shapes] = {**metric_reports.REPORT_SUMMED, "moments": (4, 4)}
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums of concordant and comparable pairs, and its own report."""
         rows = site.rows
         settings = self.read_settings(arguments)
         moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows._clusters)
-        counts = disclosure.count_people(rows, self.source.outcome)
-        summed, own = disclosure.encode_report(site, rows, counts, _estimate_concordance(moments), settings["covers"])
+        counts = metric_reports.count_people(rows, self.source.outcome)
+        summed, own = metric_reports.encode_report(
+            site, rows, counts, _estimate_concordance(moments), settings["covers"]
+        )
         return self._contribute(summed | {"moments": moments.gram}, own, rows, settings["covers"])
 
 
@@ -99,6 +101,6 @@ def _estimate_concordance(moments: Moments) -> dict[str, Estimate | None]:
 
 def evaluate_concordance(name: str, arguments: Arrays) -> Procedure[Findings]:
     """Evaluate predicted risk scores by their concordance; see `quorate.statistics.evaluation.evaluate`."""
-    covers = disclosure.choose_covers((yield Screening.make_query(name, arguments)))
+    covers = metric_reports.choose_covers((yield Screening.make_query(name, arguments)))
     answers = yield Concordance.make_query(name, arguments, covers=covers)
     return publish(answers, covers, _estimate_concordance(Moments(answers.total["moments"])), has_events=True)

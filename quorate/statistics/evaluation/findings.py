@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from quorate._disclosure.answers import metric_reports
+from quorate._disclosure.answers.metric_reports import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
 from quorate._disclosure.answers.support import find_group_size
 from quorate.statistics import Answers, Disclosure
-from quorate.statistics.evaluation import disclosure
-from quorate.statistics.evaluation.disclosure import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
 from quorate.statistics.results import CalibrationBin, Estimate, Performance
 from quorate.tasks.records import Floats
 
@@ -49,7 +49,7 @@ def _explain_withheld(
     for tier in TIERS:
         applies = tier is PEOPLE or any(total.get(name) for name in tier.counts)
         if applies and tier.counts[0] not in {*report.counts, *explained}:
-            few = f"fewer than {disclosure.find_limit(tier, limits)} people"
+            few = f"fewer than {metric_reports.find_limit(tier, limits)} people"
             reason = {PEOPLE: few, EVENTS: f"{few} with the event, or without it"}.get(tier)
             note = (
                 f"{SUBJECTS[PEOPLE]}: {reason}" if reason else f"{SUBJECTS[tier]}: they would reveal a count of {few}"
@@ -83,27 +83,27 @@ def publish(
     warnings: tuple[str, ...] = (),
 ) -> Findings:
     """Build the `Findings` from the pooled metrics and curves and the sites' reports, withholding small counts."""
-    limits = disclosure.find_strictest_limits(*answers.by_site.values())
-    total = disclosure.decode_counts(answers.total["counts"])
-    pooled = disclosure.withhold(total, measures, limits)
+    limits = metric_reports.find_strictest_limits(*answers.by_site.values())
+    total = metric_reports.decode_counts(answers.total["counts"])
+    pooled = metric_reports.withhold(total, measures, limits)
     by_site = {}
     group_size = 1
     rough_rows = 0.0
     for site, own in sorted(answers.by_site.items()):
-        report = disclosure.decode_report(own)
+        report = metric_reports.decode_report(own)
         covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
-        own_limits = disclosure.find_strictest_limits(own)
+        own_limits = metric_reports.find_strictest_limits(own)
         note = _explain_withheld(report, total, own_limits, covered)
         size = find_group_size(own_limits)
         group_size = max(group_size, size)
         if size > 1 and not report.measures and not note:
-            least = disclosure._MIN_GROUPS * size
+            least = metric_reports._MIN_GROUPS * size
             note = f"{SUBJECTS[PEOPLE]}: groups of {size} need about {least} people, and as many with each outcome"
             rough_rows += report.counts.get("rows", 0)
         by_site[site] = _to_performance(report, has_events and size == 1, note)
     if 0 < total.get("rows", 0) < 2 * rough_rows:
         warnings = (*warnings, _ROUGH)
-    curves = {"roc": roc, "calibration": calibration} if disclosure.allows_measures(total, limits) else {}
+    curves = {"roc": roc, "calibration": calibration} if metric_reports.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
     note = _explain_withheld(pooled, total, limits)

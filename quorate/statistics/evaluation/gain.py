@@ -12,9 +12,9 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.predictions import ComparisonView, Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
 from quorate.statistics.evaluation.histogram import rank_rows
@@ -111,7 +111,7 @@ def evaluate_gains(name: str, arguments: Arrays, validation: Validation, outcome
         numbers, performance = own["difference"], validation.by_site.get(site)
         if outcome == "binary" and (performance is None or performance.events is None):
             numbers = numbers.round(2)  # like the site's AUC
-        gains[site] = judge(MEASURES[outcome], disclosure.decode_estimate(numbers))
+        gains[site] = judge(MEASURES[outcome], metric_reports.decode_estimate(numbers))
     method = (
         "A gain is the federated model's measure minus that of the site's own model on the same rows, with a paired"
         " interval that is not corrected for the number of sites."

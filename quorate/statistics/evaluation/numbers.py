@@ -12,9 +12,10 @@ from typing import Any, ClassVar
 import numpy as np
 from scipy import special
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.predictions import Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
-from quorate.statistics.evaluation import curves, disclosure
+from quorate.statistics.evaluation import curves
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
 from quorate.statistics.evaluation.predictions import Outcome, Rows
@@ -40,8 +41,8 @@ class Spread(EvaluationStatistic):
         "the mean and the variance of outcomes and of predictions over all sites, and this site's number of people"
     )
     settings: ClassVar[Shapes] = {"unit": (2,)}
-    summed: ClassVar[Shapes] = {**disclosure.SCREENING_SUMMED, "powers": (2, 3)}
-    own: ClassVar[Shapes] = disclosure.SCREENING_OWN
+    summed: ClassVar[Shapes] = {**metric_reports.SCREENING_SUMMED, "powers": (2, 3)}
+    own: ClassVar[Shapes] = metric_reports.SCREENING_OWN
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's counts, sums and sums of squares of standardized targets and predictions.
@@ -50,7 +51,7 @@ class Spread(EvaluationStatistic):
         """
         rows = site.rows
         values = np.stack(_standardize(rows, self.read_settings(arguments)["unit"]))
-        summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
+        summed, own = metric_reports.screen(metric_reports.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed | {"powers": (values[:, :, None] ** np.arange(3)).sum(axis=1)}, own, rows.people)
 
 
@@ -64,19 +65,19 @@ class NumberMeasures(EvaluationStatistic):
     settings: ClassVar[Shapes] = {
         "unit": (2,),
         "edges": (curves.CALIBRATION_BINS - 1,),
-        "covers": disclosure.COVERS_SHAPE,
+        "covers": metric_reports.COVERS_SHAPE,
     }
-    summed: ClassVar[Shapes] = {**disclosure.REPORT_SUMMED, "moments": (9, 9), "curve": curves.CURVE_SHAPE}
+    summed: ClassVar[Shapes] = {**metric_reports.REPORT_SUMMED, "moments": (9, 9), "curve": curves.CURVE_SHAPE}
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's sums for the pooled regression metrics and calibration curve, and its own report."""
         rows = site.rows
         settings = self.read_settings(arguments)
         outcome, has_rows = self.source.outcome, len(rows.target) > 0
-        counts = disclosure.count_people(rows, outcome)
+        counts = metric_reports.count_people(rows, outcome)
         unit = np.array([rows.target.mean(), rows.target.std() or 1.0] if has_rows else [0.0, 1.0])
         measures = _estimate_metrics(_sum_moments(rows, unit), unit, outcome)
-        summed, own = disclosure.encode_report(site, rows, counts, measures, settings["covers"])
+        summed, own = metric_reports.encode_report(site, rows, counts, measures, settings["covers"])
         summed |= {
             "moments": _sum_moments(rows, settings["unit"]).gram,
             "curve": curves.sum_curve(*_standardize(rows, settings["unit"]), rows._clusters, settings["edges"]),
@@ -141,7 +142,7 @@ def evaluate_numbers(name: str, arguments: Arrays, target: Variable, outcome: Ou
     """Evaluate predicted means of numbers or counts; see `quorate.statistics.evaluation.evaluate`."""
     first_scale = target.scale if target.scale > 0 else 1.0
     answers = yield Spread.make_query(name, arguments, unit=[target.center, first_scale])
-    covers = disclosure.choose_covers(answers)
+    covers = metric_reports.choose_covers(answers)
     rows, sums, squares = answers.total["powers"].T
     means = sums / np.maximum(rows, 1)
     stds = first_scale * np.sqrt((squares / np.maximum(rows, 1) - means**2).clip(0))
@@ -156,15 +157,15 @@ def evaluate_numbers(name: str, arguments: Arrays, target: Variable, outcome: Ou
         edges=pad(edges, curves.CALIBRATION_BINS - 1, _UNUSED_EDGE),
     )
     limits, counts = (
-        disclosure.find_strictest_limits(*answers.by_site.values()),
-        disclosure.decode_counts(answers.total["counts"]),
+        metric_reports.find_strictest_limits(*answers.by_site.values()),
+        metric_reports.decode_counts(answers.total["counts"]),
     )
     curve, rows_per_person = Moments(answers.total["curve"]), counts["rows"] / max(counts["people"], 1)
 
     def is_safe(first: int, last: int) -> bool:
         """Return whether a range of calibration bins has enough rows, and no small count, to be published."""
         rows, total, _ = curve.totals.reshape(-1, 3)[first:last].sum(axis=0)
-        is_rare = outcome == "count" and disclosure.is_small(round(rows * center + scale * total), limits.min_cell)
+        is_rare = outcome == "count" and metric_reports.is_small(round(rows * center + scale * total), limits.min_cell)
         return round(rows) >= max(limits.min_people, limits.min_cell) * rows_per_person and not is_rare
 
     cuts = curves.merge_bins(range(curves.CALIBRATION_BINS + 1), is_safe)

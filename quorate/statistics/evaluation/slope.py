@@ -11,12 +11,12 @@ from typing import NamedTuple
 import numpy as np
 from scipy import special
 
+from quorate.statistics._logits import MAX_LOGIT as MAX_LOGIT
+from quorate.statistics._logits import compute_logits as compute_logits
 from quorate.statistics.evaluation.intervals import make_interval, sum_by_person
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats, Integers
 
-MAX_LOGIT = 36.0
-"""The logit of probabilities that float64 can't tell from 1; the same limit holds near 0."""
 _MAX_ITERATIONS = 50
 
 
@@ -31,12 +31,6 @@ class Line(NamedTuple):
     def advance(self, step: Floats) -> Line:
         """Add a step (2,) to intercept and slope."""
         return self._replace(intercept=self.intercept + float(step[0]), slope=self.slope + float(step[1]))
-
-
-def compute_logits(predicted: Floats) -> Floats:
-    """Return the finite logits of probabilities."""
-    logits: Floats = special.logit(predicted).clip(-MAX_LOGIT, MAX_LOGIT)
-    return logits
 
 
 def sum_derivatives(line: Line, target: Floats, logits: Floats, person: Integers) -> Floats:

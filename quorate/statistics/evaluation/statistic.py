@@ -7,13 +7,13 @@ from typing import ClassVar
 
 import numpy as np
 
+from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.gate import GatedStatistic, View
 from quorate._disclosure.answers.predictions import (
     Evaluated,
     PredictionsView,
 )
 from quorate.statistics import Arrays, Contribution, Query, Shapes
-from quorate.statistics.evaluation import disclosure
 from quorate.statistics.evaluation.predictions import Rows, Source
 from quorate.tasks.records import Floats
 
@@ -32,7 +32,7 @@ class EvaluationStatistic(GatedStatistic[Evaluated]):
     settings: ClassVar[Shapes] = {}
     """The shapes of the arguments besides the predictor's."""
     summed: ClassVar[Shapes]
-    own: ClassVar[Shapes] = disclosure.REPORT_OWN
+    own: ClassVar[Shapes] = metric_reports.REPORT_OWN
     queries: ClassVar[int] = 1
 
     @property
@@ -97,7 +97,7 @@ def _decline_sums(query: Query) -> Query:
     name = _PREFIX + "covers"
     if name not in query.arguments:
         return query
-    return query._replace(arguments={**query.arguments, name: np.full(disclosure.COVERS_SHAPE, _NO_SUMS)})
+    return query._replace(arguments={**query.arguments, name: np.full(metric_reports.COVERS_SHAPE, _NO_SUMS)})
 
 
 class Screening(EvaluationStatistic):
@@ -105,13 +105,13 @@ class Screening(EvaluationStatistic):
 
     suffix = "screening"
     subject = "which of this site's counts of events and of errors are too small to be shown, and its number of people"
-    summed: ClassVar[Shapes] = disclosure.SCREENING_SUMMED
-    own: ClassVar[Shapes] = disclosure.SCREENING_OWN
+    summed: ClassVar[Shapes] = metric_reports.SCREENING_SUMMED
+    own: ClassVar[Shapes] = metric_reports.SCREENING_OWN
 
     def _summarize(self, site: Evaluated, arguments: Arrays) -> Contribution:
         """Return a site's number of people, and flags for the counts that it will withhold."""
         rows = site.rows
-        summed, own = disclosure.screen(disclosure.count_people(rows, self.source.outcome), site.disclosure)
+        summed, own = metric_reports.screen(metric_reports.count_people(rows, self.source.outcome), site.disclosure)
         return Contribution(summed, own, rows.people)
 
 

@@ -9,15 +9,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from typing import NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import numpy as np
 
 from quorate._disclosure.answers.support import find_group_size
 from quorate.statistics import Answers, Arrays, Disclosure, Shapes
-from quorate.statistics.evaluation.predictions import Outcome, Rows
 from quorate.statistics.results import Estimate
 from quorate.tasks.records import Floats
+
+if TYPE_CHECKING:
+    from quorate.statistics.evaluation.predictions import Outcome, Rows
 
 _MIN_GROUPS = 3  # of each outcome, for the metrics of a site that coarsens its rows
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
