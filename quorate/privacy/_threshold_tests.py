@@ -72,6 +72,12 @@ def encode_counts(own: Counts, steps: int, slots: int, key: bytes, place: int, s
     return _hide_secrets(secrets, distance, key, place, sites)
 
 
+def shuffle_counts(own: Counts, key: bytes) -> Counts:
+    """Reorder tests along the last axis, in the same secret way at all sites."""
+    order = np.argsort(_draw(key, "shuffle", own.counts.shape), axis=-1, kind="stable")
+    return Counts(np.take_along_axis(own.counts, order, -1), own.least, np.take_along_axis(own.is_required, order, -1))
+
+
 def decode_verdicts(messages: Iterable[Floats]) -> tuple[NDArray[np.bool_], Integers]:
     """Return whether each test (tests,) has passed, and a proof (2,) that is valid if all have."""
     total = _add_messages(messages)

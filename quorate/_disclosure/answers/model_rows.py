@@ -16,6 +16,7 @@ from quorate._disclosure.people.counting import Mask, count_carriers, count_peop
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import ISOLATED
 from quorate._disclosure.screening.cells import mark_cells
+from quorate._disclosure.screening.recoding import RecodedSite
 from quorate.statistics import Arrays, Disclosure, Site
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.models import Models
@@ -37,6 +38,7 @@ class ModelRows:
         etas: The linear predictor of these rows, for each model that the query asks about.
         people: `Contribution.people`.
         least_mean: The smallest expected count by which a squared residual may be divided.
+        clusters: The cluster (n,) of each row, for robust errors.
     """
 
     records: Records
@@ -46,6 +48,7 @@ class ModelRows:
     etas: dict[int, Floats]
     people: int
     least_mean: float
+    clusters: Integers
 
 
 @dataclass(frozen=True)
@@ -83,7 +86,8 @@ class ModelView:
         least_mean = 0.0
         if design.family == "poisson" and 0 in etas:
             least_mean = _find_least_mean(etas[0], get_people(records), site.disclosure)
-        return ModelRows(records, x, y, selections, etas, people, least_mean)
+        clusters = site.bounds.split_clusters(records) if isinstance(site, RecodedSite) else records.person
+        return ModelRows(records, x, y, selections, etas, people, least_mean, clusters)
 
     def count_support(self, site: Site, data: ModelRows) -> Support:
         limits = site.disclosure
@@ -98,7 +102,7 @@ class ModelView:
                 counts += self._count_in_hessian(data.records.select(data.selections[model]), eta, limits)
         if self.design.schema.has_groups and data.etas:
             # Robust errors sum the square of each group's residuals, which grows with the square of its rows.
-            _, group, rows = np.unique(data.records.person, return_inverse=True, return_counts=True)
+            _, group, rows = np.unique(data.clusters, return_inverse=True, return_counts=True)
             counts += _find_dominant(people, rows[group].astype(np.float64), limits)
         if self.weighs_by_time:
             is_event = data.y > 0

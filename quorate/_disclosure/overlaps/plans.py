@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
+from itertools import compress
 from pathlib import Path
 
 from quorate._disclosure.overlaps.findings import Finding, hash_json
@@ -66,7 +67,8 @@ def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
             groups = [sorted(name for name, into in named if into == each) for each in set(levels) - {levels[-1]}]
             found[variable.name] = repr(sorted(groups))
         else:
-            found[variable.name] = "number"
+            ends = compress((" with a lower limit", " with an upper limit"), recoding.is_limited[2 * index :])
+            found[variable.name] = "number" + "".join(ends)
     for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
         if column is not None and found.get(column.name) != "dropped":
             found[column.name] = f"{found.get(column.name, 'number')} with {decimals} decimals"

@@ -71,6 +71,12 @@ def count_carriers(people: Integers, weights: Floats, share: float) -> int:
     return int((carried < share * total).sum()) + 1
 
 
+def count_own_rows(people: Integers) -> Integers:
+    """Return the number of rows (n,) that each row's person has; 1 for a blank id."""
+    _, person, counts = np.unique(people, return_inverse=True, return_counts=True)
+    return np.where(people >= 0, counts[person], 1)
+
+
 def find_first_rows(people: Integers) -> Integers:
     """Return the position of each person's first row, in ascending order."""
     ids, rows = np.unique(people, return_index=True)

@@ -17,6 +17,7 @@ from quorate._disclosure.screening.isolation import find_isolating_variables, ha
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate._disclosure.screening.strays import Strays
+from quorate._disclosure.screening.tails import count_tails
 from quorate._disclosure.screening.terms import RANGES
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics.suppression import Mask
@@ -81,7 +82,8 @@ class _Census:
         if not self._recoding.has_rules:
             return self._rows
         original = self._site.original.train
-        return self._strays.hide(original.select(np.isin(original.position, self._rows.position)))
+        complete = original.select(np.isin(original.position, self._rows.position))
+        return self._site.bounds.clip(self._strays.hide(complete))
 
     def _mark_cells(self, records: Records) -> Mask:
         return mark_cells(self._scope.schema, records, self._rows, self._table)
@@ -189,6 +191,7 @@ class _Census:
             "leverage": _object(self._find_isolating()),
             "third_values": self._require(with_third_value, recoding.min_pair, has_third_value),
             "decimals": self._count_finer(),
+            "tails": count_tails(scope, self._site, self._rows, self._table),
             "own_cells": _object(is_small_here & is_readable),
             "pairs": self._count_pairs(),
             "classes": self._require(count_people_in(self._people, classes), recoding.min_cell, is_described),

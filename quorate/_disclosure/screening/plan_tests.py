@@ -34,6 +34,7 @@ from quorate.tasks.records import Floats, Records
 
 SUBGROUP = "subgroup_"
 """The prefix of the tests in subgroups."""
+_OF_EVERYBODY = "tails"  # tested in no subgroup, as in no category of an interaction, which has the same sums
 
 
 def build_scope(design: Design, models: Models) -> Scope:
@@ -123,7 +124,7 @@ class PlanScope(Scope):
         sides = self._count_sides([self._division])
         of_side = self.of_model.list_tests(stage) | _list_outcome_tests(self.of_model, self.study, stage)
         for name, each in of_side.items():
-            if each.steps:
+            if each.steps and name != _OF_EVERYBODY:
                 tests[SUBGROUP + name] = Tests((sides, *each.shape), each.steps)
         # One verdict for all sides, which must not tell on which of them an unusual person is.
         tests[f"{SUBGROUP}objections_{stage}"] = Tests((1,), 0)
@@ -155,7 +156,7 @@ class PlanScope(Scope):
                 counts = self._count_model(site, stage)
                 by_side.append({name: _count_nobody(each, is_tested) for name, each in counts.items()})
                 continue
-            side = recoding.apply(self.schema, replace(site.original, train=original.select(members)))
+            side = recoding.apply(self.schema, replace(site.original, train=original.select(members)), site.bounds)
             counts = self._count_model(side, stage)
             by_side.append(counts)
             is_unsafe |= any(each.is_required.any() for name, each in counts.items() if SUBGROUP + name not in tests)
@@ -171,6 +172,7 @@ class PlanScope(Scope):
         """Return a site's part of the tests of the study's own model."""
         narrowed = self._keep_model_columns(site)
         counts = count_for_tests(self.of_model, narrowed, stage)
+        counts.pop(_OF_EVERYBODY, None)
         return counts | _count_outcomes(self.of_model, self.study, narrowed, stage, counts, only_differences=True)
 
     def _singles_out(self, side: RecodedSite) -> bool:
@@ -198,7 +200,7 @@ class PlanScope(Scope):
         recoding = replace(site.recoding, has_outcome_columns=False, describes_all_rows=False)
         for index in set(range(len(self.schema.predictors))) - set(self.design._matrix.indices.values()):
             recoding = recoding.drop(index)
-        return recoding.apply(self.schema, site.original)
+        return recoding.apply(self.schema, site.original, site.bounds)
 
     @property
     def _other_divisions(self) -> list[Atom]:

@@ -9,6 +9,7 @@ from dataclasses import astuple, dataclass, field, fields, replace
 import numpy as np
 
 from quorate._disclosure.screening.decimals import EXACT, round_records
+from quorate._disclosure.screening.top_coding import Bounds, find_bounds
 from quorate.statistics import Disclosure, Site
 from quorate.tasks.records import Floats, Records, Schema
 
@@ -32,6 +33,8 @@ class Recoding:
         has_outcome_columns: Whether the cohort is described by outcome.
         describes_all_rows: Whether the cohort includes incomplete and held-out rows.
         decimals: The decimals to which the predictors, the target and the time are rounded, or `EXACT`.
+        is_limited: Whether sites limit the lowest and the highest values of each predictor, and last, the rows of a
+            person in one cluster; see `top_coding`.
     """
 
     levels: tuple[tuple[int, ...], ...]
@@ -43,12 +46,14 @@ class Recoding:
     has_outcome_columns: bool = True
     describes_all_rows: bool = True
     decimals: tuple[int, ...] = field(default=(), kw_only=True)
+    is_limited: tuple[bool, ...] = field(default=(), kw_only=True)
 
     @staticmethod
     def begin(schema: Schema, limits: Disclosure) -> Recoding:
         """Return the recoding that merges nothing."""
         levels = tuple(tuple(range(count)) for count in count_levels(schema))
         recoding = Recoding(levels, limits.has_rules, limits.min_cell, limits.min_sites, limits.min_pair)
+        recoding = replace(recoding, is_limited=(False,) * count_ends(schema))
         # Sums over all rows, minus those over the complete ones, would be the sums of the incomplete ones.
         return replace(recoding, describes_all_rows=not limits.has_rules, decimals=(EXACT,) * (len(levels) + 2))
 
@@ -99,9 +104,8 @@ class Recoding:
     def encode(self) -> Floats:
         """Return the recoding as the argument of a query."""
         settings = [getattr(self, name) for name in (*_FLAGS, *_LIMITS)]
-        return np.array(
-            [*settings, *(level for each in self.levels for level in each), *self.decimals], dtype=np.float64
-        )
+        levels = [level for each in self.levels for level in each]
+        return np.array([*settings, *levels, *self.is_limited, *self.decimals], dtype=np.float64)
 
     @staticmethod
     def decode(schema: Schema, numbers: Floats) -> Recoding:
@@ -110,8 +114,11 @@ class Recoding:
         has_rules, *flags = (bool(next(remaining)) for _ in _FLAGS)
         min_cell, min_sites, min_pair = (max(1, next(remaining)) for _ in _LIMITS)
         levels = [tuple(min(next(remaining), count - 1) for _ in range(count)) for count in count_levels(schema)]
+        is_limited = tuple(bool(next(remaining)) for _ in range(count_ends(schema)))
         decimals = tuple(min(each, EXACT) for each in remaining)
-        return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags, decimals=decimals)
+        return Recoding(
+            tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags, decimals=decimals, is_limited=is_limited
+        )
 
     def recode(self, schema: Schema, records: Records) -> Records:
         """Return the recoded records. Missing values stay, so that the complete rows don't depend on the recoding."""
@@ -129,17 +136,24 @@ class Recoding:
                 values[present, index] = variable.center
         return replace(records, values=values)
 
-    def apply(self, schema: Schema, site: Site) -> RecodedSite:
-        """Return a site with recoded rows, and with the strictest `min_cell` of the study."""
+    def apply(self, schema: Schema, site: Site, bounds: Bounds | None = None) -> RecodedSite:
+        """Return a site with recoded rows, and with the strictest `min_cell` of the study.
+
+        Args:
+            bounds: The limits of the study's rows, if the site has only a part of these.
+        """
+        train = self.recode(schema, site.train)
+        if bounds is None:
+            bounds = find_bounds(train, self.is_limited, self.min_pair)
         parts = {each.name: getattr(site, each.name) for each in fields(Site)}
-        parts["train"] = self.recode(schema, site.train)
-        parts["test"] = self.recode(schema, site.test)
+        parts["train"] = bounds.clip(train)
+        parts["test"] = bounds.clip(self.recode(schema, site.test))
         parts["disclosure"] = replace(site.disclosure, min_cell=max(self.min_cell, site.disclosure.min_cell))
         read_unfiltered = site.read_unfiltered
         if read_unfiltered is not None:
             parts["read_unfiltered"] = lambda: self.recode(schema, read_unfiltered())
         original = site.original if isinstance(site, RecodedSite) else site
-        return RecodedSite(**parts, recoding=self, original=original)
+        return RecodedSite(**parts, recoding=self, original=original, bounds=bounds)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -148,6 +162,7 @@ class RecodedSite(Site):
 
     recoding: Recoding
     original: Site
+    bounds: Bounds
 
 
 def count_levels(schema: Schema) -> list[int]:
@@ -155,6 +170,11 @@ def count_levels(schema: Schema) -> list[int]:
     return [len(each.categories) + 1 if each.categories else 2 for each in schema.predictors]
 
 
+def count_ends(schema: Schema) -> int:
+    """Return the length of `Recoding.is_limited`."""
+    return 2 * len(schema.predictors) + 1
+
+
 def count_numbers(schema: Schema) -> int:
     """Return the length of an encoded recoding."""
-    return len(_FLAGS) + len(_LIMITS) + sum(count_levels(schema)) + len(schema.predictors) + 2
+    return len(_FLAGS) + len(_LIMITS) + sum(count_levels(schema)) + count_ends(schema) + len(schema.predictors) + 2

@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 import numpy as np
 
 from quorate._disclosure.screening.decimals import EXACT
-from quorate._disclosure.screening.recoding import RecodedSite, count_levels
+from quorate._disclosure.screening.recoding import RecodedSite, count_ends, count_levels
 from quorate._disclosure.screening.terms import TermCells
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics import Site
@@ -24,6 +24,8 @@ CELLS = 0
 """The first stage tests cells: the levels of predictors. At sites with rules, an empty cell fails like a small one."""
 COMBINATIONS = 1
 """The second stage, at sites with rules. Before the first, its verdicts would describe a rare cell's people."""
+TAIL_POINTS = 80
+"""The number of tests for each end of a column; see `tails`."""
 
 _CELL_STEPS = 10  # up to this `min_cell`, tests are exact; above it, they are stricter
 _PAIR_STEPS = 3
@@ -36,10 +38,12 @@ class Tests(NamedTuple):
 
     Args:
         steps: The largest count that a site contributes; 0 if a test passes only when no site objects.
+        is_shuffled: Whether the sites hide the order along the last axis from the server.
     """
 
     shape: tuple[int, ...]
     steps: int
+    is_shuffled: bool = False
 
 
 @dataclass(frozen=True)
@@ -147,6 +151,7 @@ class Scope:
             "leverage": Tests((predictors + 2,), 0),
             "third_values": Tests((predictors,), _PAIR_STEPS),
             "decimals": Tests(((predictors + 2) * EXACT,), _PAIR_STEPS),
+            "tails": Tests((count_ends(self.schema), TAIL_POINTS), 1, is_shuffled=True),
             "own_cells": Tests((cells,), 0),
             "pairs": Tests((len(self.pairs),), _PAIR_STEPS),
             "classes": Tests((self.classes,), _CELL_STEPS),

@@ -100,9 +100,8 @@ class Unscreened(Wrapper):
                     recoding = recoding.merge(index, level, int(rows.values[0, index]))
         recoded = recoding.apply(schema, site)
         for stage in (CELLS, COMBINATIONS):
-            tests = self.scope.list_tests(stage)
             for name, own in count_for_tests(self.scope, recoded, stage).items():
-                least = 1 if tests[name].steps == 1 else own.least  # each of the other sites checks itself
+                least = 1 if name.endswith("_sites") else own.least  # each of the other sites checks itself
                 if (own.is_required & (own.counts < least)).any():
                     return None
         return recoded

@@ -41,6 +41,8 @@ class AnalysisPlan(BaseModel):
         events: The class that counts as the event, by the column of an outcome.
         subgroups: Columns of categories, or thresholds such as "I(age >= 65)". A model may be fitted to the people
             with one of their values.
+        exact_extremes: Numeric predictors whose outermost values are never limited, or the `person`, whose rows then
+            always form one cluster. Operators are warned that this can expose a person.
         outputs: What a study may have besides its model.
         times: The grid of all survival curves; empty: chosen from the data.
         risk_at: The times of absolute risks; empty: there are none.
@@ -63,6 +65,7 @@ class AnalysisPlan(BaseModel):
     rows: dict[str, Any] = Field(default_factory=dict)
     events: dict[str, str | int | bool] = Field(default_factory=dict)
     subgroups: tuple[str, ...] = Field(default=(), max_length=20)
+    exact_extremes: tuple[str, ...] = ()
     outputs: tuple[Output, ...] = ("cohort", "curves")
     times: tuple[float, ...] = ()
     risk_at: tuple[float, ...] = ()
@@ -101,6 +104,11 @@ class AnalysisPlan(BaseModel):
         for name in self.events:
             if name not in targets:
                 raise RecipeError(f"`events` in [plan] names `{name}`, which is no outcome", suggestion(name, targets))
+        allowed = list(filter(None, (*self.predictors, self.person)))
+        for name in self.exact_extremes:
+            if normalize_name(name) not in map(normalize_name, allowed):
+                problem = f"`exact_extremes` in [plan] names `{name}`, which is neither in a term nor the `person`"
+                raise RecipeError(problem, suggestion(name, allowed))
         divided = [normalize_name(each.expression.columns[0]) for each in self.divisions]
         for name in divided:
             if divided.count(name) > 1:  # the people between two thresholds would be a subgroup that nobody tests

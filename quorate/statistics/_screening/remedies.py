@@ -163,6 +163,9 @@ class Remedies:
             self._drop_isolating(failed["leverage"])
         elif failed["decimals"].any():
             self._round(failed["decimals"].reshape(-1, EXACT))
+        elif failed["tails"].any():
+            is_limited = failed["tails"].any(axis=1) | np.array(self.recoding.is_limited)
+            self.recoding = replace(self.recoding, is_limited=tuple(is_limited.tolist()))
         else:
             if failed["classes"].any() or failed["cell_classes"].any():
                 self.recoding = replace(self.recoding, has_outcome_columns=False)

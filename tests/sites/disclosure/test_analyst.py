@@ -28,6 +28,11 @@ def test_read_outs_of_release_0_5_are_closed(route, group):
     assert not make_case(route, group).solve()
 
 
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_higher_moments_give_the_oldest_persons_value_only_without_the_guards(is_guarded):
+    assert bool(make_case("Moments", 3, is_guarded=is_guarded).solve()) != is_guarded
+
+
 @pytest.mark.parametrize(
     "seed", [360, 661, 1498, 1988], ids=["only dose", "regrouped pilot", "clipped columns", "outlier in a fold"]
 )

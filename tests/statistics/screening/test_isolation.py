@@ -43,4 +43,5 @@ def test_three_people_are_singled_out_only_by_an_exact_combination(people, noise
     wards = Wards()
     wards.dose = wards.age + noise * wards.dose
     wards.dose[: 3 * people : 3] += 1
+    wards.dose = wards.dose / 10 - 1
     assert wards.screen().recoding.is_dropped(2) == is_dropped

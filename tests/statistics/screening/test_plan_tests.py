@@ -20,7 +20,8 @@ from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks.records import Schema, Variable
 from tests.statistics.screening.wards import JOBS, PILOT, ROWS, RULES, Wards
 
-SCHEMA = Schema((Variable("age"), Variable("job", JOBS), Variable("dose")), Variable("died", ("no", "yes")), event=1)
+PREDICTORS = (Variable("age", center=60, scale=10), Variable("job", JOBS), Variable("dose", center=5))
+SCHEMA = Schema(PREDICTORS, Variable("died", ("no", "yes")), event=1)
 OLD = "I(age >= 60)"
 
 

@@ -44,7 +44,11 @@ class Wards:
         self.job[rows] = PILOT
 
     def screen(self, rules=RULES, masked=True, program=(), formula=None, **study):
-        predictors = (Variable("age"), Variable("job", JOBS, _order=self.order), Variable("dose"))
+        predictors = (
+            Variable("age", center=60, scale=10),
+            Variable("job", JOBS, _order=self.order),
+            Variable("dose", center=5),
+        )
         schema = Schema(predictors, Variable("died", ("no", "yes")), event=1, _formula=formula)
         self.study = StudySettings(**study)
         plan = plan_regression(schema, dict(program), self.study, 3)
