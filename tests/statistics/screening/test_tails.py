@@ -65,6 +65,13 @@ def test_gap_is_measured_on_the_scale_of_the_model(terms, is_limited):
     assert screening.recoding.is_limited[1] == is_limited
 
 
+@pytest.mark.parametrize("operator", "+*")
+def test_linear_model_needs_a_limit_only_in_an_interaction(operator):
+    wards = make_wards(97)
+    screening = wards.screen(program={"family": "linear"}, formula=parse_formula(f"died ~ age {operator} job"))
+    assert screening.recoding.is_limited[1] == (operator == "*")
+
+
 @pytest.mark.parametrize("ages", [(97,), (97, 88)])
 def test_verdict_does_not_tell_whether_a_filter_keeps_the_person(ages):
     wards = make_wards(*ages)
@@ -124,13 +131,14 @@ def test_incomplete_rows_set_no_limit():
 
 
 @pytest.mark.integration
-def test_unchanged_values_after_limited_ones_wait_for_the_operator(tmp_path):
-    wards = make_wards(97)
+@pytest.mark.parametrize(("oldest", "state"), [(80, "finished"), (97, "refused")])
+def test_unchanged_values_do_not_follow_limited_ones(tmp_path, oldest, state):
+    wards = make_wards(oldest)
     rows = [{"age": round(age), "died": int(died)} for age, died in zip(wards.age, wards.died, strict=True)]
     federation = Federation(tmp_path, [rows[site::3] for site in range(3)])
     recipe = '[program]\nname = "regression"\n[privacy]\nsecure_aggregation = true\n[task]\nname = "table"\n'
     plan = f'[plan]\nname = "p"\nfile = "{FILE}"\noutcomes = ["died"]\nterms = "age"\nexact_extremes = ["age"]'
     assert federation.run(f'{recipe}file = "{FILE}"\nformula = "died ~ age"').state == "finished"
     second = federation.run(f'{recipe}file = "{FILE}"\nformula = "age ~ died"')
-    assert second.state == "asked", second.why
+    assert second.state == state, second.why
     assert "keeps the extremes of `age`" in federation.run(f'{recipe}formula = "died ~ age"\n{plan}').why
