@@ -50,6 +50,7 @@ SOLVERS = {
     "extreme means": sums.solve_extreme_means,
     "reordered criteria": signs.solve_reordered_criteria,
     "first jumps": bins.solve_first_jumps,
+    "first large period": bins.solve_first_large_period,
 }
 REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""

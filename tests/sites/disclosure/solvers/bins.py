@@ -125,17 +125,13 @@ def _list_grids(seen):
 
 
 def solve_first_jumps(person, studies):
-    """Take the first period with a risk, a step of a curve or enough people as that of a death whose rank is known."""
+    """Take the first period with a risk or a step of a curve as that of a death whose rank is known."""
     if person.mark not in EARLIER_DEATHS:
         return
     has_risen = {}
     for seen in studies:
         if seen.results is None or seen.results.regression is None:
             continue
-        for _, search, ends, event in _list_grids(seen):
-            for periods, has_passed in search.tested:
-                for place in np.flatnonzero((periods.series == event) & (ends[periods.start] < 1)):
-                    has_risen.setdefault("verdicts", {})[np.floor(ends[periods.stop[place]])] = has_passed[place]
         shown = {each.time for each in seen.results.regression.risks if each.risk.value}
         for time in seen.study["study"].get("risk_at", ()):
             has_risen.setdefault("risks", {})[time] = time in shown
@@ -143,9 +139,26 @@ def solve_first_jumps(person, studies):
             for time, estimate in zip(curve.times, curve.survival, strict=True):
                 has_risen.setdefault(f"curve {curve.label}", {})[time] = (estimate.value or 1) < 1
     for label, by_time in has_risen.items():
-        day = min((time for time, is_up in by_time.items() if is_up), default=np.nan)
-        before = max((time for time in by_time if time < day), default=0)
-        yield label, (before + 0.5, day + 0.5)
+        yield label, _find_first_rise(by_time)
+
+
+def solve_first_large_period(person, studies):
+    """Find the first fixed time by which enough people have died. The last of them died after the time before it."""
+    if person.mark not in EARLIER_DEATHS:
+        return
+    is_large = {}
+    for seen in studies:
+        for _, search, ends, event in _list_grids(seen):
+            for periods, has_passed in search.tested:
+                for place in np.flatnonzero((periods.series == event) & (ends[periods.start] < 1)):
+                    is_large[np.floor(ends[periods.stop[place]])] = has_passed[place]
+    yield "verdicts", _find_first_rise(is_large)
+
+
+def _find_first_rise(has_risen):
+    day = min((time for time, is_up in has_risen.items() if is_up), default=np.nan)
+    before = max((time for time in has_risen if time < day), default=0)
+    return before + 0.5, day + 0.5
 
 
 def solve_agreement_bins(person, studies):
