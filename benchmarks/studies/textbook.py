@@ -209,7 +209,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     table = pl.read_csv(folder / f"{analysis.table}.csv", infer_schema=False)
     plan = build_plan(analysis.table)
     named = re.findall(r"\w+", " ".join([*plan["outcomes"], *plan["terms"], *plan["subgroups"]]))
-    curves = {each.label if place else "all": each for place, each in enumerate(study.survival) if each.times[1:]}
+    curves = {each.label if place else "all": each for place, each in enumerate(study.survival) if each.times}
     risks = [each for each in regression.risks if each.site is None]
     request = {
         "table": analysis.table,
@@ -218,7 +218,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
         "complete": [name for name in table.columns if name in named],
         "subgroup": analysis.subgroup,
         "curves_by": analysis.study.get("curves_by"),
-        "curves": {label: each.times[1:] for label, each in curves.items()},  # the first is the origin
+        "curves": {label: each.times for label, each in curves.items()},
         "risk_at": [each.time for each in risks],
         "profile": regression.risk_profile,
     }
@@ -230,7 +230,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     if len(ours) != len(theirs):
         return Comparison(quote_reason(study, "is left out|merged|counted with"), regression.rows)
     coefficient_error = float((np.abs(np.array(ours) - theirs) / theirs[:, 1:]).max())
-    shares = [point.value for each in curves.values() for point in each.survival[1:]]
+    shares = [point.value for each in curves.values() for point in each.survival]
     shares += [each.risk.value for each in risks]
     curve_error = float(np.abs(np.subtract(shares, expected["shares"])).max()) if shares else None
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
-from quorate.statistics.results import Estimate
+from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Integers
 
@@ -95,6 +95,27 @@ def add_interval(survival: float, variance: float) -> Estimate:
         return Estimate(value=survival)
     factor = math.exp(min(Z * math.sqrt(variance) / -math.log(survival), 100))
     return Estimate(value=survival, lower=survival**factor, upper=survival ** (1 / factor))
+
+
+def add_time_zero(curve: SurvivalCurve, estimate: Estimate | None, lowest: float) -> SurvivalCurve:
+    """Begin a curve with its value after the events at time 0, or note that this is withheld.
+
+    Args:
+        estimate: That value, if these events may be shown. Otherwise, 1 takes its place if that is close enough.
+        lowest: The lower bound of that value.
+    """
+    if estimate is None:
+        if lowest < 1 - _MARGIN:
+            note = f"Time 0 has no value, since events at that time may lower the curve by more than {TOLERANCE}."
+            return curve.model_copy(update={"note": f"{curve.note} {note}".strip()})
+        estimate = Estimate(value=1.0)
+    return curve.model_copy(
+        update={
+            "times": (0.0, *curve.times),
+            "survival": (estimate, *curve.survival),
+            "at_risk": (curve.at_start, *curve.at_risk),
+        }
+    )
 
 
 def format_times(times: Sequence[float] | Floats) -> str:

@@ -12,13 +12,14 @@ from quorate.statistics._curve_bounds import (
     TOLERANCE,
     Bounds,
     add_interval,
+    add_time_zero,
     bound_survival,
     describe_withheld,
     estimate_survival,
     format_times,
 )
 from quorate.statistics._grid_counts import CountedGrid
-from quorate.statistics.results import Estimate, SurvivalCurve
+from quorate.statistics.results import SurvivalCurve
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats
 
@@ -45,7 +46,7 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
     before = Bounds(counted.before.lower[curve], counted.before.upper[curve])
     default = _choose_times(counted.searches)
     times = np.array([each for each in listed if each > 0]) if listed else default
-    bounds, is_shown = _bound_at(before, times)
+    is_shown = _find_shown(before, times)
 
     remedy = "Select more rows"
     if curve:
@@ -53,7 +54,7 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
     if len(counted.searches) > 1:
         remedy += ", or set `secure_aggregation = true` in [privacy], with which sites count together"
     remedy += "."
-    possible = default[_bound_at(before, default)[1]]
+    possible = default[_find_shown(before, default)]
     if listed and len(possible):
         nearest = np.unique(possible[np.abs(times[~is_shown, None] - possible).argmin(axis=1)])
         nearest = np.setdiff1d(nearest, times[is_shown])
@@ -64,17 +65,23 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
         note = note or f"There are too few events for a curve. {remedy}"
         return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note)
 
-    slots = find_slots(build_tree().times, times[is_shown])
+    times = np.append(0.0, times[is_shown])
+    slots = find_slots(build_tree().times, times)
     survival, variance = estimate_survival(_interpolate_counts(before))
-    bounds = Bounds(bounds.lower[is_shown], bounds.upper[is_shown])
-    values = bounds.clip(_read_at(survival, times[is_shown]).clip(*bounds))
-    return SurvivalCurve(
+    bounds = bound_survival(before, slots)
+    values = bounds.clip(_read_at(survival, times).clip(*bounds))
+    first, *estimates = map(add_interval, values, _read_at(variance, times))
+    later = SurvivalCurve(
         label=label,
-        times=(0.0, *times[is_shown].tolist()),
-        survival=(Estimate(value=1.0), *map(add_interval, values, _read_at(variance, times[is_shown]))),
-        at_risk=(_count_at_risk(before, 1, 1), *(_count_at_risk(before, each + each % 2, each + 1) for each in slots)),
+        times=tuple(times[1:].tolist()),
+        survival=tuple(estimates),
+        at_risk=tuple(_count_at_risk(before, each + each % 2, each + 1) for each in slots[1:]),
         note=note,
+        at_start=_count_at_risk(before, 1, 1),
     )
+    # Most tables have no event at time 0, so a value below 1 would mislead unless some are certain.
+    has_drop = bounds.is_narrow[0] and bounds.upper[0] < 1
+    return add_time_zero(later, first if has_drop else None, bounds.lower[0])
 
 
 def _choose_times(searches: Sequence[GridSearch]) -> Floats:
@@ -82,21 +89,24 @@ def _choose_times(searches: Sequence[GridSearch]) -> Floats:
     tree = build_tree()
     is_large = np.any([each.is_large[[CENSORED, EVENT]] for each in searches], axis=(0, 1))
     is_large &= tree.stop % 2 == 0
+    # The periods that only lead to time 0 would fill the curve with tiny times.
+    if is_large[tree.stop == 2].any():
+        is_large &= tree.start > 1
     ends = tree.times[tree.stop[is_large] // 2 - 1]
     starts = tree.times[np.maximum(tree.start[is_large] // 2 - 1, 0)]
     by_length = dict.fromkeys(ends[np.argsort(starts - ends, kind="stable")])
     return np.sort(list(by_length)[:_DEFAULT_TIMES])
 
 
-def _bound_at(before: Bounds, times: Floats) -> tuple[Bounds, Mask]:
-    """Return the bounds (k,) of the estimate, and whether they are narrow and somebody is followed that long."""
+def _find_shown(before: Bounds, times: Floats) -> Mask:
+    """Return for each time (k,) whether the bounds of the estimate are narrow and somebody is followed that long."""
     slots = find_slots(build_tree().times, times)
     bounds = bound_survival(before, slots)
     lower, upper = (each[[CENSORED, EVENT]] for each in before)
     reached = slots + 1 - slots % 2
     is_followed = (lower[:, -1:] > upper[:, reached]).any(axis=0) & (before.lower[ENTERED, slots] > 0)
     is_followed |= before.lower[ENTERED, slots] > upper[:, reached].sum(axis=0)
-    return bounds, bounds.is_narrow & is_followed
+    return np.asarray(bounds.is_narrow & is_followed)
 
 
 def _interpolate_counts(before: Bounds) -> Floats:

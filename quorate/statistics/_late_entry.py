@@ -105,5 +105,6 @@ def _build_curve(label: str, grid: Floats, counts: Floats, is_shown: Mask, rule:
         times=(0.0, *grid[chosen[is_narrow]].tolist()),
         survival=(Estimate(value=1.0), *estimates),
         at_risk=tuple(int(each) if rule.min_cell == 1 else None for each in followed),
+        at_start=int(followed[0]) if rule.min_cell == 1 else None,
         note=" ".join(describe_withheld(grid[chosen[~is_narrow]], _REMEDY)),
     )

@@ -213,13 +213,18 @@ class Cohort(_Result):
 
 
 class SurvivalCurve(_Result):
-    """A Kaplan-Meier curve at the times of the agreed grid."""
+    """A Kaplan-Meier curve at the times of the agreed grid.
+
+    Args:
+        at_start: The rows at risk before any event, also if time 0 is withheld; None if withheld or before 0.6.
+    """
 
     label: str
     times: tuple[float, ...]
     survival: tuple[Estimate, ...]
     at_risk: tuple[int | None, ...]
     note: str = ""
+    at_start: int | None = None
 
 
 class Study(_Result):

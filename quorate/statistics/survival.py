@@ -32,12 +32,13 @@ from quorate.statistics._curve_bounds import (
     TOLERANCE,
     accumulate_counts,
     add_interval,
+    add_time_zero,
     bound_survival,
     describe_withheld,
 )
 from quorate.statistics._grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
 from quorate.statistics.cohort_counts import weigh_people
-from quorate.statistics.results import Estimate, SurvivalCurve
+from quorate.statistics.results import SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Floats, Integers, Records, Schema
@@ -197,7 +198,7 @@ class _ExitCounts(_ExactCounts):
     """Counts rows by group, by whether they end with an event, and by slot.
 
     Slot 2i is the inside of interval i, and slot 2i + 1 is its end. Then follow a slot for later times, and one for
-    rows without a valid time.
+    rows without a valid time. The events at time 0 are in slot 0, and are also counted by themselves.
     """
 
     group: int | None
@@ -215,7 +216,8 @@ class _ExitCounts(_ExactCounts):
         """Return the shapes (groups, 2, slots) of the counts that are summed over sites."""
         groups = 1 if self.group is None else len(self.schema.predictors[self.group].categories) + 2
         shape = (groups, 2, 2 * (len(self.times) or _INTERVALS) + 2)
-        return {"rows": shape, "people": shape} if self.schema.has_groups else {"rows": shape}
+        shapes = {"rows": shape, "events_at_zero": (groups,)}
+        return shapes | {"people": shape} if self.schema.has_groups else shapes
 
     def _summarize(self, data: Records, arguments: Arrays) -> Contribution:
         shape = self.summed_shapes["rows"]
@@ -233,6 +235,7 @@ class _ExitCounts(_ExactCounts):
             name: np.bincount(part * shape[2] + slot, each, math.prod(shape)).astype(np.float64).reshape(shape)
             for name, each in weights.items()
         }
+        summed["events_at_zero"] = np.bincount(part, data.time == 0, 2 * shape[0])[_EVENT::2].astype(np.float64)
         return Contribution(summed, {}, data.count_people())
 
 
@@ -303,8 +306,11 @@ def estimate_curves(
     parts = [
         _coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn
     ]
+    at_zero = total["events_at_zero"].round()
+    timed = rows[:, :, :-1].sum(axis=(1, 2))
     curves = {
-        index: _build_curve(names[index], grid, is_listed, [part]) for index, part in zip(drawn, parts, strict=True)
+        index: _begin_curve(_build_curve(names[index], grid, is_listed, [part]), at_zero[index], timed[index], rule)
+        for index, part in zip(drawn, parts, strict=True)
     }
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
     if rest or not parts:
@@ -324,7 +330,15 @@ def estimate_curves(
             )
         notes += test
     of_groups = [curves.get(index) or _withhold_curve(names[index], _SIZE_WITHHELD) for index in present]
-    return _build_curve(ALL, grid, is_listed, parts, notes), *of_groups
+    whole = _build_curve(ALL, grid, is_listed, parts, notes)
+    return _begin_curve(whole, at_zero.sum(), timed.sum(), rule), *of_groups
+
+
+def _begin_curve(curve: SurvivalCurve, events: float, rows: float, rule: CellRule) -> SurvivalCurve:
+    """Add time 0, given its events and rows. Its exact value could leave a small count of events in the next step."""
+    share = 1 - events / max(rows, 1)
+    exact = add_interval(share, events / max(rows * (rows - events), 1))
+    return add_time_zero(curve, exact if rule.min_cell == 1 else None, share)
 
 
 def _estimate_with_rules(
@@ -443,7 +457,7 @@ def _tabulate(rows: Floats) -> tuple[Floats, Floats, Floats]:
 def _build_curve(
     label: str, grid: Floats, is_listed: Mask, parts: Sequence[_Released], notes: Sequence[str] = ()
 ) -> SurvivalCurve:
-    """Return the curve of some groups together, from time 0 on."""
+    """Return the curve of some groups together, after time 0."""
     rows = np.sum([each.rows for each in parts], axis=0)
     has_at_risk = np.all([each.has_at_risk for each in parts], axis=0)
     events, at_risk, remaining = _tabulate(rows)
@@ -465,9 +479,10 @@ def _build_curve(
         followed = [None] * len(followed)
     return SurvivalCurve(
         label=label,
-        times=(0.0, *grid[chosen].tolist()),
-        survival=(Estimate(value=1.0), *map(add_interval, values, variance[chosen])),
-        at_risk=tuple(followed),
+        times=tuple(grid[chosen].tolist()),
+        survival=tuple(map(add_interval, values, variance[chosen])),
+        at_risk=tuple(followed[1:]),
+        at_start=followed[0],
         note=" ".join([*notes, *_list_limits(parts), *withheld]),
     )
 

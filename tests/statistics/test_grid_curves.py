@@ -36,6 +36,8 @@ def draw_trial(seed, way):
         "times": tuple(scale * np.array([0.11, 0.25, 0.5, 1, 2])),
     }
     chosen = {name: value for name, value in options.items() if chance.random() < 0.25}
+    if "entry" not in chosen:
+        time[chance.random(size) < chance.choice([0, 0, 0.04, 0.2])] = 0
     return Trial(time, death <= end, arm, way=way, **chosen)
 
 
@@ -90,6 +92,26 @@ def test_a_grid_that_is_too_rough_gives_no_value_without_rules_either():
     assert "List more `times`" in curve.note
 
 
+@pytest.mark.parametrize(
+    ("deaths", "size", "settings", "expected"),
+    [
+        (5, 100, {}, 0.95),
+        (4, 133, {}, None),
+        (4, 134, {}, 1),
+        (4, 133, {"way": "plain"}, None),
+        (4, 134, {"way": "plain"}, 1),
+        (4, 100, {"way": "plain", "min_cell": 1}, 0.96),
+    ],
+)
+def test_time_zero_includes_its_events_or_is_withheld(deaths, size, settings, expected):
+    time = np.repeat([0, 1, 365], [deaths, 20, size - deaths - 20])
+    (curve,) = Trial(time, time < 365, times=(365,), **settings).estimate_curves()
+    values = {time: each.value for time, each in zip(curve.times, curve.survival, strict=True)}
+    assert values.get(0) == pytest.approx(expected)
+    assert ("Time 0 has no value" in curve.note) == (expected is None)
+    assert curve.at_start == size
+
+
 def search(trial):
     grid = Grid(trial.schema, 0 if trial.study.curves_by else None)
     return trial.run(search_grid(grid, trial.study.min_cell))
@@ -133,6 +155,12 @@ def test_all_rows_minus_the_groups_leave_no_small_count():
 @pytest.mark.parametrize("died", [False, True])
 def test_verdicts_do_not_tell_whether_a_time_is_the_end_of_a_period(died):
     first, second = (search(Trial(np.r_[np.full(4, 360), day], np.full(5, died)))[0] for day in (364, 365))
+    np.testing.assert_array_equal(first.verdicts, second.verdicts)
+
+
+@pytest.mark.parametrize(("others", "days"), [(0.0005, (0, 0.0005)), (1, (3, 5)), (1, (6, 12))])
+def test_verdicts_do_not_locate_a_death_within_a_small_period(others, days):
+    first, second = (search(Trial(np.r_[np.full(4, others), day], np.full(5, True)))[0] for day in days)
     np.testing.assert_array_equal(first.verdicts, second.verdicts)
 
 

@@ -72,8 +72,8 @@ class Trial:
         for time, count in zip(curve.times, curve.at_risk, strict=True):
             assert count in (None, ((entry <= time) & ((rows.time > time) | (time == 0))).sum())
         times, shares = (estimate or multiply_shares)(rows.time, rows.target, entry)
-        expected = np.append(1, shares)[np.searchsorted(times, curve.times[1:], "right")]
-        return np.abs([each.value for each in curve.survival[1:]] - expected)
+        expected = np.append(1, shares)[np.searchsorted(times, curve.times, "right")]
+        return np.abs([each.value for each in curve.survival] - expected)
 
 
 def multiply_shares(time, died, entry):

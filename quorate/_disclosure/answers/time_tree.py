@@ -77,6 +77,9 @@ def build_tree() -> TimeTree:
         first = len(periods)
         if (start, stop) in middles:
             periods += [(start, middles[start, stop], index, 0), (middles[start, stop], stop, index, 0)]
+        elif start == 1 and stop > 2:
+            # Time 0 is a period of its own. As below, the rest is tested only if that time has enough people.
+            periods += [(1, 2, index, 0), (2, stop, index, first)]
         elif stop - start > 1 and stop % 2 == 0:
             # If a period has enough people and its inside has not, somebody's time is exactly its end.
             periods += [(start, stop - 1, index, first + 1), (stop - 1, stop, index, 0)]

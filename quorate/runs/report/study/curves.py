@@ -90,7 +90,7 @@ def list_survival_notes(study: Study, drawings: Sequence[Drawing]) -> list[str]:
     is_marked = any(label.text == WITHHELD for each in drawings for label in each.labels)
     notes = [f"{WITHHELD} Withheld to protect people, or beyond the end of the curve."] * is_marked
     if drawings:
-        notes.append("Straight lines join the estimates at the times in `survival.csv`. Time 0 precedes all events.")
+        notes.append("Straight lines join the estimates at the times in `survival.csv`. Each line starts at 100%.")
     if study.survival and study.survival[0].times and study.survival[0] not in _choose_curves(study):
         notes.append("The curve of all rows is in `survival.csv`.")
     notes += [each.note for each in study.survival[:1] if each.note]
@@ -105,8 +105,8 @@ def _choose_curves(study: Study) -> list[SurvivalCurve]:
 
 def _choose_times(curves: Sequence[SurvivalCurve]) -> Axis:
     """Return a time axis whose ticks are well-spaced times at which many curves have a known number at risk."""
-    grid = sorted({time for curve in curves for time in curve.times})
-    low = min(grid[0], 0.0)
+    grid = sorted({0.0} | {time for curve in curves for time in curve.times})
+    low = grid[0]
     high = grid[-1] if grid[-1] > low else low + 1
     pairs = (pair for curve in curves for pair in zip(curve.times, curve.at_risk, strict=False))
     known, round_times = Counter(time for time, count in pairs if count is not None), build_linear_axis(grid).ticks
@@ -139,7 +139,7 @@ def _draw_curves(curves: Sequence[SurvivalCurve], axis: Axis, time: str, title: 
             y += LINE
             drawing.add_text(44, y, line)
         y += LINE
-        at_risk = dict(zip(curve.times, curve.at_risk, strict=False))
+        at_risk = {0.0: curve.at_start} | dict(zip(curve.times, curve.at_risk, strict=False))
         for when in axis.ticks:
             count = at_risk.get(when)
             drawing.add_text(chart.place(when, 0)[0], y, WITHHELD if count is None else f"{count:,}", "middle")
