@@ -166,7 +166,7 @@ async def regression(
 
     missing = list[str]()
     rounds.restore(initial)
-    scope = build_scope(design, models)
+    scope = build_scope(design, models, bool(study.describe_by))
     screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
     is_current = await rounds.can_screen()  # sites of 0.4 answer neither a screening nor the details
     if is_current:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
@@ -165,7 +165,11 @@ class Grid:
         is_present = np.ones(self.groups, dtype=bool)
         if self.group is not None and isinstance(site, RecodedSite):
             is_present = np.isin(np.arange(self.groups), site.recoding.list_kept(self.group))
-        return time_grid.encode_limits(site.disclosure.own_min_cell, series.count_repeats(), is_present)
+        repeats = series.count_repeats()
+        if site.read_unfiltered is not None:  # or the verdict would tell whether a filter keeps a person with many rows
+            whole = replace(site, train=site.read_unfiltered(), test=site.test.select(np.zeros(0, dtype=np.int64)))
+            repeats = np.maximum(repeats, _Series(whole, self.schema, None).count_repeats())
+        return time_grid.encode_limits(site.disclosure.own_min_cell, repeats, is_present)
 
     def _search_alone(self, site: Site) -> GridSearch:
         series = _Series(site, self.schema, self.group)

@@ -37,11 +37,11 @@ SUBGROUP = "subgroup_"
 _OF_EVERYBODY = "tails"  # tested in no subgroup, as in no category of an interaction, which has the same sums
 
 
-def build_scope(design: Design, models: Models) -> Scope:
+def build_scope(design: Design, models: Models, has_table_by_group: bool = False) -> Scope:
     """Return the scope of a regression; raise `RecipeError` if its plan does not fit the columns."""
     schema = design.schema
     if schema._planned is None:
-        return Scope(schema, design.sites, design, models)
+        return Scope(schema, design.sites, design, models, has_table_by_group=has_table_by_group)
     if design.family == "poisson" and schema.time is not None and schema.entry is None:
         criterion = schema._planned.plan.rows.get(schema.time.name, {})
         if criterion.get("above", -1) < 0 and criterion.get("min", 0) <= 0:

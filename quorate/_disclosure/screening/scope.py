@@ -54,6 +54,7 @@ class Scope:
         sites: The recipe's `workers`.
         design: The regression; None if the cohort is only described.
         plan_matrix: All terms of the study's analysis plan, which are tested in place of the regression's own.
+        has_table_by_group: Whether the study has `describe_by`.
     """
 
     schema: Schema
@@ -61,6 +62,7 @@ class Scope:
     design: Design | None = None
     models: Models = field(default_factory=Models)
     plan_matrix: Matrix | None = None
+    has_table_by_group: bool = False
 
     @cached_property
     def terms(self) -> TermCells | None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.people.counting import count_own_rows, count_people, find_range
+from quorate._disclosure.people.counting import Mask, count_own_rows, count_people, find_range
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import TAIL_POINTS, Scope
@@ -52,22 +52,27 @@ class _Tail(NamedTuple):
     find_reach: Callable[[Floats, Integers], float]
 
 
+class _Gap(NamedTuple):
+    """The value of a person without a neighbour, and the value that a neighbour must reach."""
+
+    outermost: float
+    reach: float
+
+
 def count_tails(scope: Scope, site: RecodedSite, rows: Records, table: Records) -> Counts:
     """Return a site's part of the tests (2 p + 1, TAIL_POINTS), in the order of `Recoding.is_limited`."""
     counts = np.zeros((len(site.recoding.is_limited), TAIL_POINTS), dtype=np.int64)
     is_required = np.zeros(counts.shape, dtype=bool)
     is_guarded = site.disclosure.max_leverage < 1 and site.disclosure.min_pair > 1
-    has_clusters = scope.schema.has_groups or count_people(get_people(table)) < len(table)
+    has_repeats = scope.schema.has_groups or count_people(get_people(table)) < len(table)
+    has_clusters = has_repeats and scope.design is not None
     with np.errstate(all="ignore"):  # grids and excluded rows may be outside a logarithm's domain
         for index, tail in _list_tails(scope, site).items():
-            counts[index, :-1] = tail.grid <= tail.read(rows).max(initial=-np.inf)
-            if not is_guarded or not (has_clusters or _has_higher_moments(scope, index // 2)):
-                continue
             # The whole table comes first, or the verdict would tell whether a filter keeps the person.
-            point = _find_lonely_point(tail, table)
-            if point is None:
-                point = _find_lonely_point(tail, rows)
-            if point is not None:
+            gap = _find_gap(tail, table) or _find_gap(tail, rows)
+            counts[index, :-1] = _mark_reached(tail.grid, tail.read(rows), gap)
+            if gap is not None and is_guarded and (has_clusters or _has_higher_moments(scope, index // 2)):
+                point = np.append(tail.grid >= gap.reach, True).argmax()
                 counts[index, point] = point < len(tail.grid)  # beyond the grid, nobody is a neighbour
                 is_required[index, point] = True
     return Counts(counts, 2, is_required)
@@ -75,7 +80,10 @@ def count_tails(scope: Scope, site: RecodedSite, rows: Records, table: Records) 
 
 def _has_higher_moments(scope: Scope, predictor: int) -> bool:
     """Return whether sums without clusters hold more of a predictor than the products that `isolation` tests."""
-    assert scope.design is not None
+    if scope.classes or scope.has_table_by_group:  # the cohort's table has squares by category
+        return True
+    if scope.design is None:
+        return False
     if scope.design.family != "linear" or scope.plan_matrix is not None:  # a plan allows any family
         return True
     matrix = scope.design._matrix
@@ -85,8 +93,19 @@ def _has_higher_moments(scope: Scope, predictor: int) -> bool:
     return any(predictor in each and len(each) > 1 for each in by_term)
 
 
-def _find_lonely_point(tail: _Tail, records: Records) -> int | None:
-    """Return the point of the grid at which the outermost person needs a neighbour; None if the records have one."""
+def _mark_reached(grid: Floats, values: Floats, gap: _Gap | None) -> Mask:
+    """Return the points of a grid at which a site's values (n,) offer a neighbour to other sites."""
+    is_reached = grid <= values.max(initial=-np.inf)
+    if gap is None:
+        return is_reached
+    # A far person is nobody's neighbour. Otherwise, the number of failed tests would tell whether a filter keeps them.
+    is_near = grid >= gap.reach - (gap.outermost - gap.reach)
+    by_others = grid <= values[values < gap.reach].max(initial=-np.inf)
+    return np.asarray(by_others | (is_reached & is_near))
+
+
+def _find_gap(tail: _Tail, records: Records) -> _Gap | None:
+    """Return the gap next to the outermost person; None if the records have a neighbour."""
     values = tail.read(records)
     people = get_people(records)[np.isfinite(values)]
     values = values[np.isfinite(values)]
@@ -95,14 +114,11 @@ def _find_lonely_point(tail: _Tail, records: Records) -> int | None:
     reach = tail.find_reach(values, people)
     if count_people(people[values >= reach]) > 1:
         return None
-    is_near = np.append(tail.grid >= reach, True)
-    return int(is_near.argmax())
+    return _Gap(float(values.max()), reach)
 
 
 def _list_tails(scope: Scope, site: RecodedSite) -> dict[int, _Tail]:
     """Return the tails that need a test, by their index."""
-    if scope.design is None:  # a cohort's table has no higher moments
-        return {}
     if site.get_participant is None:  # open counts would show each site's extremes; its rules allow `site_sums`
         return {}
     schema = scope.schema
@@ -113,11 +129,10 @@ def _list_tails(scope: Scope, site: RecodedSite) -> dict[int, _Tail]:
         if variable.categories or site.recoding.is_dropped(index) or normalize_name(variable.name) in exact:
             continue
         rescale = _choose_scale(scope, index)
-        if rescale is not None:
-            for side, sign in enumerate((-1, 1)):
-                grid = variable.center + sign * variable.scale * _DISTANCES
-                tails[2 * index + side] = _build_tail(index, sign, grid, rescale)
-    if plan is None or normalize_name(plan.person) not in exact:
+        for side, sign in enumerate((-1, 1)):
+            grid = variable.center + sign * variable.scale * _DISTANCES
+            tails[2 * index + side] = _build_tail(index, sign, grid, rescale)
+    if scope.design is not None and (plan is None or normalize_name(plan.person) not in exact):
         tails[2 * len(schema.predictors)] = _Tail(_ROW_COUNTS, _read_row_counts, _find_reach_of_rows)
     return {index: tail for index, tail in tails.items() if not site.recoding.is_limited[index]}
 
@@ -126,10 +141,9 @@ def _build_tail(predictor: int, sign: int, grid: Floats, rescale: Callable[[Floa
     return _Tail(sign * rescale(grid), lambda records: sign * rescale(records.values[:, predictor]), _find_reach)
 
 
-def _choose_scale(scope: Scope, predictor: int) -> Callable[[Floats], Floats] | None:
-    """Return the function through which a predictor enters the model; None if it is only divided into ranges."""
-    assert scope.design is not None
-    matrix = scope.design._matrix
+def _choose_scale(scope: Scope, predictor: int) -> Callable[[Floats], Floats]:
+    """Return the one function of `_SCALES` through which a predictor enters the model; otherwise the identity."""
+    matrix = None if scope.design is None else scope.design._matrix
     if matrix is None:
         return np.positive
     found: set[Callable[[Floats], Floats]] = set()
@@ -143,9 +157,7 @@ def _choose_scale(scope: Scope, predictor: int) -> Callable[[Floats], Floats] | 
             found.add(_SCALES[expression.operation])
         else:
             found.add(np.positive)
-    if len(found) > 1:
-        return np.positive
-    return next(iter(found), None)
+    return found.pop() if len(found) == 1 else np.positive
 
 
 def _find_reach(values: Floats, people: Integers) -> float:

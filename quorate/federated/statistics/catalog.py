@@ -56,7 +56,7 @@ def _build_screened_statistics(
     if trains_model(program):
         return add_screening(Scope(schema, size), [], of_cohort)
     plan = plan_regression(schema, program, study, size)
-    scope = build_scope(plan.design, plan.models)
+    scope = build_scope(plan.design, plan.models, bool(study.describe_by))
     of_model, of_curves, unscreened = _details.build_statistics(plan.design, study, size)
     return add_screening(scope, [*plan.build_statistics(), *of_model], [*of_cohort, *of_curves]) + unscreened
 

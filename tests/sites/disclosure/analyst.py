@@ -54,7 +54,10 @@ SOLVERS = {
 }
 REHEARSED = "refusals and other signs"
 """The name of the solver that learns from rehearsals. It is slow, and only tried if no other one succeeds."""
-STATED_LIMITS = {"highest secret": {"combinations of terms", "offsets and row weights"}}
+STATED_LIMITS = {
+    "highest secret": {"combinations of terms", "offsets and row weights"},
+    "fifth death": {"first large period"},
+}
 """The solvers that the manual admits to, by mark. These marks tell the analyst the rank of the secret itself."""
 VARIATIONS = 8
 """The number of consecutive seeds that share their people and all but their last study."""
@@ -190,7 +193,10 @@ class Case:
         rows = {row["patient"]: row | {"site": site} for site, table in enumerate(tables) for row in table}
         secrets = {patient: row[self._person.secret] for patient, row in rows.items() if patient != MARKED}
         text = str([each.study for each in self._seen])
-        rivals = influence.rank_rivals(rows, [name for name in self._person.columns if name in text])
+        columns = [name for name in self._person.columns if name in text]
+        if self._person.layout != "blank ids":  # in which the person is at all sites
+            columns.append("site")
+        rivals = influence.rank_rivals(rows, columns)
         values = group.values
         if signs.has_condition_on_secret(self._person, self._seen):  # a replay can remove the person, but not add
             values = sorted(values, reverse=True)

@@ -55,13 +55,13 @@ def rank_rivals(rows, columns):
 
     Args:
         rows: The row of each patient, with the `site`.
-        columns: The columns that the studies use.
+        columns: The columns by which people are compared.
     """
     own = rows[MARKED]
     others = [patient for patient in rows if patient != MARKED]
     distance = np.zeros(len(others))
     alignment = np.zeros(len(others))
-    for name in ("site", *columns):
+    for name in columns:
         cells = [rows[patient][name] for patient in others]
         if name in SCALES and own[name] is not None:
             center, spread = SCALES[name]

@@ -6,13 +6,20 @@ import numpy as np
 import pytest
 from sklearn.linear_model import LogisticRegression
 
+from quorate._disclosure.answers.exits import Grid, _Series
 from quorate._disclosure.answers.model_rows import ModelView
 from quorate._disclosure.overlaps.plans import describe_coding
+from quorate._disclosure.screening.plan_tests import build_scope
+from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.tails import count_tails
 from quorate._disclosure.screening.top_coding import find_bounds
 from quorate.core.errors import RecipeError
+from quorate.core.settings import PrivacySettings, StudySettings
+from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 from quorate.statistics._screening.remedies import Remedies
+from quorate.statistics.regression.plan import plan_regression
 from quorate.tasks._formula.parsing import parse_formula
-from quorate.tasks.records import Records
+from quorate.tasks.records import Records, Variable
 from tests.sites.disclosure.federation import FILE, Federation
 from tests.statistics.screening.test_plan_tests import SCHEMA, screen_in_plan
 from tests.statistics.screening.wards import ROWS, RULES, Wards
@@ -59,17 +66,44 @@ def test_model_is_that_of_the_limited_values():
     assert wards.summarize().coefficients[1].estimate == pytest.approx(expected.coef_[0, 0], rel=1e-6)
 
 
-@pytest.mark.parametrize(("terms", "is_limited"), [("log(age)", False), ("I(age > 60)", False), ("poly(age, 2)", True)])
+@pytest.mark.parametrize(("terms", "is_limited"), [("log(age)", False), ("I(age > 60)", True), ("poly(age, 2)", True)])
 def test_gap_is_measured_on_the_scale_of_the_model(terms, is_limited):
     screening = make_wards(97).screen(formula=parse_formula(f"died ~ {terms}"))
     assert screening.recoding.is_limited[1] == is_limited
 
 
-@pytest.mark.parametrize("operator", "+*")
-def test_linear_model_needs_a_limit_only_in_an_interaction(operator):
-    wards = make_wards(97)
-    screening = wards.screen(program={"family": "linear"}, formula=parse_formula(f"died ~ age {operator} job"))
-    assert screening.recoding.is_limited[1] == (operator == "*")
+@pytest.mark.parametrize(
+    ("terms", "by_group", "is_tested"), [("age + job", False, False), ("age * job", False, True), ("age", True, True)]
+)
+def test_linear_model_is_tested_only_if_it_has_squares_by_category(terms, by_group, is_tested):
+    schema = replace(SCHEMA, target=Variable("cost"), event=None, _formula=parse_formula(f"cost ~ {terms}"))
+    scope = build_scope(*plan_regression(schema, {}, StudySettings(), 3), by_group)
+    site = make_wards(97)._build_site(0, RULES, SimulatedSecrets(3, PrivacySettings()))
+    site = Recoding.begin(schema, RULES).apply(schema, site)
+    assert count_tails(scope, site, site.train, site.train).is_required.any() == is_tested
+
+
+@pytest.mark.parametrize("left_out", [0, 30])
+def test_far_person_is_no_neighbour_with_or_without_a_filter(left_out):
+    wards = make_wards(150, 97)
+    wards.is_selected = np.arange(ROWS) != left_out
+    wards.screen()
+    sites = [Recoding.begin(SCHEMA, RULES).apply(SCHEMA, each) for each in wards.sites]
+    far, other, _ = (count_tails(wards.scope, each, each.train, each.read_unfiltered()) for each in sites)
+    assert far.counts[other.is_required].tolist() == [0]
+
+
+def test_limits_of_curves_do_not_tell_whether_a_filter_keeps_a_person_with_many_rows():
+    wards = make_wards()
+    wards.person[:18:3] = 0
+    site = wards._build_site(0, RULES, None)
+    table = replace(site.train, time=np.ones(len(site.train)))
+    schema = replace(SCHEMA, time=Variable("days"))
+    said = []
+    for rows in (table, table.select(table.counted > 0)):
+        site = replace(site, train=rows, read_unfiltered=lambda: table)
+        said.append(Grid(schema, None).encode_limits(site, _Series(site, schema, None)).tolist())
+    assert said[0] == said[1]
 
 
 @pytest.mark.parametrize("ages", [(97,), (97, 88)])
