@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 
@@ -16,19 +16,26 @@ class ReleaseRules:
         old_splits: Whether their rows are split as up to version 0.3; see `quorate.tasks.data.split_options`.
         before_0_5: Whether the run began with version 0.4 or earlier, in which `held_out` also replaces a table's
             `test = 0.2` that the recipe states. See also `quorate.federated._running_statistics`.
+        before_0_6: Whether the run began with version 0.5 or earlier, which reads fewer forms of amounts, and takes a
+            second header row for data.
     """
 
     old_reading: bool = False
     old_splits: bool = False
     before_0_5: bool = False
+    before_0_6: bool = False
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> ReleaseRules:
         """Return the rules of a stored run, given its `run.json`."""
         if "rules" in facts:
-            return cls.from_names(facts["rules"])
+            rules = cls.from_names(facts["rules"])
+            return replace(rules, before_0_6=rules.before_0_6 or began_before(facts, 6))
         return cls(
-            old_reading=began_before(facts, 4), old_splits="splits" not in facts, before_0_5=began_before(facts, 5)
+            old_reading=began_before(facts, 4),
+            old_splits="splits" not in facts,
+            before_0_5=began_before(facts, 5),
+            before_0_6=began_before(facts, 6),
         )
 
     @classmethod
@@ -41,8 +48,9 @@ class ReleaseRules:
         return [name for name, applies in asdict(self).items() if applies]
 
 
-RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True)
-RULES_OF_0_4 = ReleaseRules(before_0_5=True)
+RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True, before_0_6=True)
+RULES_OF_0_4 = ReleaseRules(before_0_5=True, before_0_6=True)
+RULES_OF_0_5 = ReleaseRules(before_0_6=True)
 
 
 def began_before(facts: Mapping[str, Any], minor: int) -> bool:

@@ -24,7 +24,7 @@ from quorate.tasks import Task, TaskProperties
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
-from quorate.tasks.columns._earlier_runs import began_before_0_5
+from quorate.tasks.columns._earlier_runs import began_before_0_6
 from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.kinds import Column
@@ -292,7 +292,7 @@ def _add_plan(roles: Roles, table: Mapping[str, Any] | None, subgroup: Mapping[s
         return roles
     if table is None or roles._formula is None:
         raise RecipeError("`subgroup` and `plan` are for a regression with a [plan]", "select people with `rows`")
-    if began_before_0_5():  # a server can claim this, and the site would read other rows
+    if began_before_0_6():  # a server can claim this, and the site would read other rows
         raise RecipeError("a study of a plan can't read its table as an earlier release did", "upgrade all sites")
     plan = read_plan(table)
     design = plan.formulas[plan.find_outcome(roles._formula, roles.time, roles.entry)]

@@ -485,7 +485,7 @@ async def agree_as_client(
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             require_requested_columns(recipe.tables["task"], target, answer.task["features"])
             rules = parse_rules(answer) or infer_rules(recipe, data, columns, _read_features(columns, answer), log)
-            reads_otherwise = rules.old_reading != recipe.rules.old_reading
+            reads_otherwise = rules != recipe.rules
             recipe = replace(recipe, run_rules=rules)
             if reads_otherwise:
                 columns, _ = read_columns(recipe, data)

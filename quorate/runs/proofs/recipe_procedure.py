@@ -20,9 +20,9 @@ import torch
 from torch import Tensor
 
 from quorate.core._program_traits import get_traits
-from quorate.core._release_rules import RULES_OF_0_4
+from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5
 from quorate.core.digests import digest_of_json
-from quorate.core.errors import RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaves, nest
 from quorate.core.version import VERSION
@@ -201,6 +201,11 @@ class RecipeProcedure:
         """
         if not self._recipe.task_properties.reads_table or data_root(self.data).hex() == job.data:
             return self
+        old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_5), self._size, self._data)
+        old.rules = "those of version 0.5 for reading tables"
+        with suppress(DataError):  # that version refused some tables
+            if data_root(old.data).hex() == job.data:
+                return old
         old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_4, old_splits=True), self._size, self._data)
         old.rules = "those of earlier versions for splitting tables"
         return old if data_root(old.data).hex() == job.data else self

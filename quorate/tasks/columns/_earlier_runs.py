@@ -1,4 +1,4 @@
-"""Tells the checks that version 0.5 has added whether a table is read for a run that began without them."""
+"""Tells the checks that later versions have added whether a table is read for a run that began without them."""
 
 from __future__ import annotations
 
@@ -10,3 +10,8 @@ def began_before_0_5() -> bool:
     """Return whether the run whose task is being loaded began with version 0.4 or earlier."""
     options = get_split_options()
     return is_old_reading() or options.is_old or options.overrides_test
+
+
+def began_before_0_6() -> bool:
+    """Return whether the run whose task is being loaded began with version 0.5 or earlier."""
+    return began_before_0_5() or get_split_options().before_0_6

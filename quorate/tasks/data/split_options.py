@@ -18,6 +18,7 @@ class SplitOptions(NamedTuple):
         is_old: Whether the run began before splits were stratified. Its test rows then depend only on the number of
             rows, features are fitted on all rows, and the inputs of a linear model are limited.
         overrides_test: Whether `held_out` also replaces a `test = 0.2` that the recipe states, as in version 0.4.
+        before_0_6: Whether the run began with version 0.5 or earlier.
     """
 
     seed: int = 0
@@ -25,6 +26,7 @@ class SplitOptions(NamedTuple):
     separate_owners: bool = False
     is_old: bool = False
     overrides_test: bool = False
+    before_0_6: bool = False
 
 
 _DEFAULT = SplitOptions()
