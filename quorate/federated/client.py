@@ -32,6 +32,7 @@ from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
 from quorate.federated._running_statistics import adapt_to_model
+from quorate.federated._scoring import SCORING, Scoring, encode_mean, is_score, separate_secrets
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.algorithms.fed_prox import FedProx
@@ -44,7 +45,13 @@ from quorate.federated.lazy_updates import LazyUpdate, UnchangedParameters, mate
 from quorate.federated.local import Local, LocalSettings, LocalWork, Train, Trained, train
 from quorate.federated.own_work import require_plain_work, train_by_own_code
 from quorate.federated.pooled_measures import SUMS, PooledMeasure, find_pooled_measure, list_pooled_measures
-from quorate.federated.private_updates import find_privacy, hides_losses, private_updates, train_privately
+from quorate.federated.private_updates import (
+    equal_weights,
+    find_privacy,
+    hides_losses,
+    private_updates,
+    train_privately,
+)
 from quorate.federated.protected_updates import ProtectedUpdates
 from quorate.federated.protection import choose_protection
 from quorate.federated.round_settings import least_samples
@@ -299,6 +306,24 @@ class Client:
             value = self._select_measured(own, self.training.task.validation).coarsen_accuracy(value)
         return {} if value is None else {MEASURE: value}
 
+    @cached_property
+    def _scoring(self) -> Scoring:
+        """The messages of a round that only measures a model."""
+        return Scoring(Sums.from_exchange(self.uplink, self.size), self.pooled)
+
+    def _compute_score(self, task: ClientTask) -> Tensor:
+        """Return a client's part of the early-stopping metric, as it would accompany an update."""
+        if not self._measures:
+            raise RunError("the server asks for the score of a model, but this client's recipe has no [early_stopping]")
+        if self.pooled is not None:
+            return self._sum_measure(task, self.pooled)
+        if self.withholds_measures:
+            return encode_mean(None, 0.0)
+        numbers = dict.fromkeys(("steps", "loss", *self.algorithm.tells()), 1.0)
+        numbers["samples"] = self.local(task.client, task.request.round, task.shard, task.request.numbers).samples
+        (weight,) = equal_weights(self.uplink, self.algorithm.weights([numbers]))
+        return encode_mean(self._evaluate_received_model(task).get(MEASURE), weight)
+
     def __call__(self, task: ClientTask) -> tuple[Tree, InMemoryReply]:
         """Carry out one request.
 
@@ -365,8 +390,14 @@ class Client:
 
         def own_participant() -> Participant:
             """Return this client's secure-aggregation `Participant` for the request's round."""
-            return self._participant(task.client, request.round)
+            own = self._participant(task.client, request.round)
+            # A study's query never gets these masks, with which the server could choose other sites for its sum.
+            if is_score(request.kind) or (SCORING in request.numbers and not is_query(request.kind)):
+                return separate_secrets(own, self._find_fold(request.numbers))
+            return own
 
+        if is_score(request.kind):
+            return self._scoring.build_reply(task.client, request, self._compute_score(task), own_participant)
         self.statistics.describe_request(request.kind)  # or refuse it
         if not is_query(request.kind):
             return self.statistics.help_with_masks(request, own_participant)
@@ -460,6 +491,8 @@ class Client:
         initial = self.training.initial()
         if kind == "train":
             return dict(self.algorithm.broadcast(initial, self.algorithm.init(initial), self.training.layout))
+        if is_score(kind):
+            return {"parameters": initial} if self.trains else {}
         if kind not in ("evaluate", "alone"):
             raise RunError(
                 f"the server sends a request of the kind `{kind[:40]}`, which this client does not support",

@@ -20,14 +20,18 @@ from quorate.core.metrics import read_directions
 from quorate.core.trees import branch
 from quorate.exchange.exchange import Exchange
 from quorate.federated import ClientFailure, Reply, Request, Server
+from quorate.federated._last_model import score_last_model
+from quorate.federated._scoring import Scoring
 from quorate.federated.auditing.audits import check_audits, planned_audits
 from quorate.federated.client_manager import ClientManager, require_averaging
 from quorate.federated.client_measures import METRIC, BestModel
 from quorate.federated.differential_privacy_checks import check_differential_privacy
 from quorate.federated.encrypted_proofs.checks import require_all_steps
+from quorate.federated.pooled_measures import find_pooled_measure
 from quorate.federated.privacy_checks import check_privacy
 from quorate.federated.private_mean import selection_name
 from quorate.federated.round_settings import DAY, RoundSettings, with_round_settings
+from quorate.federated.statistics.messages import Sums
 from quorate.privacy.differential.budget import BudgetSpent
 from quorate.privacy.secure_aggregation import NotRecoverable
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
@@ -144,7 +148,8 @@ async def federated(
         quorum: minimum number of replies of a round.
 
     Returns:
-        The parameters (d,): after the last round, or the last one that the privacy budget allows.
+        The parameters (d,): after the last round, or the last one that the privacy budget allows. With early
+        stopping, the best ones; clients measure the last model in a further round without training.
 
     Raises:
         NoClientsLeft: if too few clients are present, or reply, for `patience` seconds.
@@ -198,6 +203,12 @@ async def federated(
             server.commit(number + 1, loss, state, replies, metrics, model.weights(replies, discounts))
             del replies, revealed, state  # before the next ones need memory
     await clients.wait_for_return()  # for the final evaluation, if no round was left after a restart
+    if stopping.metric and not best.has_ended:
+        scoring = Scoring(Sums.from_exchange(exchange, server.size), find_pooled_measure(training.task))
+        score = await score_last_model(server, clients, scoring, cohort, quorum)
+        if score.problem and not best.since:  # the metric was still improving
+            return model.parameters
+        best.record_metric(settings.rounds, score.value, model.parameters)
     if best.parameters is not None:
         return best.parameters
     return model.parameters

@@ -66,7 +66,7 @@ def test_a_training_ends_when_its_clients_measure_no_better_model(tmp_path):
 
 def test_the_result_is_the_model_that_clients_have_measured_best(tmp_path):
     facts, lines, _ = run(tmp_path, rounds=12, lr=0.5)
-    best = max(line["clients_accuracy"] for line in lines)
+    best = max(lines[-1]["last_clients_accuracy"], *(line["clients_accuracy"] for line in lines))
     assert facts["comparison"]["federated"]["mean"] == pytest.approx(best, abs=1e-3)
     assert best > 0.8
 

@@ -15,6 +15,7 @@ import torch
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf
 from quorate.federated import ClientFailure, Reply, Request, Server
+from quorate.federated._scoring import SCORING
 from quorate.federated.folds import Fold
 from quorate.federated.local import FIRST_ROUND
 
@@ -53,8 +54,8 @@ class FoldServer:
         return {**facts, "samples": 0.0} if facts and self.fold == Fold("leave_one_site_out", client) else facts
 
     def ask(self, clients: Sequence[int], request: Request) -> None:
-        """Send a request to clients, adding the fold's numbers and first round to a training request."""
-        if request.kind == "train":
+        """Send a request to clients, adding the fold's numbers and first round to one for training or a score."""
+        if request.kind == "train" or SCORING in request.numbers:
             numbers = {**request.numbers, **self.fold.numbers, FIRST_ROUND: float(self.first)}
             request = replace(request, numbers=numbers)
         self.server.ask(clients, request)

@@ -24,6 +24,7 @@ from quorate.engines.grpc.client_runtime import ClientRuntime
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.protocol import ReplyHeader
 from quorate.federated import InMemoryReply, Request
+from quorate.federated._scoring import is_score
 from quorate.federated.client import ClientTask, make_client
 from quorate.federated.participants import IDENTITY, identity_fact
 from quorate.federated.round_settings import least_samples
@@ -304,7 +305,7 @@ async def run_with_task(
         """Process one request of the server, and return the client's new state and its reply."""
         torch.set_num_threads(threads)  # of the thread that processes requests
         with computing():
-            if is_query(request.kind):
+            if is_query(request.kind) and not is_score(request.kind):
                 site = clients.build_site(identity.number, shard, memory)
                 require_same_rows(folders[-1], site, not clients.trains or bool(recipe.study.describe))
             done = gate.release_reply(ClientTask(identity.number, memory, request, shard), charged)

@@ -9,6 +9,7 @@ from quorate.core.errors import RunError
 from quorate.core.log import log_to_stderr as log_to_stderr
 from quorate.core.messages import Message
 from quorate.core.prng import Rand
+from quorate.federated._scoring import is_score
 from quorate.federated.client import Client
 from quorate.federated.pooled_measures import SUMS
 from quorate.federated.statistics import is_study_request
@@ -38,7 +39,15 @@ def require_federated(recipe: Recipe) -> None:
 def reply_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     """Return a function from a request's kind to templates of the largest tensors that its reply may contain."""
     of_training = _limit_training_replies(clients)
-    return lambda kind: clients.statistics.describe_reply(kind) if is_study_request(kind) else of_training(kind)
+
+    def limits(kind: str) -> Mapping[str, Message]:
+        if is_score(kind):
+            return clients._scoring.format.describe_reply()
+        if is_study_request(kind):
+            return clients.statistics.describe_reply(kind)
+        return of_training(kind)
+
+    return limits
 
 
 def _limit_training_replies(clients: Client) -> Callable[[str], Mapping[str, Message]]:
@@ -59,7 +68,7 @@ def request_limits(clients: Client) -> Callable[[str], Mapping[str, Message]]:
     def limits(kind: str) -> Mapping[str, Message]:
         """Return templates of the largest tensors that a request of this kind may contain, by message name."""
         clients.require_known(kind)
-        if is_study_request(kind):
+        if is_study_request(kind) and not is_score(kind):
             return clients.statistics.describe_request(kind)
         protected = clients.protected
         if protected is not None and kind in KINDS:

@@ -6,6 +6,7 @@ save and compare in the same way.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,6 +18,8 @@ from torch import Tensor
 from quorate.core.checkpoint import Checkpoint
 from quorate.engines.trace import Trace
 from quorate.exchange.exchange import Exchange
+from quorate.federated import Server
+from quorate.federated._last_model import read_last_score
 from quorate.federated.client import Client, make_client
 from quorate.federated.client_measures import METRIC
 from quorate.federated.round_log import RoundLog, excluded_clients
@@ -85,6 +88,22 @@ class Rounds:
         spent = dict(epsilons(self.exchange))
         self.records.measures |= spent
         record.add(spent)
+
+    def _record_last_score(self, server: Server) -> None:
+        """Record the early-stopping metric of the last model, or warn that it has none; call this after `end`."""
+        run = self.records.run
+        score = read_last_score(server, self.records.record.steps)
+        if score is None:
+            return
+        if score.problem:
+            warning = (
+                f"the last model has no early-stopping metric, since {score.problem}. It is the result only if the"
+                " model before it was the best so far"
+            )
+            earlier = run_folder.read(run.where).get("selection_warning")
+            run_folder.update(run.where, {"selection_warning": "; ".join(filter(None, (earlier, warning)))})
+        elif math.isfinite(score.value):
+            self.records.record.add({f"last_{METRIC.format(run.recipe.early_stopping.metric)}": score.value})
 
     def compare(self, found: Mapping[str, Any]) -> None:
         """Record the comparison of the federated model with the models that clients would have on their own."""

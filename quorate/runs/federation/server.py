@@ -400,6 +400,7 @@ async def _serve(
                     with name_sites_in_errors(names):
                         parameters = rounds.unpack(await server.run(rounds.program), identity)
                     rounds.end(parameters)
+                    rounds._record_last_score(server)
                     traffic = trace.summary()
                     names |= {number: each.name for number, each in enumerate(identity.registry.clients)}  # later ones
                     if trains_folds(recipe):  # before open requests are dropped: a fold may have been interrupted

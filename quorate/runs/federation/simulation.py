@@ -70,6 +70,7 @@ def simulate(run: OpenRun) -> dict[str, Any]:
         )
         parameters = rounds.unpack(simulator.run(rounds.program))
         rounds.end(parameters)
+        rounds._record_last_score(simulator)
         save_personal_models(where, rounds.records.record.steps, clients, parameters, simulator.memory)
         if trains_folds(recipe):
             _train_folds(run, clients, train)

@@ -255,6 +255,7 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
             )
             parameters = server.run(rounds.program)
             rounds.end(parameters)
+            rounds._record_last_score(server)
             traffic = trace.summary()
             if recipe.comparison.clients:
                 rounds.compare(

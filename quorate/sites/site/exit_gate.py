@@ -28,6 +28,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
 from quorate.federated import InMemoryReply
+from quorate.federated._scoring import SCORING, is_score
 from quorate.federated.client import Client, ClientTask
 from quorate.federated.evaluation import ClientTestData
 from quorate.federated.protected_updates import NAME as PROTECTED
@@ -249,11 +250,14 @@ class SiteGate(ExitGate):
         self._overlaps.require_approved_plan()
         kind = task.request.kind
         if kind in KINDS or kind.startswith(MASKS):  # keys and shares, by which others complete a sum
-            self._overlaps.admit_masks(task.request)
+            if SCORING not in task.request.numbers:  # like a round of training, a score has any cohort
+                self._overlaps.admit_masks(task.request)
             self.last = Passage()
             return compute(task)
         if self._rules.until is not None and date.today() > self._rules.until:
             raise RuleBroken(violations.describe_expiry(self._rules))
+        if is_score(kind):
+            return self._release_score(task, compute)
         if is_query(kind):
             return self._release_statistic(task, compute)
         if kind == "train":
@@ -261,6 +265,19 @@ class SiteGate(ExitGate):
         if kind in ("evaluate", "alone"):
             return self._release_measure(task, compute)
         raise RuleBroken("the server asks for a kind of reply that this site's rules don't cover")
+
+    def _release_score(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
+        """Return this site's part of a model's metric; `_withhold_measures` has decided whether it is empty."""
+        clients = self._clients
+        assert clients is not None
+        if self._rules.limits_epsilon:
+            return self._withhold(task, Reason.EPSILON)
+        memory, reply = compute(task)
+        count = self._count_validated if clients.trains else self._count_tested
+        people = None if clients.withholds_measures else count(clients, task.client, task.shard)
+        protection = (SECURE_AGGREGATION,) if MASKED in reply.messages else ()
+        self.last = Passage(people or None, protection, "a measure of the model's quality")
+        return memory, reply
 
     def _release_statistic(self, task: ClientTask, compute: Compute) -> tuple[Tree, InMemoryReply]:
         """Return the answer to a query, or else a reply that only names the rule that withholds it."""
