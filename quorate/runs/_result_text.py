@@ -59,6 +59,8 @@ def describe_diagnosis(facts: Mapping[str, Any]) -> list[str]:
     """Return the verdict, explanation and hint of a run's stored diagnosis."""
     found = facts.get("diagnosis") or {}
     lines = [found[name] for name in ("sentence", "why") if found.get(name)]
+    if lines and found.get("table_baselines"):
+        lines[0] += f" {found['table_baselines']['sentence']}"
     if found.get("hint"):
         lines.append(f"hint: {found['hint']}")
     return lines
@@ -108,7 +110,7 @@ def _describe_early_end(where: Path, facts: Mapping[str, Any]) -> list[str]:
 
 
 def _list_warnings(where: Path, facts: Mapping[str, Any]) -> list[str]:
-    """Return warnings of samples that were left out, and of metrics that are optimistic or missing."""
+    """Return warnings of skipped samples, of a better baseline, and of metrics that are optimistic or missing."""
     texts = []
     if facts.get("skipped"):
         from quorate.tasks.data.damaged import format_skipped
@@ -116,6 +118,9 @@ def _list_warnings(where: Path, facts: Mapping[str, Any]) -> list[str]:
         texts += [f"left out: {each}" for each in format_skipped(facts["skipped"])]
     if facts.get("selection_warning"):
         texts.append(facts["selection_warning"])
+    compared = (facts.get("diagnosis") or {}).get("table_baselines") or {}
+    if compared.get("warning"):
+        texts.append(compared["warning"])
     missing = dict(facts.get("not_measured", {}))
     missing.pop("report", None)
     # A federation's server, or a cross-validation, needs no test data for the measures of its study.

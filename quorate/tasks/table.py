@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import torch
+from pydantic import ValidationError
 from torch import nn
 from torch.nn import functional
 
@@ -24,6 +25,7 @@ from quorate.tasks import Task, TaskProperties
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name
+from quorate.tasks.columns._derived_choice import compute_extra_decay
 from quorate.tasks.columns._earlier_runs import began_before_0_6
 from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
 from quorate.tasks.columns.encoding import Feature
@@ -81,7 +83,7 @@ def table(
     threshold: Annotated[float | None, ADDED] = None,
     class_weights: Annotated[Literal["balanced"] | dict[str, float] | None, ADDED] = None,
     split_seed: Annotated[int | None, ADDED] = None,
-    preprocessing: Annotated[Literal["auto", "0.3"], ADDED] = "auto",
+    preprocessing: Annotated[Literal["auto", "0.5", "0.3"], ADDED] = "auto",
     formula: Annotated[str, ADDED] = "",
     entry: Annotated[str, ADDED] = "",
     subgroup: Annotated[dict[str, str | int | bool] | None, ADDED] = None,
@@ -101,8 +103,8 @@ def table(
         model: "mlp", with a hidden layer; "linear"; or your own function: "net.py:Net" is called with the numbers of
             inputs and outputs.
         hidden: units of the hidden layer.
-        l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: `WEIGHT_DECAY` divided by the number of selected
-            rows of `file` that have a target.
+        l2: weight decay: adds l2/2 * |parameters|^2 to the loss; None: 5, plus 0.15 for each input that is derived
+            from a number or date, divided by the number of selected rows of `file` that have a target.
         sheet: the workbook sheet to read; "": the largest visible one.
         encoding: the encoding of a text file, such as "cp1250"; "": it is detected.
         site: the name of the file, in the table's folder or above it, in which the table's owner describes columns.
@@ -125,7 +127,7 @@ def table(
         split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
             recipe's.
         preprocessing: "0.3" reads cells, splits rows and limits the inputs of a linear model as that version did, for
-            a federation with its sites.
+            a federation with its sites. "0.5" gives each number or date a single input, as that version did.
         formula: the model of a regression, such as "died ~ age + log(creatinine) + arm * sex". In a recipe, it
             replaces `target` and `predictors`.
         entry: for a regression, the column with the time after which a row is at risk, on the scale of `time`.
@@ -140,7 +142,7 @@ def table(
         RecipeError: if a setting is out of range.
         DataError: if a file can't be read, a cell can mean two things, or there is no such column.
     """
-    given = tuple(map(Feature.model_validate, features))
+    given = tuple(map(_parse_feature, features))
     roles = _build_roles(target, owner, group, time, predictors, rows, categories, entry, event, formula)
     roles = _add_plan(roles, plan, subgroup)
     _require_settings(roles, given, test, threshold, class_weights)
@@ -157,8 +159,9 @@ def table(
         loaded, owners = build_absent(given, is_linear, error, roles), dict[int, str]()
         fitted = get_fitted() or _describe_absent_table(data, file, site)
     else:
+        derives = model != "linear" and preprocessing == "auto" and not is_old and not began_before_0_6()
         with source.reading():
-            loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear)
+            loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear, derives)
         owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, find_files(data, file))))
 
         used = [selected.columns[each.name] for each in loaded.features]
@@ -182,11 +185,12 @@ def table(
         ranges = convert_ranges(loaded.features, ranges)
     is_released = is_old and event is None and threshold is None  # such a run predicts as it did
     decision = None if index is None or is_released else Decision(index, schema.threshold)
-    l2 = WEIGHT_DECAY / loaded.rows if l2 is None else l2
+    if l2 is None:
+        l2 = (WEIGHT_DECAY + compute_extra_decay(inputs[:-1])) / loaded.rows
     width, outputs = sum(each.width for each in inputs[:-1]), len(answer.categories) or 1
     stored = [each.model_dump(mode="json", exclude_defaults=True) for each in loaded.stored_features]
     task = Task(
-        model=lambda: build_model(model, width, outputs, hidden, recipe_folder),
+        model=lambda: build_model(model, width, outputs, hidden, recipe_folder, inputs[:-1]),
         loss=functional.cross_entropy,
         train=loaded.train,
         test=loaded.test,
@@ -225,6 +229,19 @@ def table(
         model=lambda: nn.Sequential(build(), Scaled(answer.center, answer.scale)),
         loss=lambda output, y: functional.mse_loss(output / answer.scale, y / answer.scale),
     )
+
+
+def _parse_feature(entry: Mapping[str, Any]) -> Feature:
+    """Return an entry of the recipe's `features`; raise `RecipeError` if it is invalid."""
+    try:
+        return Feature.model_validate(entry)
+    except ValidationError as error:
+        first = error.errors()[0]
+        problem = ": ".join([*map(repr, first["loc"]), first["msg"].removeprefix("Value error, ")])
+        raise RecipeError(
+            f"the entry {str(entry.get('name'))[:80]!r} of `features` is invalid: {problem[:200]}",
+            "copy [[task.features]] from the recipe.toml of a run, or leave them out",
+        ) from None
 
 
 def _describe_absent_table(data: Path | None, file: str | Sequence[str], site: str) -> dict[str, Any]:

@@ -11,12 +11,15 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from quorate._disclosure.people.counting import count_people, count_people_by_cell, find_range
+from quorate.tasks.columns._derived import limit_smoothly, locate_derived
 from quorate.tasks.columns.encoding import _FAR, LIMIT, Feature
 from quorate.tasks.records import Floats, Integers
 
+_WEEKDAYS = Feature(name="weekday", kind="category", categories=tuple("123456"))  # Sunday has the input of "other"
 _SATURATED = 0.97  # share of an input's limit; a smoothly limited number reaches it 12 scales from its center
 
 
@@ -90,26 +93,65 @@ def _merge_levels(levels: Integers, people: Integers, names: Sequence[str], min_
 def _coarsen_number(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
     """Return a number's inputs with clipped tails, and with the median in place of rare missing values."""
     is_known = ~_find_missing(reference, feature)
-    known = reference[is_known, 0]
-    low, high = find_range(known, people[is_known], min_cell)
-    coarse = np.zeros_like(x)
-    if low > high or _is_threshold(known, feature):
-        coarse[:, 1:] = 1
+    known = reference[is_known]
+    low, high = find_range(known[:, 0], people[is_known], min_cell)
+    if low > high or _is_threshold(known[:, 0], feature):
+        coarse = np.zeros_like(x)
+        coarse[:, 1 : 1 + feature.missing] = 1
         return coarse
-    coarse[:, 0] = x[:, 0].clip(low, high)
     is_missing = _find_missing(x, feature)
+    median = known[np.argsort(known[:, 0], kind="stable")[(len(known) - 1) // 2]]
+    coarse = _coarsen_known(np.where(is_missing[:, None], median, x), known, people[is_known], feature, min_cell)
     if count_people(people[~is_known]) >= min_cell:
         coarse[is_missing] = x[is_missing]
-    else:
-        coarse[is_missing, 0] = np.quantile(known.clip(low, high), 0.5, method="lower")
     return coarse
+
+
+def _coarsen_known(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
+    """Coarsen a number without missing values. Weekdays count as a category, and each other input as a number."""
+    if feature.knots:
+        x = _leave_rare_knots(x, reference, people, feature, min_cell)
+        reference = _leave_rare_knots(reference, reference, people, feature, min_cell)
+    weekdays = locate_derived(feature).weekdays
+    coarse = np.zeros_like(x)
+    for place in range(weekdays.start):
+        low, high = find_range(reference[:, place], people, min_cell)
+        if low <= high:
+            coarse[:, place] = x[:, place].clip(low, high)
+    if feature.weekday:
+        coarse[:, weekdays] = _coarsen_category(x[:, weekdays], reference[:, weekdays], people, _WEEKDAYS, min_cell)
+    return coarse
+
+
+def _leave_rare_knots(x: Floats, reference: Floats, people: Integers, feature: Feature, min_cell: int) -> Floats:
+    """Give the rows around a knot with few people the nearest value at another knot; without any, clear the ramps.
+
+    The difference of two neighbouring ramps is a sum over the people around their common knot.
+    """
+    knots = np.array(feature.knots)
+    borders = (knots[:-1] + knots[1:]) / 2
+    if feature.limited:
+        borders = limit_smoothly(torch.from_numpy(borders), LIMIT).numpy()
+    cells = np.searchsorted(borders, reference[:, 0])
+    is_frequent = count_people_by_cell(people, cells, len(knots)) >= min_cell
+    ramps = locate_derived(feature).ramps
+    moved = x.copy()
+    if not is_frequent.any():
+        moved[:, ramps] = 0
+        return moved
+    donors = reference[is_frequent[cells], : ramps.stop]
+    donors = donors[np.argsort(donors[:, 0])]
+    is_rare = ~is_frequent[np.searchsorted(borders, x[:, 0])]
+    nearest = np.searchsorted((donors[:-1, 0] + donors[1:, 0]) / 2, x[is_rare, 0])
+    moved[is_rare, : ramps.stop] = donors[nearest]
+    return moved
 
 
 def _find_missing(x: Floats, feature: Feature) -> NDArray[np.bool_]:
     """Return which rows lack a number. Without an indicator, they can't be told from those at the center."""
     if feature.missing:
         return np.not_equal(x[:, 1], 0)
-    return np.equal(x[:, 0], 0)
+    return np.asarray(~x.any(axis=1))
 
 
 def _is_threshold(values: Floats, feature: Feature) -> bool:

@@ -14,6 +14,7 @@ from quorate._disclosure.people.counting import count_people
 from quorate._disclosure.people.leverage import ISOLATED, find_isolated_rows
 from quorate._disclosure.requests.refusals import refuse_selection
 from quorate._disclosure.training.input_columns import Rows, coarsen_columns, has_common_target, locate_inputs
+from quorate.tasks.columns._derived import locate_derived
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.records import Floats, Integers
 
@@ -65,7 +66,12 @@ def _replace_exceptions(rows: Rows, features: Sequence[Feature], min_cell: int) 
     This precedes the clipping of tails. Such a row can move one column's limit, and then all clipped rows break the
     equation a little, which hides the row from the search but not from the server.
     """
-    numbers = [rows.x[:, [place.start]] for feature, place in locate_inputs(features) if feature.kind != "category"]
+    numbers = []
+    for feature, place in locate_inputs(features):
+        if feature.kind != "category":
+            own = rows.x[:, place]
+            derived = locate_derived(feature)
+            numbers += [each[:, None] for each in (own[:, 0], *own[:, derived.tail].T, *own[:, derived.waves].T)]
     if not features[-1].categories:
         numbers.append(rows.y[:, None])
     varied = [each for each in numbers if np.ptp(each) > 0]

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from quorate.core._run_facts import is_simulated
 from quorate.core.files import quote_path
+from quorate.runs.diagnosis._table_baselines import compare_with_baselines
 from quorate.runs.diagnosis.evidence import AT_CHANCE, BASELINES, INITIAL, LABELS, POOR
 from quorate.runs.diagnosis.evidence import Evidence as Evidence
 
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 ENTRY: Final = "diagnosis"
 """The key of the diagnosis in `run.json`."""
 SWITCH = "QUORATE_EXPERIMENTS"
-"""The environment variable whose value 0 turns off the experiments at the end of all runs."""
+"""The environment variable whose value 0 turns off the experiments and a table's baselines at the end of all runs."""
 AUTOMATIC = 1e11
 """The compute budget, in multiplications, of experiments that run without confirmation: a few seconds."""
 _UNASKED_SECONDS = 5.0  # the limit of those experiments, since multiplications miss costs such as reading data
@@ -56,6 +57,8 @@ def diagnose(
             failed with a `problem`.
         classes: each worker's numbers of samples by class; null if there are none, or more than 50 workers.
         samples: the approximate number of gradients of single samples that the experiments have computed.
+        table_baselines: if a linear model and boosted trees were fitted to a table: the R² or AUC of each as `values`,
+            a `sentence`, a `caption`, and a `warning`, which is null unless the linear model is better.
     """
     if evidence.value is None and not evidence.diverged:
         return {}
@@ -88,6 +91,10 @@ def diagnose(
     finally:
         if evidence.tested is not None and isinstance(evidence.parameters, Tensor):
             evidence.tested.training.gradient.adopt(evidence.parameters[:])
+    if confirm is not None or os.environ.get(SWITCH) != "0":
+        compared = compare_with_baselines(evidence)
+        if compared is not None:
+            found["table_baselines"] = compared
     return {
         "sentence": f"{opening}: {ending}." if ending else f"{opening}.",
         "diverged": evidence.diverged,

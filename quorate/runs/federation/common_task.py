@@ -95,6 +95,8 @@ def make_counting_recipe(recipe: Recipe, columns: Sequence[Mapping[str, Any]]) -
     counted = fill_test_share(recipe.tables["task"])
     if recipe.rules.old_reading:  # the rules say it, and sites of 0.3, which lack the setting, compare the whole table
         counted.pop("preprocessing", None)
+    if counted.get("preprocessing") == "0.5":  # it changes no count, and sites of 0.5 lack this value
+        del counted["preprocessing"]
     whole: dict[str, Any] = {
         "seed": recipe.seed,
         "workers": recipe.workers,
@@ -161,6 +163,7 @@ async def agree_as_server(
     from quorate.tasks.columns.deviations import LEAST_SITES
     from quorate.tasks.columns.omissions import require_named_columns
     from quorate.tasks.columns.shared import RECOUNTS, find_hidden_scales, refine_bins, sharpen
+    from quorate.tasks.tabular._derived_agreement import OLD_SITES, settle_derived, wants_derived
 
     wanted, sites = _count_sites(recipe), _Sites(recipe, identity, log)
     count_noise_std(recipe, 0)  # or say now that sites can't agree
@@ -229,6 +232,12 @@ async def agree_as_server(
         async with sites.listening(address):
             await sites.refuse(problem)
         raise problem
+    task = recipe.tables["task"]
+    if wants_derived(task) and not recipe.rules.before_0_6:
+        if sites.offer_derived:
+            found = settle_derived(found, task, columns, counts, is_noisy=noise(columns) > 0, is_coarse=sites.is_coarse)
+        else:
+            omissions.append(OLD_SITES)
     for name in hidden_scales:
         log(
             Problem(
@@ -312,6 +321,13 @@ class _Sites:
         from quorate.tasks.columns._coarse_counts import has_coarse_counts
 
         return has_coarse_counts(self._columns.values())
+
+    @property
+    def offer_derived(self) -> bool:
+        """Whether all sites can compute the derived inputs of numbers and dates."""
+        from quorate.tasks.tabular._derived_agreement import all_offer_derived
+
+        return all_offer_derived(self._columns.values())
 
     def listening(self, address: str) -> AbstractAsyncContextManager[int]:
         """Return a context in which the server answers the clients' questions; it yields the port."""
@@ -437,6 +453,7 @@ async def agree_as_client(
     """
     from quorate.tasks.columns.deviations import deviations, list_suspect_columns
     from quorate.tasks.columns.omissions import _name_section, list_merged_categories
+    from quorate.tasks.tabular._derived_agreement import offer_derived, wants_derived
 
     def charge() -> None:
         """Charge this client's privacy ledger for one release of counts."""
@@ -462,6 +479,8 @@ async def agree_as_client(
             with suppress(QuorateError):
                 await ask(identity, Question(own=(), compared=Compared(why=_UNREADABLE, ends=True)), recipe.federation)
         raise
+    if wants_derived(recipe.tables["task"]):
+        shared = offer_derived(shared)
     own = tuple(each.model_dump(mode="json", exclude_defaults=True) for each in shared)
     question, site = Question(own=own), recipe.tables["task"].get("site", "site.toml")
     last, counted, left_out, log_once = time.monotonic(), None, "", [log]

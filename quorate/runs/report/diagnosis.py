@@ -42,9 +42,15 @@ def baselines(record: RunRecord) -> str:
         return ""
     measure = str(found.get("measure")).replace("test_", "").replace("_", " ").replace("auc", "AUC")
     bars, who = _bars(values, is_share=measure == "accuracy"), "client" if record.federated else "worker"
-    return str(
-        macros(_TEMPLATE).baselines(bars, _baselines_caption(found, measure), who, *_class_count_table(found, who))
-    )
+    charts = [(bars, _baselines_caption(found, measure))]
+    compared = found.get("table_baselines")
+    if isinstance(compared, dict) and isinstance(compared.get("values"), dict):
+        scores = {name: value for name, value in compared["values"].items() if isinstance(value, int | float)}
+        caption = str(compared.get("caption"))
+        if compared.get("warning"):
+            caption += f" Warning: {compared['warning']}."
+        charts.append((_bars(scores, is_share=False), caption))
+    return str(macros(_TEMPLATE).baselines(charts, who, *_class_count_table(found, who)))
 
 
 def _baselines_caption(found: Mapping[str, Any], measure: str) -> str:

@@ -160,7 +160,8 @@ def list_far_values(columns: ByName[Column], features: Iterable[Feature], ranges
 def find_usual_range(feature: Feature, ranges: Mapping[str, Any]) -> tuple[float, float]:
     """Return the bounds beyond which a value is pointed out."""
     if feature.name not in ranges:
-        return feature.center - _USUAL_REACH * feature.scale, feature.center + _USUAL_REACH * feature.scale
+        distance = max(_USUAL_REACH, (feature.reach or 0) / 2) * feature.scale
+        return feature.center - distance, feature.center + distance
     low, high = (feature.center + _MARGIN * (each - feature.center) for each in ranges[feature.name])
     return low, high
 

@@ -2,7 +2,7 @@
 
 A number becomes (x - median) / interquartile range, limited smoothly to (-3, 3) against outliers. Source: Holzmueller,
 Grinsztajn and Steinwart, "Better by default: strong pre-tuned MLPs and boosted trees on tabular data", NeurIPS 2024,
-section 3. For a linear model, numbers are not limited.
+section 3. For a linear model, numbers are not limited. Other models also get the inputs of `_derived`.
 """
 
 from __future__ import annotations
@@ -10,17 +10,18 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Literal, cast
+from typing import Literal, Self, cast
 
 import numpy as np
 import polars as pl
 import torch
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, Field, model_validator
 from torch import Tensor
 
 from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._derived import compute_derived, count_derived, limit_smoothly
 from quorate.tasks.columns._order import restrict_order
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
@@ -39,6 +40,8 @@ _DOUBTFUL = 0.2  # fraction of a target's rows from which a marker such as `NA` 
 LIMIT = 3.0
 """The bound on the absolute value of a softly clipped input."""
 _FAR = 1e6  # where the limit is reached
+_MOST_RAMPS = 32
+_MOST_HARMONICS = 4
 _BLOCK = 1 << 14  # rows whose inputs fit into a processor's cache
 HOLDS = {
     "number": "numbers",
@@ -62,6 +65,12 @@ class Feature(BaseModel):
         limited: whether scaled numbers are limited smoothly to the range from -3 to 3.
         merged: further names that count as the first category.
         order: the categories in the order that the tables declare, with "" for each one that is not among them.
+        reach: the limit, in scales, of a second input that keeps the range of a skewed number; None: there is none.
+        spread: the number of scales that this input maps to 1.
+        knots: ascending distances from `center`, in scales. Between each two, one more input rises linearly.
+        season: the number of harmonics of the year, for each of which a date has a sine and a cosine.
+        hours: the number of harmonics of the day.
+        weekday: whether a date has a one-hot input for each day of the week.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -75,11 +84,30 @@ class Feature(BaseModel):
     limited: bool = True
     merged: tuple[str, ...] = ()
     order: tuple[str, ...] = ()
+    reach: float | None = Field(default=None, ge=LIMIT, le=_FAR)
+    spread: float = Field(default=1.0, ge=1, le=_FAR)
+    knots: tuple[float, ...] = Field(default=(), max_length=_MOST_RAMPS + 1)
+    season: int = Field(default=0, ge=0, le=_MOST_HARMONICS)
+    hours: int = Field(default=0, ge=0, le=_MOST_HARMONICS)
+    weekday: bool = False
+
+    @model_validator(mode="after")
+    def _check_derived(self) -> Self:
+        """Refuse derived inputs that can't be computed."""
+        if self.kind != "date" and (self.season or self.hours or self.weekday):
+            raise ValueError("`season`, `hours` and `weekday` are for dates")
+        if self.kind == "category" and count_derived(self):
+            raise ValueError("`reach` and `knots` are for numbers and dates")
+        if self.knots:
+            is_bounded = all(abs(each) <= _FAR for each in self.knots)
+            if len(self.knots) < 2 or not is_bounded or np.diff(np.array(self.knots, np.float32)).min() <= 0:
+                raise ValueError(f"`knots` must be at least two ascending numbers, from {-_FAR:g} to {_FAR:g}")
+        return self
 
     @property
     def width(self) -> int:
         """The number of model inputs that encode this column."""
-        return len(self.categories) + 1 if self.kind == "category" else 1 + self.missing
+        return len(self.categories) + 1 if self.kind == "category" else 1 + self.missing + count_derived(self)
 
 
 class _ExactFeature(Feature):
@@ -277,8 +305,10 @@ def _encode(values: Tensor, feature: Feature, out: Tensor) -> None:
     numbers = out[0].copy_((values - feature.center) / feature.scale).nan_to_num_(0.0)
     if not isinstance(feature, _ExactFeature):
         numbers.clamp_(-_FAR, _FAR)
+    if count_derived(feature):
+        out[1 + feature.missing :] = compute_derived(feature, values, numbers, values.isnan())
     if feature.limited:
-        numbers /= (numbers / LIMIT).square_().add_(1).sqrt_()
+        out[0] = limit_smoothly(numbers, LIMIT)
     if feature.missing:
         out[1] = values.isnan()
 

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._derived import compute_derived, count_derived, limit_smoothly
 from quorate.tasks.columns._trained import find_usual_range
 from quorate.tasks.columns.encoding import (
     _FAR,
@@ -74,9 +75,13 @@ class _Number(nn.Module):
         x = ((values - center) / scale).masked_fill(is_missing, 0.0)
         if not isinstance(self.feature, _ExactFeature):
             x = x.float().clamp(-_FAR, _FAR)
-        if self.feature.limited:
-            x = x / ((x / LIMIT).square() + 1).sqrt()
-        return torch.stack([x, is_missing.to(x.dtype)][: self.feature.width], dim=1), is_unusual
+        number = limit_smoothly(x, LIMIT) if self.feature.limited else x
+        parts = [number[:, None]]
+        if self.feature.missing:
+            parts.append(is_missing.to(x.dtype)[:, None])
+        if count_derived(self.feature):
+            parts.append(compute_derived(self.feature, values, x, is_missing).transpose(0, 1))
+        return torch.cat(parts, dim=1), is_unusual
 
 
 def _parse_numbers(texts: Iterable[str]) -> Tensor:

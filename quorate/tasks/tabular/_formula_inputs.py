@@ -12,6 +12,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks._formula.terms import Atom, Formula
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._derived_choice import drop_derived
 from quorate.tasks.columns._trained import _MARGIN, find_usual_range
 from quorate.tasks.columns.encoding import HOLDS, Feature, _ExactFeature, sort_classes
 from quorate.tasks.columns.kinds import Column
@@ -61,7 +62,7 @@ def choose_inputs(features: Sequence[Feature], formula: Formula | None) -> Seque
         if feature.kind != "category":
             scale = 2.0 ** math.frexp(max(abs(feature.center), feature.scale))[1]
             feature = feature.model_copy(update={"center": 0.0, "scale": scale, "missing": True, "limited": False})
-            feature = _ExactFeature(**feature.model_dump())
+            feature = _ExactFeature(**drop_derived(feature).model_dump())
         inputs.append(feature)
     return *inputs, features[-1]
 

@@ -13,6 +13,7 @@ from quorate.core.errors import DataError
 from quorate.tasks import Data
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
+from quorate.tasks.columns._derived_choice import Distribution, add_derived, drop_derived
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
@@ -63,12 +64,13 @@ class Loaded:
 def build_absent(features: Sequence[Feature], is_linear: bool, error: DataError, _roles: Roles | None = None) -> Loaded:
     """Return placeholder data with the right shapes, for a machine that does not have the table."""
     roles = _roles or Roles(features[-1].name)
-    inputs = choose_inputs(features, roles._formula)[:-1]
+    adapted = _adapt_to_model(features, roles, is_linear)
+    inputs = choose_inputs(adapted, roles._formula)[:-1]
     width = sum(each.width for each in inputs)
     dtype = torch.int64 if features[-1].categories else torch.float32
     train, test = absent(width, dtype, error, _choose_dtype(inputs))
     empty = build_empty_records(len(features) - 1)
-    return Loaded(features, _adapt_to_model(features, roles, is_linear), train, test, (empty, empty), len(train))
+    return Loaded(features, adapted, train, test, (empty, empty), len(train))
 
 
 def load_table(
@@ -81,6 +83,7 @@ def load_table(
     share: float | None,
     seed: int | None,
     is_linear: bool,
+    _derives_inputs: bool = False,
 ) -> Loaded:
     """Split the rows, fit the features on the training rows, and encode all of them.
 
@@ -90,6 +93,7 @@ def load_table(
         share: The fraction of the rows to hold out, from the recipe's `test`; None if it states none.
         seed: The seed of the splits; None for the recipe's.
         is_linear: Whether the model is linear, so that numbers are not clipped.
+        _derives_inputs: Whether features that follow from the data get derived inputs.
     """
     options = get_split_options()
     is_default = share is None or (options.overrides_test and share == TEST_SHARE)
@@ -113,6 +117,8 @@ def load_table(
     train, test = split_part(whole, share, splitter) if test is None else (whole, test)
     _require_complete_rows(train, roles, given)
     stored = judged or fit_features(rows.columns, roles, target, None if source.is_old else train.rows, is_linear)
+    if _derives_inputs and not judged:
+        stored = _fit_derived(stored, train)
     features = _adapt_to_model(stored, roles, is_linear)
     inputs = choose_inputs(features, roles._formula)
     notes += list_assumptions(rows.columns, stored)
@@ -139,6 +145,16 @@ def load_table(
         [*notes, *summarize(rows, roles, features, len(rows) - len(whole.rows))],
         collect_facts(rows, roles, target, whole.person is not None) if is_linear else None,
     )
+
+
+def _fit_derived(features: Sequence[Feature], train: Part) -> Sequence[Feature]:
+    """Return the features with the derived inputs that suit the training rows."""
+
+    def describe(feature: Feature) -> Distribution:
+        values = train.selection.columns[feature.name].values.to_numpy()[train.rows]
+        return Distribution.from_values(values[~np.isnan(values)])
+
+    return *add_derived(features[:-1], describe, len(train.rows)), features[-1]
 
 
 def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:
@@ -180,12 +196,13 @@ def _require_complete_rows(train: Part, roles: Roles, given: Sequence[Feature]) 
 
 
 def _adapt_to_model(features: Sequence[Feature], roles: Roles, is_linear: bool) -> Sequence[Feature]:
-    """Return the features with two classes if the recipe names an event, and without clipping in a linear model."""
+    """Return the features with two classes if the recipe names an event, and with plain numbers in a linear model."""
     predictors = features[:-1] if roles._formula is None else sort_codes(features[:-1])
     features = *predictors, merge_other_classes(features[-1], roles.event)
     if not is_linear:
         return features
     unlimited = (
-        each if each.kind == "category" else each.model_copy(update={"limited": False}) for each in features[:-1]
+        each if each.kind == "category" else drop_derived(each).model_copy(update={"limited": False})
+        for each in features[:-1]
     )
     return *unlimited, features[-1]

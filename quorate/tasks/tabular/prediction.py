@@ -15,6 +15,7 @@ from torch import Tensor
 from quorate.core.errors import DataError
 from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.columns import ByName, normalize_name
+from quorate.tasks.columns._derived import locate_derived
 from quorate.tasks.columns._trained import TrainedColumns, list_far_values
 from quorate.tasks.columns.encoding import Feature, inputs, list_surprises, targets
 from quorate.tasks.columns.kinds import Column
@@ -113,8 +114,13 @@ class TableReader(Preprocessing):
 
     def find_limited_inputs(self) -> Tensor:
         """Return a mask (inputs,) of the inputs that are limited to the range from -3 to 3."""
-        limited = [each.limited or place > 0 for each in self.features[:-1] for place in range(each.width)]
-        return torch.tensor(limited, dtype=torch.bool)
+        masks = []
+        for feature in self.features[:-1]:
+            mask = torch.ones(feature.width, dtype=torch.bool)
+            mask[0] = feature.limited
+            mask[locate_derived(feature).tail] = False
+            masks.append(mask)
+        return torch.cat(masks)
 
 
 def encode_new_rows(

@@ -90,7 +90,7 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
     assert results[-1]["steps"] == 20
     assert "data_warnings" not in json.loads((tmp_path / "run" / "run.json").read_text())
     model = quorate.load(tmp_path / "run").model  # without the sites' data
-    assert model(torch.zeros(4, 5)).shape == (4, 2)
+    assert model(torch.zeros(4, 21)).shape == (4, 2)  # `age` has 16 ramps
     (age, *_) = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=3), pytest.approx(20, abs=4))
 

@@ -5,6 +5,9 @@ import polars as pl
 
 from quorate.core.log import Problem
 from quorate.runs.recipe.recipe import resolve
+from quorate.tasks.columns import ByName
+from quorate.tasks.columns.encoding import inputs
+from quorate.tasks.columns.kinds import Column
 
 
 def draw_patients(rows=100, seed=0, visits=1):
@@ -44,3 +47,17 @@ def list_marks(records):
 
 def list_warnings(task):
     return [note for note in task.notes if isinstance(note, Problem)]
+
+
+def draw_trips(rows=400):
+    """Return trips at times around 1970, whose fare is linear in a skewed distance."""
+    random = np.random.default_rng(0)
+    times = random.integers(-500_000, 500_000, rows).astype("datetime64[m]").astype(str)
+    miles = random.lognormal(size=rows).round(2)
+    return pl.DataFrame({"start": times, "miles": miles, "fare": 3 * miles + random.normal(size=rows)})
+
+
+def encode(feature, values):
+    """Return the inputs (n, width) of numbers or days, in which NaN is a missing value."""
+    column = Column(feature.name, feature.kind, pl.Series(np.asarray(values, dtype=float), nan_to_null=True))
+    return inputs(ByName({feature.name: column}), [feature]).double().numpy()

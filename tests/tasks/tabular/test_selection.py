@@ -25,7 +25,7 @@ FRAME = draw_patients().with_columns(
     ],
 )
 def test_conditions_choose_the_rows_of_a_task_and_of_an_agreement(tmp_path, rows, expected):
-    task, wanted = load(tmp_path, FRAME, rows=rows, test=0), FRAME.filter(expected)["mark"].to_list()
+    task, wanted = load(tmp_path, FRAME, rows=rows, model="linear", test=0), FRAME.filter(expected)["mark"].to_list()
     assert list_marks(task.records.train) == wanted
     assert (task.records.not_selected, task.l2) == ({0: 100 - len(wanted)}, 5 / len(wanted))
     recipe = build_recipe(tmp_path, rows=rows, group="patient", time="age")
