@@ -179,7 +179,7 @@ class ClientEvaluator:
             parameters: (d,) the model's parameters.
         """
         training, test = self._training, self._training.task.test
-        in_memory = test.in_memory and training.train.in_memory
+        in_memory = test.in_memory and training.train.in_memory and not training.train._is_ragged
         if training.own_code is not None and not (training.task.has_loss and len(test)):
             return self._evaluate_separately(parameters, owns)
         if not in_memory or training.task.loss is own_loss or not self._returns_one_tensor:

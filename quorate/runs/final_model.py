@@ -29,6 +29,7 @@ from quorate.runs._model.loading import load_for_inputs as load_for_inputs
 from quorate.tasks import logits
 from quorate.tasks._preprocessing import choose_predictions
 from quorate.training.gradient import Objective
+from quorate.training.metrics._by_length import run_by_length
 from quorate.training.metrics.evaluation import MOST_SAMPLES, outputs_on, samples_at_once
 from quorate.training.metrics.measurement import LOSS, measure_pieces
 
@@ -90,8 +91,12 @@ def outputs(final: Final, x: Tensor) -> Tensor:
         DataError: if the inputs are not like the task's.
     """
     x, device = validate_inputs(final, x), find_device(final.module)
+
+    def forward(part: Tensor) -> Tensor:
+        return logits(final.module(part.to(device))).cpu()
+
     try:
-        return torch.cat([logits(final.module(part.to(device))).cpu() for part in x.split(MOST_SAMPLES)])
+        return torch.cat([run_by_length(final.module, forward, part, device) for part in x.split(MOST_SAMPLES)])
     except Exception as error:
         raise DataError(f"the model can't take these inputs: {short(error)}") from error
 

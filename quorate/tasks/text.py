@@ -11,7 +11,7 @@ import os
 import re
 import unicodedata
 import zlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -28,18 +28,21 @@ from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks._signature import get_fitted
 from quorate.tasks.columns import ByName, measures
+from quorate.tasks.columns._earlier_runs import began_before_0_6
 from quorate.tasks.columns._trained import TrainedColumns
 from quorate.tasks.columns.encoding import Feature, build_classes, encode_labels, list_assumptions
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import _describe_reading, read_rows
 from quorate.tasks.data._stored import make_placeholders
+from quorate.tasks.data._token_rows import RaggedTokens, TokenRows
 from quorate.tasks.data.absent import AbsentData, require_wanted
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.labelled_files import extract_texts_and_labels, list_class_folders, list_unlabelled
 from quorate.tasks.data.new_rows import NewRows, find_key_column
+from quorate.tasks.data.samples import subset
 from quorate.tasks.data_gate.column_rules import SITE
 from quorate.tasks.models import own_model
-from quorate.tasks.readers import LIMIT, open_file
+from quorate.tasks.readers import open_file
 from quorate.tasks.readers.texts import is_mostly_utf8
 
 _ROWS = 1 << 15  # of the table of vectors, which words share by their hashes
@@ -47,9 +50,12 @@ _MARKS = "".join(letter for letter in map(chr, range(0x300, 0x10000)) if unicode
 """Accents and vowels that follow a letter, as in Hindi; `\\w` lacks them."""
 _WORD = re.compile(rf"[\w{_MARKS}]+|[^\w\s]")
 _LONGEST = 1 << 24  # bytes of a file
+_TOKENIZED = 256  # texts in one call of a tokenizer
+
+_Tokenize = Callable[[Sequence[str]], Iterator[list[int]]]
 
 
-@TaskProperties(sample="one text", untrained_model="words", model_settings={"width": "words"})
+@TaskProperties(sample="one text", untrained_model="words", model_settings={"width": "words"}, _pads_by_batch=True)
 def text(
     *,
     recipe_folder: Path,
@@ -86,6 +92,7 @@ def text(
 
     Returns:
         A task with x (n, tokens), int64, filled up by 0 or the padding of the pretrained model, and y (n,), int64.
+        A batch is padded to its own longest text; for a model of your own, to the longest of all.
 
     Raises:
         RecipeError: if a setting is out of range.
@@ -93,7 +100,10 @@ def text(
     """
     if not 1 <= length <= 2**16:
         raise RecipeError(f"`length` is a number of tokens from 1 to {2**16}; got {length}", "length = 256")
-    tokens, padding = (hash_words, 0) if model == "words" or ":" in model else _pretrained_tokens(model, length)
+    tokens: _Tokenize = _hash_texts
+    padding = 0
+    if model != "words" and ":" not in model:
+        tokens, padding = _pretrained_tokens(model, length)
     known = next(map(Feature.model_validate, features), None)
     known = known or (build_classes(target if file else "folder", classes) if classes else None)
     ignores_padding = ":" not in model
@@ -108,27 +118,29 @@ def text(
         answer, notes = known, list[str]()
         x, y = torch.zeros(0, length, dtype=torch.int64), torch.zeros(0, dtype=torch.int64)
         train, held_out = make_placeholders() or (AbsentData(x, y, error), Data(x, y))
+        longest = train.x.shape[1]
     else:
         answer, y, places = encode_labels(given.labels, known)
-        x = _tokenize_and_pad(given, places, tokens, padding, length)
-        whole = Data(x, y).set_origins(given.labels.origins, places)
+        texts = _tokenize(given, places, tokens, padding, length)
+        longest = texts.longest
         if test_file:
             others = _read_table_texts(data, test_file, column, target, answer)
-            _, y_test, places = encode_labels(others.labels, answer)
-            x_test = _tokenize_and_pad(others, places, tokens, padding, length if ignores_padding else x.shape[1])
-            x, x_test = _pad(x, x_test.shape[1], padding), _pad(x_test, x.shape[1], padding)
-            whole = Data(x, y).set_origins(whole.origins)
-            train, held_out = whole, Data(x_test, y_test).set_origins(others.labels.origins, places)
+            _, y_test, test_places = encode_labels(others.labels, answer)
+            test_texts = _tokenize(others, test_places, tokens, padding, length if ignores_padding else longest)
+            longest = max(longest, test_texts.longest)
+            train = TokenRows(texts, y, longest).set_origins(given.labels.origins, places)
+            held_out = TokenRows(test_texts, y_test, longest).set_origins(others.labels.origins, test_places)
         else:
-            train, held_out = (
-                Data(x[part], y[part]).set_origins(whole.origins, part) for part in split_indices(len(x), test)
-            )
+            whole = TokenRows(texts, y, longest).set_origins(given.labels.origins, places)
+            train, held_out = (subset(whole, part) for part in split_indices(len(whole), test))
+        if not ignores_padding or began_before_0_6():  # padding changes the last bits of any model's gradients
+            train, held_out = (Data(each.x, each.y).set_origins(each.origins) for each in (train, held_out))
         notes = [*given.notes, *list_assumptions(ByName({answer.name: given.labels}), [answer])]
-        notes.append(f"{len(x):,} texts of {len(answer.categories)} classes, up to {x.shape[1]} tokens each")
+        notes.append(f"{len(texts):,} texts of {len(answer.categories)} classes, up to {longest} tokens each")
         if file and not fitted:
             fitted = {"columns": _describe_reading(data, file, SITE, ()).to_json()}
     if not ignores_padding:
-        length = train.x.shape[1]
+        length = longest
     trained = TrainedColumns.model_validate(fitted.get("columns", {}))
     return Task(
         model=partial(_build_model, model, len(answer.categories), width, recipe_folder, padding),
@@ -138,7 +150,7 @@ def text(
         metrics=measures.classification_metrics(answer.categories),
         settled={"features": [answer.model_dump(mode="json", exclude_defaults=True)], "length": length},
         notes=notes,
-        read_rows=_TextReader(data, file, column, trained, answer, model, tokens, padding, train.x.shape[1], length),
+        read_rows=_TextReader(data, file, column, trained, answer, model, tokens, padding, length),
         _fitted=lambda: fitted,
     )
 
@@ -148,7 +160,6 @@ class _TextReader(Preprocessing):
     """Reads and tokenizes new texts: a table's column, a `.txt` file, or a folder of them.
 
     Args:
-        width: The number of tokens to which the training texts were padded.
         length: The number of tokens at which texts are truncated.
     """
 
@@ -158,9 +169,8 @@ class _TextReader(Preprocessing):
     trained: TrainedColumns
     answer: Feature
     model: str
-    tokens: Callable[[str], list[int]]
+    tokens: _Tokenize
     padding: int
-    width: int
     length: int
     input_name = "input_ids"
 
@@ -181,19 +191,20 @@ class _TextReader(Preprocessing):
         return self.column.lower() in re.split(r'\s*[,;\t|"]\s*', first.strip().lower())
 
     def _encode(self, texts: Sequence[str | None], key: str, keys: Sequence[str], notes: list[str]) -> NewRows:
-        found = [self.tokens(each or "") for each in texts]
+        found = list(self.tokens([each or "" for each in texts]))
         of_all = f"of {len(texts):,} rows"
         if None in texts:
             notes.append(f"`{self.column}` is missing in {texts.count(None):,} {of_all}, whose classes are guesses")
         truncated = sum(len(each) > self.length or isinstance(each, _Truncated) for each in found)
         if truncated:
             notes.append(f"the texts of {truncated:,} {of_all} are truncated, since the model takes no more tokens")
-        x = _pad(_stack_tokens(found, self.padding, self.length), self.width, self.padding)
+        width = self.length if self.get_padding() is None else 1
+        x = RaggedTokens.join((each[: self.length] for each in found), self.padding).pad(width)
         return self.describe_outputs(NewRows(x, None, key, keys, notes=notes))
 
     def describe_inputs(self) -> list[str]:
         how = "of the base model's tokenizer"
-        if self.tokens is hash_words:
+        if self.tokens is _hash_texts:
             how = (
                 "of the words and punctuation marks in lower case (NFC), followed by their pairs with a space between;"
                 f" a token is 1 + the CRC-32 of its UTF-8 modulo {_ROWS - 1}"
@@ -262,7 +273,11 @@ def hash_words(text: str) -> list[int]:
     return [1 + zlib.crc32(each.encode()) % (_ROWS - 1) for each in (*found, *pairs)]
 
 
-def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[int]], int]:
+def _hash_texts(texts: Sequence[str]) -> Iterator[list[int]]:
+    return map(hash_words, texts)
+
+
+def _pretrained_tokens(model: str, length: int) -> tuple[_Tokenize, int]:
     """Return a pretrained model's tokenizing function, which truncates to `length`, and its padding token."""
     from quorate.tasks.models.pretrained import load_tokenizer
 
@@ -273,46 +288,35 @@ def _pretrained_tokens(model: str, length: int) -> tuple[Callable[[str], list[in
         )
     most = min(length, made.model_max_length)
 
-    def tokenize(text: str) -> list[int]:
-        found = list(made(text, truncation=True, max_length=most + 1)["input_ids"])
-        if len(found) > most:
-            return _Truncated(made(text, truncation=True, max_length=most)["input_ids"])
-        return found
+    def tokenize(texts: Sequence[str]) -> Iterator[list[int]]:
+        for first in range(0, len(texts), _TOKENIZED):
+            part = list(texts[first : first + _TOKENIZED])
+            encoded = made(part, truncation=True, max_length=most + 1)["input_ids"]
+            for text, found in zip(part, encoded, strict=True):
+                if len(found) > most:
+                    yield _Truncated(made(text, truncation=True, max_length=most)["input_ids"])
+                else:
+                    yield found
 
     return tokenize, int(made.pad_token_id)
 
 
-def _pad(x: Tensor, width: int, padding: int) -> Tensor:
-    """Return tokens (n, at least `width`)."""
-    return functional.pad(x, (0, max(0, width - x.shape[1])), value=padding)
-
-
-def _tokenize_and_pad(
-    given: _Texts, places: Tensor, tokens: Callable[[str], list[int]], padding: int, length: int
-) -> Tensor:
-    """Tokenize the texts at `places`, and pad them to the longest text's length.
+def _tokenize(given: _Texts, places: Tensor, tokens: _Tokenize, padding: int, length: int) -> RaggedTokens:
+    """Tokenize the texts at `places`, and truncate them to `length`.
 
     Raises:
-        DataError: if they take too much memory.
+        DataError: if there are none, or they take too much memory.
     """
     if not len(places):
         raise DataError("no row has both a text and a class", "name other columns as `column` and `target`")
-    return _stack_tokens((tokens(given.texts[place] or "") for place in places.tolist()), padding, length)
-
-
-def _stack_tokens(texts: Iterable[list[int]], padding: int, length: int) -> Tensor:
-    found = [each[:length] for each in texts]
-    longest = max([1, *map(len, found)])
-    if len(found) * longest * 8 > LIMIT:
-        raise DataError(f"{len(found)} texts of {longest} tokens take more than {LIMIT} bytes", "a smaller `length`")
-    x = torch.full((len(found), longest), padding)
-    for row, each in zip(x, found, strict=True):
-        row[: len(each)] = torch.tensor(each, dtype=torch.int64)
-    return x
+    texts = [given.texts[place] or "" for place in places.tolist()]
+    return RaggedTokens.join((each[:length] for each in tokens(texts)), padding)
 
 
 class Words(nn.Module):
     """The mean of the vectors of a text's tokens, followed by a linear layer; (n, tokens) -> (n, classes)."""
+
+    _ignored_padding = 0
 
     def __init__(self, rows: int, width: int, classes: int) -> None:
         """Build a bag-of-words classifier: an embedding table (rows, width) and a linear output layer."""

@@ -431,6 +431,8 @@ class Gradient:
             return "the model has running statistics"
         if not self.data.in_memory:
             return "samples are read one by one"
+        if self.data._is_ragged:
+            return "batches differ in length"
         if self.settings.accumulate > 1:
             return "gradients are accumulated"
         if self.settings.precision != "float32":

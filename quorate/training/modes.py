@@ -21,7 +21,7 @@ def note_evaluation_mode(task: Task, model: nn.Module) -> Task:
     name = next((name for name, module in model.named_modules() if _is_trained_in_evaluation_mode(module)), None)
     if name is None or task.pretrained:
         return task
-    note = (
+    note = getattr(model, "_mode_note", None) or (
         f"{f'`{name}` of the model' if name else 'the model'} is trained in evaluation mode, as it was made: without"
         " dropout, and with fixed batch statistics. For training mode, call `model.train()` first;"
         " your own function can `return model.train()`"

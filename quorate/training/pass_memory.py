@@ -24,11 +24,13 @@ from quorate.core.errors import QuorateError
 from quorate.core.memory import is_large
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.models.frozen_weights import FrozenWeight
 from quorate.training._trial_pass import isolate
 from quorate.training.allocations import Allocations
 from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Objective, apply, describe_exception
+from quorate.training.metrics._by_length import CPU_TOKENS
 from quorate.training.metrics.evaluation import count_held_outputs, count_samples_at_once
 from quorate.training.model_size import SMALL, count_bytes
 from quorate.training.unfreezing import first_steps
@@ -117,6 +119,8 @@ def trace_evaluation(task: Task, model: nn.Module) -> PassMemory:
     count = min(len(task.test), count_samples_at_once(outputs[0]))
     if (count_at_once := getattr(model, "count_at_once", None)) is not None:  # the model divides a batch itself
         count = min(count, count_at_once(task.tokens))
+    if isinstance(task.test, TokenRows):
+        count = min(count, max(1, CPU_TOKENS // task.test.texts.longest))
     held = count_held_outputs(outputs[0] * len(task.test))
     return _with_conversion(PassMemory(count * one.peak + held, 0.0, count * one.peak + held), model)
 
@@ -133,6 +137,8 @@ def _trace(task: Task, model: nn.Module, data: Data, samples: int, run: _Run) ->
     """Measure a pass's memory: with real tensors if they stay small, otherwise with fake ones."""
     if not len(data):
         raise NotTraced("the training data are not on this machine")
+    if isinstance(data, TokenRows):
+        data = data.select_longest()
     tensors = [*model.parameters(), *model.buffers()]
     try:
         with _suppress_warnings(), isolate(task.loss):  # the passes use copies of modules

@@ -41,7 +41,8 @@ class ReplicatedBatches:
         """Put the first `samples` training samples into one shard, from which all workers draw the same batches."""
         self._gradient, self._rand, self._samples = gradient, rand, samples
         data = gradient.data
-        self._shares = DataShards(Data(data.x[:samples], data.y[:samples], None, data.sampling_weights), iid, 1, rand)
+        x = data.y if data._is_ragged else data.x  # only their number counts
+        self._shares = DataShards(Data(x[:samples], data.y[:samples], None, data.sampling_weights), iid, 1, rand)
         self._cached_at: tuple[Tensor | None, str | int] = None, -1
         self._cache: dict[tuple[str | int, ...], tuple[float, Tensor]] = {}
         self._normalizers: Normalizers | None = None
@@ -111,7 +112,7 @@ class ReplicatedBatches:
     def samples(self, batch: Batch) -> Data:
         """Return a copy of a batch's samples."""
         data = self._gradient.data
-        return Data(data.x[batch.indices], data.y[batch.indices])
+        return data._with_samples(data.x[batch.indices], data.y[batch.indices])
 
     def gradient_on_samples(
         self, parameters: Tensor, batches: Sequence[Batch], number: int, samples: Data

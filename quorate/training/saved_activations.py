@@ -11,6 +11,7 @@ from torch.autograd.graph import saved_tensors_hooks
 from quorate.core._torch_internals import get_storage_id
 from quorate.core.prng import Rand
 from quorate.tasks import Data
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import apply
 
@@ -44,6 +45,8 @@ def bytes_of_sample(module: nn.Module, data: Data, fewest: int, rand: Rand) -> f
         module: the model, in training mode; it is left unchanged.
         fewest: the smallest batch size with which the model can train.
     """
+    if isinstance(data, TokenRows):
+        data = data.select_longest()
     kept = []
     for count in (fewest, 2 * fewest):
         x, _ = data.take(torch.arange(count) % len(data), rand, ("memory",))

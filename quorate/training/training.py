@@ -260,8 +260,9 @@ class Training:
         x, y = torch.cat([self.train.x, data.x.cpu()]), torch.cat([self.train.y, data.y.cpu()])
         weights = self.train.sampling_weights
         weights = None if weights is None else torch.cat([weights, weights[self.shards[rank]]])
-        self.train = self.gradient.data = Data(x, y, None, weights).with_device(self.device)
-        self.task = replace(self.task, train=Data(x, y, None, weights))
+        joined = self.train._with_samples(x, y, weights)
+        self.train = self.gradient.data = joined.with_device(self.device)
+        self.task = replace(self.task, train=joined)
         self.shards[rank] = torch.arange(first, first + len(data))
 
     def batch(self, rank: int, step: int, size: int | Literal["full"]) -> Batch:

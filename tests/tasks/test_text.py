@@ -1,12 +1,18 @@
 import json
 import tomllib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+import torch
 
 import quorate
 from examples.files.letters import write
+from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
+from quorate.runs.federation.agreement import fingerprints
+from quorate.runs.recipe.recipe import resolve
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.text import hash_words, text
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -65,3 +71,65 @@ def test_a_file_whose_last_character_is_cut_off_is_still_read_as_utf_8(tmp_path)
         (tmp_path / "texts" / name).mkdir(parents=True)
         (tmp_path / "texts" / name / "a.txt").write_bytes(content)
     assert _read_folder_texts(tmp_path, "texts").texts == ["привет ми\ufffd", "café"]
+
+
+def make_recipe(folder, model="words"):
+    """Write short texts and a long one, and return a recipe for them."""
+    rows = [f"{kind}{' day' * (number % 7)},{kind}" for number, kind in enumerate(["good", "bad"] * 12)]
+    (folder / "texts.csv").write_text("\n".join(["text,label", *rows, f"good{' day' * 60},good\n"]))
+    return {
+        "workers": 1,
+        "task": {"name": "text", "file": "texts.csv", "test_file": "texts.csv", "model": model},
+        "program": {"name": "synchronous_sgd", "steps": 6, "batch": 4},
+        "optimizer": {"name": "sgd", "lr": 0.5},
+    }
+
+
+@pytest.mark.parametrize(
+    ("model", "is_old", "width"), [("words", False, 3), ("words", True, 121), ("net.py:Net", False, 121)]
+)
+def test_only_earlier_runs_and_own_models_have_one_width(tmp_path, model, is_old, width):
+    recipe = resolve(make_recipe(tmp_path, model), "recipe", tmp_path)
+    task = replace(recipe, run_rules=ReleaseRules(before_0_6=is_old)).task(tmp_path)
+    assert task.train.take(torch.arange(2), recipe.rand)[0].shape == (2, width)
+
+
+@pytest.mark.parametrize("audits", [0, 1])
+def test_audited_federations_agree_on_the_padding(tmp_path, audits):
+    program = {"name": "federated", "rounds": 1, "audits": audits}
+    recipe = resolve(make_recipe(tmp_path) | {"workers": 3, "program": program}, "recipe", tmp_path)
+    earlier = replace(recipe, run_rules=ReleaseRules(before_0_6=True))
+    assert sum("padding" in key for key in fingerprints(recipe).keys() - fingerprints(earlier).keys()) == audits
+
+
+@pytest.mark.integration
+def test_fine_tuning_equals_a_loop_with_the_tokenizers_padding(tmp_path, monkeypatch):
+    transformers = pytest.importorskip("transformers")
+    words = ["[UNK]", "[PAD]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "day"]
+    tokenizer = transformers.BertTokenizerFast(vocab={word: place for place, word in enumerate(words)})
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1, "intermediate_size": 8}
+    config = transformers.BertConfig(vocab_size=8, pad_token_id=1, initializer_range=0.3, **sizes)
+    torch.manual_seed(0)
+    model = transformers.BertForSequenceClassification(config).eval()
+    for part in (tokenizer, model):
+        part.save_pretrained(tmp_path / "tiny")
+    recipe = make_recipe(tmp_path, str(tmp_path / "tiny"))
+    monkeypatch.setattr(TokenRows, "x", property(lambda self: pytest.fail("all texts were padded")))
+    run = quorate.run(recipe, data=tmp_path, out=tmp_path / "run")
+
+    texts = [line.split(",")[0] for line in (tmp_path / "texts.csv").read_text().splitlines()[1:]]
+    training = resolve(recipe, "recipe", tmp_path).training(1, tmp_path)
+
+    def compute_loss(rows):
+        inputs = tokenizer([texts[row] for row in rows], padding=True, return_tensors="pt")
+        assert torch.equal(training.train.take(rows, training.rand)[0], inputs.input_ids)
+        return model(**inputs, labels=training.train.y[rows]).loss
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5)
+    for step in range(6):
+        compute_loss(training.batch(0, step, 4).indices).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    assert run.loss == pytest.approx(compute_loss(torch.arange(25)).item(), rel=1e-5)
+    assert "fine-tuned without dropout" in training.task.notes[-1]
+    assert "train()" not in str(training.task.notes)

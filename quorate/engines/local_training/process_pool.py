@@ -128,7 +128,7 @@ class ProcessPool:
             with SharedMessage((model, torch.get_num_threads())) as setup:
                 for _ in range(count - 1):
                     self.workers.append(PoolWorker(setup))
-                setup.share([each for each in (model.data.x, model.data.y) if isinstance(each, torch.Tensor)])
+                setup.share([each for each in model.data._list_tensors() if isinstance(each, torch.Tensor)])
         except Exception as error:  # a loss that can't be pickled, or no memory: this process continues alone
             self.lost.append(f"no further process could be started: {(str(error) or type(error).__name__)[:200]}")
 

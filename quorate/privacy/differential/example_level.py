@@ -74,7 +74,7 @@ def take_examples(data: Data, indices: Tensor, rand: Rand, stream: Sequence[str 
     Raises:
         RecipeError: if one example becomes several samples, each of which would be clipped separately.
     """
-    if data.in_memory:
+    if data.in_memory and not data._is_ragged:
         return [data.take(indices, rand, stream)]
     groups = dict[Hashable, list[tuple[Any, Tensor]]]()
     for index in indices.tolist():

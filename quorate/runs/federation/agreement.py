@@ -82,6 +82,9 @@ def fingerprints(recipe: Recipe) -> dict[str, float]:
     if recipe.self_check.plain:
         tables["self_check"] = {"plain": sorted(recipe.self_check.plain)}
     whole = {"seed": recipe.seed, "workers": recipe.workers, "quorate": VERSION.split(".")[0]}
+    if recipe.task_properties._pads_by_batch and recipe.plan(recipe.workers).exact and not recipe.rules.before_0_6:
+        # Padding changes the last bits, so an audit would blame an honest client of the other version.
+        whole["padding of texts (changed in version 0.6)"] = 1
     files = {f"{FILE}{name}": _numeric_hash(text) for name, text in _read_task_code(recipe.folder)[: _MOST // 4]}
     single = whole | {
         f"{name}.{key}": each

@@ -387,7 +387,7 @@ def _too_few_samples_error(samples: int, recipe: Recipe) -> QuorateError | None:
 def _non_finite_sample_error(training: Training, shard: Tensor) -> QuorateError | None:
     """Return the error that a sample with NaN or infinity causes; None if there is none, or the model tolerates it."""
     data = training.gradient.data
-    if training.own_code is not None or not data.in_memory or first_not_finite((data.x, data.y)) is None:
+    if training.own_code is not None or not data.in_memory or first_not_finite(tuple(data._list_tensors())) is None:
         return None
     found = first_not_finite((data.x[shard], data.y[shard]))
     if found is not None:

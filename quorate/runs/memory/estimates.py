@@ -83,7 +83,7 @@ class MemoryForecast:
 def count_fixed(task: Task) -> dict[str, float]:
     """Return the bytes that a process needs regardless of the model: Python with its libraries, and the data."""
     held = [each for each in (task.train, task.test, task.validation) if each is not None and each.in_memory]
-    storages = [tensor.untyped_storage() for each in held for tensor in (each.x, each.y) if not tensor.is_sparse]
+    storages = [tensor.untyped_storage() for each in held for tensor in each._list_tensors() if not tensor.is_sparse]
     data = sum({each.data_ptr(): each.nbytes() for each in storages}.values())
     return {PYTHON: _TORCH + _TRANSFORMERS * (task.base_model is not None), DATA: data}
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._program_traits import get_traits
-from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5
+from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, began_before
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
@@ -193,6 +193,15 @@ class RecipeProcedure:
     def _omit_newer_defaults(self, table: dict[str, Any]) -> dict[str, Any]:
         """Return a table without the default settings that the earlier version did not declare."""
         return {key: value for key, value in table.items() if (table.get("name"), key, value) not in self._omitted}
+
+    def choose_padding(self, claim: Claim) -> RecipeProcedure:
+        """Return this procedure, or for a claim of version 0.5 or earlier, one that pads all texts to one length."""
+        is_earlier = not claim.quorate or began_before({"quorate": claim.quorate}, 6)
+        if not is_earlier or not self.data._is_ragged:
+            return self
+        old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_5), self._size, self._data)
+        old.rules = "those of versions up to 0.5 for padding texts"
+        return old
 
     def choose_splits(self, job: Job) -> RecipeProcedure:
         """Return this procedure, or a variant with the old unstratified table split.

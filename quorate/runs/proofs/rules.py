@@ -27,7 +27,8 @@ def choose_rules(
     """
     if not isinstance(procedure, RecipeProcedure):
         return procedure, False
-    reader = procedure.choose_splits(claim.job) if claim.quorate else procedure.choose_reading(claim.job)
+    reader = procedure.choose_padding(claim)
+    reader = reader.choose_splits(claim.job) if claim.quorate else reader.choose_reading(claim.job)
     chosen, *others = candidates = reader.candidates(claim.job)
     with suppress(DataError):  # of another determinism class, which the command reports if it matters
         for number in segments if others else ():

@@ -20,6 +20,7 @@ from quorate.runs.validation._settings import check_settings as check_settings
 from quorate.runs.validation._settings import find_lack_of_sites as find_lack_of_sites
 from quorate.runs.validation.owners import MAX_SITES, count_owners, count_workers, divide_by_owner, remove_fold
 from quorate.tasks.data import CompactData, Data
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.samples import Samples
 from quorate.training.training import Training
 
@@ -35,7 +36,7 @@ def check_data(recipe: Recipe, training: PreparedTask, has_all_rows: bool) -> No
     """
     check_settings(recipe)  # the number of workers may have changed
     data = training.task.train
-    has_samples = data.absent or type(data) in (Data, Samples, CompactData)
+    has_samples = data.absent or type(data) in (Data, Samples, CompactData, TokenRows)
     if not isinstance(training, Training) or not has_samples or (schema := find_schema(training)) is None:
         raise RecipeError(
             "[study] needs one class or number for each sample, and a loss of PyTorch such as cross-entropy or MSE",

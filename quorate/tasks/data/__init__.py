@@ -85,6 +85,8 @@ class Data:
     """Whether other machines may have some columns of the samples."""
     read_ahead: ClassVar[int] = 0
     """Number of batches that are worth reading before they are needed."""
+    _is_ragged: ClassVar[bool] = False
+    """Whether `take` pads each batch to its own length, and `x` is only built on demand."""
 
     if TYPE_CHECKING:  # the arguments are converted to tensors
 
@@ -106,6 +108,14 @@ class Data:
 
     def __len__(self) -> int:
         return len(self.x)
+
+    def _list_tensors(self) -> list[Tensor]:
+        """Return the tensors in which samples in memory are stored."""
+        return [self.x, self.y]
+
+    def _with_samples(self, x: Tensor, y: Tensor, weights: Tensor | None = None) -> Data:
+        """Return other samples, with their sampling weights, whose batches are padded as those of these data."""
+        return Data(x, y, None, weights)
 
     def require_all(self) -> None:
         """Raise if part of the data is missing on this machine; called by runs that need all of it locally.

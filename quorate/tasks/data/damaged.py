@@ -23,6 +23,7 @@ from torch.utils.data import default_collate
 from quorate.core.errors import DataError, QuorateWarning, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import SKIP, CompactData, Data, must_be_readable
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Reader, Samples, subset
@@ -76,7 +77,7 @@ def apply_skip_setting(task: Task, skip: Skip) -> Task:
         if must_be_readable():
             _require_readable(task)
         return task
-    if not all(type(each) in (Data, Samples, CompactData) for each in (task.train, task.test)):
+    if not all(type(each) in (Data, Samples, CompactData, TokenRows) for each in (task.train, task.test)):
         raise RecipeError(
             f"`{SKIP}` needs data with one sample per row, which this task does not have", f"leave out `{SKIP}`"
         )
@@ -257,7 +258,7 @@ def _shapes(value: Any) -> Any:
 def _non_finite_rows(data: Data) -> list[int]:
     """Return the positions of rows in memory that hold NaN or infinity."""
     bad = torch.zeros(len(data), dtype=torch.bool)
-    for values in (data.x, data.y):
+    for values in data._list_tensors():
         if values.is_floating_point() and len(values):
             bad |= ~values.reshape(len(values), -1).isfinite().all(1)
     return [int(each) for each in bad.nonzero()]

@@ -105,7 +105,10 @@ def describe(data: Data, rows: Tensor | None = None, *, shared: bool = True) -> 
     if not data.in_memory:
         rows = rows[:: max(1, len(rows) // _READ)][:_READ]
     try:
-        x, y = data.take(rows, Rand(0), ("description",))
+        if data._is_ragged:  # tokens are not described
+            x, y = None, data.y[rows]
+        else:
+            x, y = data.take(rows, Rand(0), ("description",))
     except Exception:  # of a user's data set; the training reports it
         return None
     least = LEAST_OF_VALUE if shared else 1

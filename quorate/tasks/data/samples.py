@@ -39,6 +39,7 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import restore, states
 from quorate.core.prng import Rand
 from quorate.tasks.data import CompactData, Data, to_device
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.rows import TARGETS as TARGETS
 from quorate.tasks.data.rows import (
     UnequalShapes,
@@ -142,7 +143,14 @@ class Samples(Data):
         if known is not None:
             return known
         parts = torch.arange(len(self)).split(256)
-        found = torch.cat([self.take(part, Rand(0), ("targets",))[1].cpu() for part in parts])
+        targets = [y.cpu() for part in parts for _, y in self._take_stackable(part, ("targets",))]
+        if len({each.shape[1:] for each in targets}) > 1:
+            raise UnequalShapes(
+                f"this needs one class for each sample, but the targets of `{type(self.dataset).__name__}` are"
+                " sequences of different lengths",
+                'name = "iid" in [partition]',
+            )
+        found = torch.cat(targets)
         if (
             found.is_floating_point() and found.dim() > 1 and not self.takes_lists
         ):  # `collate` may mix samples, as mixup does
@@ -218,10 +226,13 @@ class Samples(Data):
 
         There is one batch, or one per sample if the samples can't be stacked.
         """
+        return self._take_stackable(indices, ("evaluation",))
+
+    def _take_stackable(self, indices: Tensor, stream: Sequence[str]) -> list[tuple[Any, Any]]:
         try:
-            return [self.take(indices, Rand(0), ("evaluation",))]
+            return [self.take(indices, Rand(0), stream)]
         except UnequalShapes:
-            return [self.take(index, Rand(0), ("evaluation",)) for index in indices.split(1)]
+            return [self.take(index, Rand(0), stream) for index in indices.split(1)]
 
     def find_padding(self) -> float | None:
         """Return the value with which `collate` pads the targets of short samples; None if it does not pad."""
@@ -417,6 +428,8 @@ def subset(data: Data, kept: Tensor) -> Data:
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
         found: Data = Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
+    elif isinstance(data, TokenRows):
+        found = TokenRows(data.texts[kept], data.y[kept], data.width)
     elif isinstance(data, CompactData):
         found = CompactData(data.x[kept], data.y[kept], key, weights, data.weight)
     else:

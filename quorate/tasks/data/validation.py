@@ -12,6 +12,7 @@ from torch import Tensor
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks import Task
 from quorate.tasks.data import CompactData, Data
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.held_out import split_indices
 from quorate.tasks.data.samples import Samples, subset
 
@@ -111,7 +112,7 @@ def hold_out(task: Any, share: float, *, by_owner: bool) -> Task:
 
 def _require_rows(task: Any) -> None:
     """Raise `RecipeError` unless the task's training data consist of separate samples that can be split."""
-    if not isinstance(task, Task) or type(task.train) not in (Data, Samples, CompactData):
+    if not isinstance(task, Task) or type(task.train) not in (Data, Samples, CompactData, TokenRows):
         raise RecipeError(
             "`validation` needs data with one sample per row, which this task does not have", "leave out `validation`"
         )

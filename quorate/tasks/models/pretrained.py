@@ -79,9 +79,13 @@ class Classifier(nn.Module):
         padding: the id of the padding token; None if the inputs are images.
     """
 
+    _mode_note = "the pretrained model is fine-tuned without dropout, and with fixed batch statistics"
+    """The note in place of the advice to call `train()`, for which a recipe has no place."""
+
     def __init__(self, model: nn.Module, padding: int | None = None) -> None:
         super().__init__()
         self.model, self.padding = model, padding
+        self._ignored_padding = padding
         self._name = ""
 
     def _save_sources(self, folder: Path) -> None:

@@ -25,6 +25,7 @@ from torch.utils.data import (
 from quorate.core.errors import DataError
 from quorate.core.global_generators import restore, states
 from quorate.tasks.data import Data
+from quorate.tasks.data.rows import collate_samples
 from quorate.tasks.data.samples import Samples, WrongType, inputs_and_targets
 from quorate.tasks.data_gate import get_gate
 
@@ -101,7 +102,13 @@ class _WithTargets:
 
     def __call__(self, samples: list[Any]) -> tuple[Any, Tensor]:
         """Collate the samples, and return the batch with all-zero placeholder targets."""
-        return self.collate(samples), torch.zeros(len(samples), dtype=torch.int64)
+        targets = torch.zeros(len(samples), dtype=torch.int64)
+        try:
+            return self.collate(samples), targets
+        except (RuntimeError, TypeError, KeyError):
+            if self.collate is not default_collate:
+                raise
+            return samples, targets  # only the user's code knows how to stack them
 
 
 def read_data(given: Any, what: str) -> tuple[Data, DataForm]:
@@ -173,8 +180,10 @@ def _has_targets(dataset: Any, collate: Callable[[list[Any]], Any]) -> bool:
             sample = dataset[0]
         except Exception:
             return True
+        if collate is default_collate:
+            collate_samples(collate, [sample])  # which refuses nested lists of unequal lengths
         return isinstance(inputs_and_targets(collate([sample]), "")[1], Tensor)
-    except (DataError, TypeError):  # torch's own collate function knows only some types
+    except (DataError, TypeError, ValueError):  # torch's own collate function knows only some types
         return False
     finally:
         restore(before)

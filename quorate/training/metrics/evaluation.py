@@ -17,6 +17,7 @@ from quorate.tasks.data import to_device
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls
+from quorate.training.metrics._by_length import run_by_length
 from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
 
 MOST_SAMPLES = 2_000
@@ -50,9 +51,13 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
     targets = {} if y is None else objective.targets(to_device(y, device))
     device = torch.device(device)
     precision = objective.precision if device.type == "cuda" else "float32"
+
+    def forward(inputs: Any) -> Any:
+        return apply(objective.model, to_device(inputs, device), **targets)
+
     try:
         with use_precision(precision, device):
-            output = apply(objective.model, to_device(x, device), **targets)
+            output = run_by_length(objective.model, forward, x, device)
         return on_cpu(output, HALF_DTYPES.get(precision))
     except QuorateError:
         raise
