@@ -222,8 +222,9 @@ class RecordSettings(_Settings):
         metrics: steps between two lines of `metrics.jsonl`.
         evaluate: steps between two evaluations on the test data. The evaluated model is the one that the run would
             return if it ended there; real workers average their models for it if necessary. `ad_psgd`, elastic runs and
-            federations can't wait for that, and evaluate rank 0's model. By default, federations evaluate in every
-            round, or about 50 times if there are more than 50 rounds.
+            federations can't wait for that, and evaluate rank 0's model. By default, the interval is a multiple of
+            50 that grows with the test data, up to about an epoch; federations evaluate in every round, or about 50
+            times if there are more than 50 rounds.
         checkpoint: steps between two checkpoints; there is one after the last step, too. 0: none at all. Asynchronous
             programs take them at their next `barrier`.
         histogram: steps between two lines of `histogram.jsonl`: the distribution of the entries of rank 0's updates, or

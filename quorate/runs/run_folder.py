@@ -211,6 +211,7 @@ def _hash_recipe(recipe: Recipe) -> str:
     """Return a digest of a recipe, without the number of workers, which a resumed run may change."""
     tables = parse_toml(recipe.to_toml())
     del tables["workers"]
+    tables["record"]["evaluate"] = recipe.record.evaluate  # stored digests include its default
     return hashlib.sha256(json.dumps(tables, sort_keys=True, default=str).encode()).hexdigest()
 
 

@@ -18,6 +18,7 @@ from quorate.runs import run_folder, workloads
 from quorate.runs._preparation.setting_checks import find_idle, refuse_unused, try_own_program
 from quorate.runs.early_stopping import describe_selection
 from quorate.runs.loss_notes import describe_loss
+from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.self_check import AT_CLIENTS, Checked, Findings, run_self_check
 from quorate.runs.special_parameters import check_parameters
@@ -118,6 +119,7 @@ def prepare_run(
     _check_continuation(recipe, training, role, report)
     if isinstance(role, Launcher):
         recipe = recipe.with_steps(training, role.members)
+        recipe = settle_evaluation_interval(recipe, training.task, role.members or training.size)
     _report_notes(recipe, size, training, role, report)
 
     decisions: dict[str, Any] = {}

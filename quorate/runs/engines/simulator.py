@@ -23,6 +23,7 @@ from quorate.runs.devices import choose_shared_device, move_training, with_setti
 from quorate.runs.engines import Engine
 from quorate.runs.engines._undeclared_programs import guard_shared_tensors
 from quorate.runs.open_run import Log, OpenRun, build_program, build_run_exchange, is_divergence
+from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.stop_checkpoint import stop_checkpoint
 from quorate.tasks.partitions.iid import iid
@@ -213,8 +214,9 @@ def _fit_to_cluster(recipe: Recipe, size: int, training: PreparedTask) -> Prepar
 
 
 def _resolve_epochs(recipe: Recipe, size: int, training: PreparedTask) -> Recipe:
-    """Return the recipe with the number of steps that a simulated run takes for its `epochs`."""
-    return recipe.with_steps(training, Simulator().initial_member_count(recipe, size))
+    """Return the recipe with the steps that a simulated run takes for its `epochs`, and between evaluations."""
+    members = Simulator().initial_member_count(recipe, size)
+    return settle_evaluation_interval(recipe.with_steps(training, members), training.task, members or training.size)
 
 
 def resolve_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:

@@ -555,6 +555,8 @@ class Recipe:
             whole["program"] = program | {"epochs": self.epochs}
         if old_names:
             return tomli_w.dumps(without_none(whole))
+        if "evaluate" not in self.record.model_fields_set:  # the default depends on the data
+            del whole["record"]["evaluate"]
         return _format_recipe(without_none(whole))
 
 

@@ -211,7 +211,10 @@ def _adjust_record_intervals(recipe: Recipe) -> Recipe:
     possible = {name: ceil(every / plan.barrier) * plan.barrier for name, every in asked.items()}
     if possible == asked:
         return recipe
-    return replace(recipe, record=record.model_copy(update=possible))
+    rounded = record.model_copy(update=possible)
+    if "evaluate" not in record.model_fields_set:
+        rounded.model_fields_set.discard("evaluate")  # it is still the default, which grows with the data
+    return replace(recipe, record=rounded)
 
 
 def _extract_epochs(program: Mapping[str, Any]) -> tuple[dict[str, Any], int]:

@@ -44,6 +44,7 @@ from quorate.runs.federation.relayed.rank_recorders import NoRecorder, ServerRec
 from quorate.runs.federation.relayed.ranks import assign_ranks, require_registered, training_of_rank
 from quorate.runs.federation.server import metrics_for_clients, require_same_recipe
 from quorate.runs.open_run import OpenRun, build_program
+from quorate.runs.recipe._evaluation_interval import settle_evaluation_interval
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recorder import Progress
 from quorate.training.prepared import PreparedTask
@@ -148,6 +149,7 @@ async def run_server(
     task = recipe.task(data)
     require_common_scale(task, recipe)
     training = training_of_rank(recipe, task, [1] * ranks.clients)
+    recipe = settle_evaluation_interval(recipe, task, ranks.clients)
     prepared = prepare_party(recipe, training, RemoteServer(is_new=not (where / "run.json").exists()), log)
     if (where / "run.json").exists():
         require_same_recipe(where, recipe)
