@@ -26,6 +26,7 @@ class Traits:
             to synchronise and how to divide the samples.
         saves_messages: The committed state holds the messages in transit, so a checkpoint loses no exchange.
         common_model: The key of the shared state that holds the model from which all workers' local steps began.
+        evaluates_model: The program only scores the task's `weights` on a `split`, so its recipe has other defaults.
     """
 
     accepts_own_training: bool = False
@@ -40,6 +41,7 @@ class Traits:
     chooses_strategy: bool = False
     saves_messages: bool = False
     common_model: str = ""
+    evaluates_model: bool = False
 
 
 def get_traits(program: Any) -> Traits:

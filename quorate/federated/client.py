@@ -31,6 +31,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.exchange import Exchange
 from quorate.federated import InMemoryReply, Request
+from quorate.federated._fixed_model import find_scored_split
 from quorate.federated._running_statistics import adapt_to_model
 from quorate.federated._scoring import SCORING, Scoring, encode_mean, is_score, separate_secrets
 from quorate.federated.algorithms import Algorithm, Donated, Outcome, Work
@@ -59,7 +60,7 @@ from quorate.federated.sample_gradient import SampleGradient
 from quorate.federated.statistics import is_query, is_study_request
 from quorate.federated.statistics.catalog import build_statistics, trains_model
 from quorate.federated.statistics.messages import Sums
-from quorate.federated.statistics.records import build_site, find_schema
+from quorate.federated.statistics.records import build_site, find_schema, find_test_rows
 from quorate.federated.statistics.site import OnContribution, SiteStatistics
 from quorate.federated.update_pieces import is_large_update
 from quorate.privacy.secure_aggregation import KINDS, Participant, Participants, Refused
@@ -189,6 +190,8 @@ class Client:
         own = self.disclosure()
         disclosure = replace(own, min_cell=max(own.min_cell, self.study.min_cell), own_min_cell=own.min_cell)
         trained_on, tested = self._training_indices(client, shard), self.evaluator.find_test_data(client, shard)
+        if find_scored_split(self.program):
+            trained_on = _NO_SAMPLES
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
         site = build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
@@ -250,6 +253,8 @@ class Client:
     @cached_property
     def evaluator(self) -> ClientEvaluator:
         """The evaluator that measures models on the clients' own test data."""
+        if find_scored_split(self.program) in ("all", "train"):
+            return ClientEvaluator(self.training, 1.0)
         return ClientEvaluator(self.training, self.held_out)
 
     @cached_property
@@ -312,7 +317,9 @@ class Client:
         return Scoring(Sums.from_exchange(self.uplink, self.size), self.pooled)
 
     def _compute_score(self, task: ClientTask) -> Tensor:
-        """Return a client's part of the early-stopping metric, as it would accompany an update."""
+        """Return a client's part of an evaluation, or of the early-stopping metric that would accompany an update."""
+        if find_scored_split(self.program) and self.schema is None:
+            return self._score_initial_model(task)
         if not self._measures:
             raise RunError("the server asks for the score of a model, but this client's recipe has no [early_stopping]")
         if self.pooled is not None:
@@ -323,6 +330,18 @@ class Client:
         numbers["samples"] = self.local(task.client, task.request.round, task.shard, task.request.numbers).samples
         (weight,) = equal_weights(self.uplink, self.algorithm.weights([numbers]))
         return encode_mean(self._evaluate_received_model(task).get(MEASURE), weight)
+
+    def _score_initial_model(self, task: ClientTask) -> Tensor:
+        """Return a client's part of the mean accuracy or loss of the model that it has loaded."""
+        if self.withholds_measures:
+            raise Refused("this site's rules withhold measures of the model's quality")
+        own = self.evaluator.find_test_data(task.client, task.shard)
+        if own.how != "held out":  # each of the common test samples counts once
+            own = ClientTestData("keys", find_test_rows(self.training, task.client, task.shard, own)[1])
+        (value,) = self.evaluator.values(self.training.initial(), [own])
+        if value is not None and self.evaluator.rises:
+            value = self._select_measured(own).coarsen_accuracy(value)
+        return encode_mean(value, len(own.positions))
 
     def __call__(self, task: ClientTask) -> tuple[Tree, InMemoryReply]:
         """Carry out one request.

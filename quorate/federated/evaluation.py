@@ -131,7 +131,7 @@ class ClientEvaluator:
 
     Args:
         training: the task's model and data; a real client has only its own data.
-        held_out: fraction of each client's samples that is excluded from training.
+        held_out: fraction of each client's samples that is excluded from training; 1: all of them are scored.
     """
 
     def __init__(self, training: Training, held_out: float = 0.0) -> None:
@@ -156,6 +156,8 @@ class ClientEvaluator:
         Args:
             shard: (n,) indices of the client's samples in the training data, including those that are held out.
         """
+        if self._held_out == 1:
+            return ClientTestData("held out", shard)
         task = self._training.task
         _, held = split_samples(task, shard, self._held_out, client, self._training.rand)
         is_replaced = task.records is not None and task.records.splitter is not None and not len(held)

@@ -79,6 +79,8 @@ def _list_metrics(result: Mapping[str, Any], facts: Mapping[str, Any]) -> list[s
 
 
 def _describe_metrics(result: Mapping[str, Any], facts: Mapping[str, Any]) -> str:
+    if facts.get("scored"):
+        return f"no training: the sites scored the model on {facts['scored']}"
     steps, workers = ("rounds", "clients") if facts.get("federated") else ("steps", "workers")
     done = "fitted" if facts.get("workload") == "regression" else "trained"
     metrics = ", ".join(_list_metrics(result, facts))

@@ -114,7 +114,10 @@ def create(
         splits: "stratified" if the task `table` splits rows by seed and stratum, and a linear model's inputs are not
             limited; runs without this key keep the earlier behaviour.
         program, task: the names of the program and the task in the recipe.
-        workload: what is trained: "replicated", "divided", "columns", "table", "federated" or "regression".
+        workload: what is trained: "replicated", "divided", "columns", "table", "federated", "regression" or
+            "evaluation".
+        scored: the rows on which the sites of an evaluation have scored the model, in words.
+        weights_sha256: on the server of an evaluation, the digest of the file that it has sent to the sites.
         objective: how workers are weighted: "samples" by their numbers of samples, "workers" equally; since version
             0.3.
         started: date and time, UTC.

@@ -157,9 +157,12 @@ class Gain(_Result):
 
 
 class Validation(_Result):
-    """One way to evaluate the model: on the rows of its fit, on held-out rows, in folds, or at the site left out."""
+    """One way to evaluate the model: on the rows of its fit, on held-out rows, in folds, or at the site left out.
 
-    design: Literal["apparent", "held_out", "cross_validation", "leave_one_site_out"]
+    An "external" one scores a model that the run has not fitted.
+    """
+
+    design: Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external"]
     folds: int | None = None
     threshold: float | None = None
     pooled: Performance

@@ -13,6 +13,7 @@ from torch import Tensor
 from quorate._disclosure.people.identities import get_origins
 from quorate._disclosure.requests.study_rows import identify_people, request_whole_columns
 from quorate.core.errors import QuorateError
+from quorate.federated._fixed_model import find_scored_split
 from quorate.federated.client import Client
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.recipe.recipe import Recipe
@@ -79,7 +80,7 @@ def list_unfiltered(recipe: Recipe, data: Path, rows: str) -> list[RowSet]:
         return []
     people = origins.amax(dim=1).numpy()
     is_used = np.ones(len(people), dtype=np.bool_)
-    if not trains_model(recipe.program.keywords):
+    if not (trains_model(recipe.program.keywords) or recipe._evaluates_model):
         for column in columns.values():
             if column.kind not in ("text", "key", "ignore") and not column.is_empty:
                 is_used &= column.values.is_not_null().to_numpy()
@@ -96,7 +97,7 @@ def list_study_sets(clients: Client, number: int, shard: Tensor, with_cells: boo
         with_cells: Whether to include categories. Those of a regression are final only after its screening.
     """
     task = clients.training.task
-    if task.records is None or task.train.origins is None:
+    if task.records is None or task.train.origins is None or find_scored_split(clients.program):
         return _list_sample_sets(clients, number, shard)
     schema = task.records.schema
     site = identify_people(clients, shard, clients.build_site(number, shard, {}))

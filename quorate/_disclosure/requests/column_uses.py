@@ -33,7 +33,7 @@ def limit_selection(allowed: DataRules, recipe: Recipe, rules: Rules) -> DataRul
         group_size=raise_group_size(rules.min_cell, recipe.study.min_cell),
         max_levels=rules.max_levels,
         exact_counts=rules.exact_counts if rules.limits_epsilon else None,
-        needs_complete_rows=not recipe.plan(recipe.workers).trains,
+        needs_complete_rows=not (recipe.plan(recipe.workers).trains or recipe._evaluates_model),
     )
 
 

@@ -1,4 +1,4 @@
-"""Decides from a recipe alone whether it waits for the operator: for its plan, or for terms outside the language."""
+"""Decides from a recipe alone whether it waits for the operator: for its plan, its terms, or its weights."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from quorate._disclosure.requests.language import list_unsafe_terms
 from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site._request import MODEL
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site, Training
 from quorate.tasks.data_gate import DataGate
@@ -16,9 +17,23 @@ from quorate.tasks.data_gate._uses import is_key
 from quorate.tasks.readers.tables import normalize_name
 
 _MOST_NAMED = 6
+_CHOSEN_WEIGHTS = (
+    "The server has chosen the model's weights, and this site can't check what they compute. A model can be built to"
+    " respond to one person alone. {} Approve it only if you trust where the model comes from."
+)
+_IN_METRICS = "Its metrics, or their difference from those of a similar model, can then show that person's outcome."
+_IN_UPDATES = "Without differential privacy, its update then holds that person's values, even in a secure sum."
 
 
 def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
+    """Return sentences on each part of a recipe that can expose a person."""
+    dangers = _list_dangerous_terms(recipe, rules)
+    if "weights" in recipe.tables["task"]:
+        dangers.append(_CHOSEN_WEIGHTS.format(_IN_METRICS if recipe._evaluates_model else _IN_UPDATES))
+    return dangers
+
+
+def _list_dangerous_terms(recipe: Recipe, rules: Rules) -> list[str]:
     """Return a sentence on each term of a recipe, or of its whole plan, that can expose a person."""
     if rules.min_cell == 1 or not recipe.task_properties.reads_table:
         return []
@@ -46,6 +61,8 @@ def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe)
     if plan is None:
         if training.approver or not (dangers or rules.approve == "ask"):
             return False
+        if "weights" in recipe.tables["task"]:
+            dangers += _warn_of_other_models(site, training)
     else:
         training.plan = plan.id
         approval = read_approval(site.home, plan.id)
@@ -72,6 +89,17 @@ def require_same_person(gate: DataGate, plan: AnalysisPlan) -> None:
         raise RuleBroken(
             f"`person`: this site tells people apart by another column than the plan's `{plan.person}`; name that one"
             " in [plan], or leave out `person`"
+        )
+
+
+def _warn_of_other_models(site: Site, training: Training) -> Iterator[str]:
+    """Yield a warning if the server has offered other runs with weights of its choice, which were not turned down."""
+    others = [each for each in site.trainings() if each.id != training.id and MODEL in each.request]
+    names = [f"`{each.name}`" for each in others if each.state != "refused" or site.has_sent(each.id)]
+    if names:
+        yield (
+            f"Other requests with a model of the server: {len(names)}, most recently"
+            f" {', '.join(names[-_MOST_NAMED:])}. Each further model can reveal more about the same people."
         )
 
 

@@ -66,6 +66,8 @@ def recipe_problem(hello: Hello, configuration: Mapping[str, str], fingerprints:
         allowed.add("task.model")  # the weights identify it, wherever a client has them
     if differ := [key for key in differing_keys(*both) if key not in allowed]:
         hint = _OLD_IMAGES if "task.preprocessing" in differ else ""
+        if "task.weights" in differ:
+            hint += "; write `weights` as the server's recipe does: since version 0.6, a client needs no such file"
         if "task.test_beside_held_out" in differ:
             hint += _OLD_TEST_SHARE
         return f"its recipe differs from the server's in {', '.join(f'`{key}`' for key in differ)}{hint}"[:1000]

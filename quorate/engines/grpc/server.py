@@ -30,6 +30,7 @@ from quorate.engines import Recorder, make_stop_error
 from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.contributions import Contributions
 from quorate.engines.grpc.control_plane import Status
+from quorate.engines.grpc.listener import Serve
 from quorate.engines.grpc.places import Places
 from quorate.engines.grpc.protocol import ENOUGH_REPLIES, End, Refusal
 from quorate.engines.grpc.server_storage import ServerStore, StoredReply
@@ -599,6 +600,7 @@ async def inform_absent_clients(
     on_listening: Callable[[int], None],
     *,
     started_again: bool = False,
+    _streams: Mapping[str, Serve] | None = None,
 ) -> None:
     """Listen for the clients of a finished run that do not know of its end, if there are any.
 
@@ -624,7 +626,7 @@ async def inform_absent_clients(
             sessions.clients[client].last_accepted = id
         for client, why in store.excluded_clients().items():
             sessions.clients[client].excluded = why
-        async with grpc_server(sessions, identity, rules, address) as port:
+        async with grpc_server(sessions, identity, rules, address, _streams) as port:
             on_listening(port)
             grace = rules.settings.reconnect_grace
             rules.log(f"the run is finished; clients that connect within {grace:g} seconds are informed of it")

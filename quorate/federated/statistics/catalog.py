@@ -7,6 +7,7 @@ from typing import Any
 
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
+from quorate.federated._fixed_model import build_fixed_statistics, find_scored_split
 from quorate.federated.statistics.records import find_schema
 from quorate.statistics import Statistic
 from quorate.tasks.records import Schema
@@ -28,6 +29,8 @@ def build_statistics(
     if schema is None:
         return found
     check_units(schema, study)
+    if find_scored_split(program):
+        return build_fixed_statistics(training, schema)
     if not trains_model(program):
         return _build_screened_statistics(schema, study, program, size)
     from quorate.federated.held_out import build_held_out_statistics  # imports SciPy, which takes time

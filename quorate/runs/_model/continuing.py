@@ -36,6 +36,11 @@ def inherit_settings(recipe: Recipe) -> Recipe:
     before = _read_recipe(parent).get("task", {})
     if before.get("name") != task["name"] or not _has_features(before):
         return recipe
+    if recipe._evaluates_model and "regression" in json.loads((parent / "run.json").read_bytes()):
+        raise RecipeError(
+            f"`{parent}` is a regression, and an evaluation scores only models that were trained by steps",
+            "validate a regression with `leave_one_site_out = true` in its [study], or by `quorate predict` at a site",
+        )
     *inputs, target = features = list(map(Feature.model_validate, before["features"]))
     if task.get("features") and list(map(Feature.model_validate, task["features"])) != features:
         _refuse(parent, "other `features`")

@@ -24,6 +24,7 @@ from quorate.federated import Reply, Request
 from quorate.federated.auditing.upload_auditor import UploadAuditor
 from quorate.federated.client import make_client
 from quorate.network.identity.credentials import ClientIdentity
+from quorate.runs.federation._server_weights import receive_weights
 from quorate.runs.federation.agreement import (
     base_model_fingerprints,
     buffer_protection_facts,
@@ -120,6 +121,7 @@ async def run_auditor(
     torch.set_num_threads(1)
     key = load_auditor_key(home)
     _require_listed_auditor(recipe, identity.name, key, home, clients)
+    recipe = await receive_weights(recipe, identity, home, give_up, log)
 
     @lru_cache(maxsize=1)
     def load_with(settled: str) -> AuditorRuntime:

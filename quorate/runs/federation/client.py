@@ -36,6 +36,7 @@ from quorate.privacy.secure_aggregation import VERDICTS
 from quorate.runs._preparation import RemoteClient, prepare_party
 from quorate.runs.devices import move_training, require_mps_support, require_repeatable, require_tolerance
 from quorate.runs.federation._run_rules import ask_for_other_rules, describe_reading
+from quorate.runs.federation._server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
     base_model_fingerprints,
@@ -191,6 +192,7 @@ async def run_client(
         run_short = partial(run_client, sends=sends_counts, gate=gate, key_home=key_home or home)
         recipe = await agree_as_client(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
+    recipe = await receive_weights(recipe, identity, home, give_up, log)
 
     async def take_part(recipe: Recipe) -> dict[str, float | None]:
         """Load and check the task, and take part in the run."""
@@ -340,6 +342,7 @@ async def run_with_task(
         **column_fingerprints(training.task),
         **known,
         **describe_reading(recipe),
+        **identify_evaluated_weights(recipe),
     }
     if gate._counts_rows and clients.schema is not None:
         facts[COUNTS_ROWS] = 1.0

@@ -53,6 +53,8 @@ _COUNTS = "quorate.tasks.columns.counting:row_counts"
 _NOISY_COUNTS = "quorate.runs.federation.private_counts:noisy_row_counts"
 _SETTLED = ("features", "l2", "class_weights")
 """Settings of [task] that follow from the data of all sites."""
+_INHERITED = ("event", "threshold")
+"""Further settings that may come from the run whose `weights` the server has."""
 _PAUSE = 0.3  # seconds between two questions
 _SILENT = 5.0  # seconds without an answer, after which a client says so
 _UNANSWERED = 3  # questions after which a client is one of a version that compares nothing
@@ -131,7 +133,12 @@ def is_counting(recipe: Recipe) -> bool:
 def agreed_task_settings(recipe: Recipe) -> dict[str, Any]:
     """Return the task settings that were derived from the data of all sites; {} if there are none."""
     task = recipe.tables["task"]
-    return {key: task[key] for key in _SETTLED if key in task} if task.get("features") else {}
+    if not task.get("features"):
+        return {}
+    settings = {key: task[key] for key in _SETTLED if key in task}
+    if "weights" in task:
+        settings |= {key: task[key] for key in _INHERITED if task.get(key) is not None}
+    return settings
 
 
 def make_settled_answer(recipe: Recipe) -> Answer | None:
@@ -500,6 +507,9 @@ async def agree_as_client(
             if "features" not in answer.task:
                 raise RecipeError("the server's task has no columns to agree on", "join with the server's recipe")
             allowed = {key for key in _SETTLED if key != "class_weights" or key in recipe.tables["task"]}
+            own_task = recipe.tables["task"]
+            if "weights" in own_task:
+                allowed |= {key for key in _INHERITED if own_task.get(key) in (None, answer.task.get(key))}
             if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             require_requested_columns(recipe.tables["task"], target, answer.task["features"])

@@ -55,17 +55,22 @@ class Rounds:
         return self.records.program
 
     def unpack(self, returned: Any, identity: ServerIdentity | None = None) -> Tensor:
-        """Extract the parameters (d,) from the program's return value; for a regression, also write its other results.
+        """Extract the parameters (d,) from the program's return value; without training, also write its other results.
 
         Args:
             identity: The identity of a real server, which has the names of its clients.
         """
         if self.clients.trains:
             return cast(Tensor, returned)
+        from quorate.runs.federation._evaluation_results import record_evaluation
         from quorate.runs.federation.regression_results import record_regression
 
         invited = () if identity is None else identity.registry.clients
-        return record_regression(self.records.run, returned, {number: each.name for number, each in enumerate(invited)})
+        names = {number: each.name for number, each in enumerate(invited)}
+        if self.records.run.recipe._evaluates_model:
+            record_evaluation(self.records.run, returned, names)
+            return self.clients.training.initial()
+        return record_regression(self.records.run, returned, names)
 
     def end(self, parameters: Tensor) -> None:
         """Save and evaluate the trained model (d,).

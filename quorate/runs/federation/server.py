@@ -37,6 +37,11 @@ from quorate.runs._finishing import FINISHING
 from quorate.runs._model.continuing import inherit_settings
 from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation._run_rules import describe_reading
+from quorate.runs.federation._server_weights import (
+    identify_evaluated_weights,
+    offer_weights,
+    require_same_weights,
+)
 from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.agreement import (
     WAITING,
@@ -209,6 +214,7 @@ async def run_server(
         list_auditors(recipe)  # or say now that the recipe names none
     if not is_settled(recipe) and not (where / "run.json").exists():
         recipe = recipe.with_task(agreed_task_settings(inherit_settings(recipe)))
+        recipe._require_stored_encoding()
     differences = list[str]()
     if not is_settled(recipe):
         if (where / "run.json").exists():
@@ -272,7 +278,15 @@ async def notify_absent_clients(
     )
     store, measures = where / "federation", metrics_for_clients(run_folder.recorded_result(where))
     await inform_absent_clients(
-        store, recipe.workers, rules, identity, address, measures, on_listening, started_again=started_again
+        store,
+        recipe.workers,
+        rules,
+        identity,
+        address,
+        measures,
+        on_listening,
+        started_again=started_again,
+        _streams=offer_weights(recipe, identity),
     )
 
 
@@ -340,6 +354,7 @@ async def _serve(
     ledger = None if run_folder.read(where).get("here") else identity.folder
     with closing(ServerStore(where / "federation", identity.registry.registrations)) as store:
         run_folder.update(where, {"id": store.run})
+        require_same_weights(recipe, where)
         checkpoint = store.checkpoint()
         facts: Mapping[str, Any] = {} if checkpoint is None else checkpoint.facts
         exchange, resumed = (
@@ -355,6 +370,7 @@ async def _serve(
                 | column_fingerprints(run.training.task)
                 | buffer_protection_facts(clients)
                 | describe_reading(recipe)
+                | identify_evaluated_weights(recipe)
             )
             agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
             data = describe_test_data(run.training.task, recipe)
@@ -388,7 +404,9 @@ async def _serve(
                 server.auditors = auditors = AuditorSessions(
                     server, identity, rules, named, tolerance, patience, settled
                 )
-            streams = {} if auditors is None else {AUDIT: auditors.serve}
+            streams = offer_weights(recipe, identity)
+            if auditors is not None:
+                streams[AUDIT] = auditors.serve
             async with grpc_server(server.sessions, identity, rules, address, streams) as port:
                 on_listening(port)
                 async with AsyncExitStack() as active:
@@ -406,7 +424,7 @@ async def _serve(
                     if trains_folds(recipe):  # before open requests are dropped: a fold may have been interrupted
                         await _train_folds(run, server, names)
                     server.end_training()
-                    if not clients.trains:
+                    if not (clients.trains or recipe._evaluates_model):
                         done, seconds = records.record.steps, recipe.comparison.patience
                         await server.run(lambda node: send_model(node, parameters, done, seconds))
                         store.discard_replies()

@@ -211,7 +211,7 @@ def record_study(where: Path, study: Study) -> None:
         notes: which clients are left out, and why results are missing.
     """
     summary: dict[str, Any] = {"rows": None, "events": None, "measures": {}, "verdicts": {}, "notes": list(study.notes)}
-    for validation in (each for each in study.validations if each.design == "held_out"):
+    for validation in (each for each in study.validations if each.design in ("held_out", "external")):
         summary |= validation.pooled.model_dump(mode="json", include={"rows", "events", "measures"})
         summary["verdicts"] = {study.sites[site]: each.verdict for site, each in validation.gains.items()}
     if study.validations or study.cohort is not None:

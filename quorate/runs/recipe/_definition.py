@@ -150,6 +150,8 @@ class Recipe:
     old_splits: bool = field(default=False, compare=False)
     is_proven: bool = field(default=False, compare=False)
     run_rules: ReleaseRules | None = field(default=None, compare=False)
+    _received_weights: Path | None = field(default=None, compare=False)
+    """At a client, the server's file that takes the place of `weights` in [task]."""
 
     @property
     def rules(self) -> ReleaseRules:
@@ -166,10 +168,29 @@ class Recipe:
         """Whether the program declares that it fits a regression."""
         return _declares_regression(self.tables["program"], self.folder)
 
+    @property
+    def _evaluates_model(self) -> bool:
+        """Whether the program declares that it only scores an existing model."""
+        return _declares_evaluation(self.tables["program"], self.folder)
+
+    def _require_stored_encoding(self) -> None:
+        """Refuse to evaluate a model of a table with an encoding that is derived from other rows than its own."""
+        if self._evaluates_model and self.task_properties.reads_table and not self.tables["task"].get("features"):
+            raise RecipeError(
+                "a model of a table needs the encoding with which it was trained, and `weights` in [task] is no run"
+                " of this task",
+                "name the folder of its run as `weights`, or copy [[task.features]] from that run's recipe.toml",
+            )
+
+    def _without_weights(self) -> Recipe:
+        """Return the recipe without `weights` in [task]."""
+        task = {key: value for key, value in self.tables["task"].items() if key != builders.WEIGHTS}
+        return replace(self, tables={**self.tables, "task": task}, _received_weights=None)
+
     def with_workers(self, workers: int) -> Recipe:
         """Return the recipe for another number of workers; a default cohort is capped at that number."""
         program = self.tables["program"]
-        is_of_all = self._fits_regression
+        is_of_all = self._fits_regression or self._evaluates_model
         if self.has_default_cohort and (is_of_all or program.get("cohort", 0) > workers):
             return replace(self, workers=workers, tables={**self.tables, "program": {**program, "cohort": workers}})
         return replace(self, workers=workers)
@@ -243,6 +264,8 @@ class Recipe:
 
     def _load(self, data: Path | None) -> Any:
         """Load the task and apply the recipe's settings to it: data splits, gradients, buffers and early stopping."""
+        if self._received_weights is not None:
+            return replace(self._without_weights()._load(data), weights=self._received_weights)
         rules = self.rules
         seed = 0 if self.is_proven else self.seed
         held_out = self.tables["program"].get("held_out", 0.0)
@@ -566,6 +589,11 @@ def _build_unpacked(build: Callable[[], Any]) -> Any:
     if hasattr(model, "use_plain_path"):
         model.use_plain_path()
     return model
+
+
+def _declares_evaluation(program: Mapping[str, Any], folder: Path) -> bool:
+    """Return whether the program that a [program] table names only scores a model."""
+    return get_traits(registry.find("program", program.get("name"), folder)).evaluates_model
 
 
 def _declares_regression(program: Mapping[str, Any], folder: Path) -> bool:

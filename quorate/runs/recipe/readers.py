@@ -31,7 +31,7 @@ def readers(recipe: Recipe, clients: int) -> dict[str, str]:
         return {"server, and all clients": _SHARED, "network": _TRAFFIC}
     if not trains_model(recipe.program.keywords):
         return _describe_statistics_disclosure(recipe, clients) | {
-            "other clients": "each query, with its coefficients",
+            "other clients": "the evaluated model" if recipe._evaluates_model else "each query, with its coefficients",
             "network": _TRAFFIC,
         }
     privacy = find_privacy(recipe.exchange)

@@ -28,8 +28,8 @@ from quorate.core.settings import ProcessSettings as ProcessSettings
 from quorate.core.settings import RecordSettings as RecordSettings
 from quorate.core.settings import SimulatorSettings as SimulatorSettings
 from quorate.core.user_modules import forget_changed
-from quorate.runs.recipe import builders, regression_recipe, sizes
-from quorate.runs.recipe._definition import _FIELDS, _declares_regression
+from quorate.runs.recipe import _evaluation_recipe, builders, regression_recipe, sizes
+from quorate.runs.recipe._definition import _FIELDS, _declares_evaluation, _declares_regression
 from quorate.runs.recipe._definition import SETTINGS as SETTINGS
 from quorate.runs.recipe._definition import Recipe as Recipe
 from quorate.runs.recipe._definition import Seed as Seed
@@ -124,6 +124,9 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
             whole = apply_plan(whole, folder)
     else:
         regression_recipe._refuse_in_other_programs(whole, folder)
+    is_evaluation = isinstance(whole["program"], Mapping) and _declares_evaluation(whole["program"], folder)
+    if is_evaluation:
+        whole = _evaluation_recipe.add_defaults(whole, folder)
     tables = _read_component_tables(whole)
     program = registry.find("program", tables["program"].get("name"), folder)
     epochs = None
@@ -151,7 +154,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         own_training.require_possible(whole, settings, folder)
         filled_in = own_training.without_local_steps(filled_in)
     is_default = "cohort" in filled_in["program"] and "cohort" not in tables["program"]
-    if is_default and (is_regression or filled_in["program"]["cohort"] > workers):
+    if is_default and (is_regression or is_evaluation or filled_in["program"]["cohort"] > workers):
         filled_in["program"]["cohort"] = workers  # a round of all clients, if there are few
     if is_regression:
         regression_recipe.refuse_without_effect(filled_in, settings, folder)

@@ -136,8 +136,8 @@ class RunRecord:
 
     @property
     def is_regression(self) -> bool:
-        """Whether the run fitted a regression, which has no learning curves."""
-        return self.facts.get("workload") == "regression"
+        """Whether the run fitted a regression or only scored a model, and so has no learning curves."""
+        return self.facts.get("workload") in ("regression", "evaluation")
 
     @property
     def virtual(self) -> bool:

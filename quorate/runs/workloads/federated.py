@@ -19,6 +19,7 @@ from quorate.federated._failures import describe_errors
 from quorate.federated.client import make_client
 from quorate.runs.federation import live_table
 from quorate.runs.federation.checks import description
+from quorate.runs.federation.checks._zero_rate import check_zero_rate
 from quorate.runs.federation.checks.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.federation.checks.stopping_measure import require_client_measure
 from quorate.runs.federation.encryption_library import identify_library, require_library
@@ -65,11 +66,12 @@ class Federated(Replicated):
 
     def collect_warnings(self, recipe: Recipe, training: PreparedTask) -> list[tuple[str, str]]:
         assert isinstance(training, Training)
-        return description.collect_warnings(recipe, training)
+        on_rate = [("warning", each) for each in check_zero_rate(recipe, training)]
+        return on_rate + description.collect_warnings(recipe, training)
 
     def describe_expected_effects(self, recipe: Recipe, training: PreparedTask) -> list[str]:
         assert isinstance(training, Training)
-        return description.describe_expected_effects(recipe, training)
+        return [*check_zero_rate(recipe, training), *description.describe_expected_effects(recipe, training)]
 
     def details(self, recipe: Recipe, data: Path | None) -> Details:
         """Return `Details` with the table of the rounds' costs, and a line on the clients' availability."""

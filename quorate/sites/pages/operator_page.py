@@ -136,7 +136,7 @@ class _View:
         elif mean := (compared.get("federated") or {}).get("mean"):
             written = f"{mean:.1%}" if compared["measure"] == "accuracy" else f"{compared['measure']} {mean:.4g}"
             quality = f"{written}, averaged over the sites' own test data"
-        elif "regression" in facts and (study := read_study(where)) is not None:
+        elif ("regression" in facts or "scored" in facts) and (study := read_study(where)) is not None:
             quality = describe_quality(study)
         return {"quality": quality, "report": (where / "report.html").is_file()}
 

@@ -4,6 +4,7 @@ Files:
     NAME.toml: the recipe of the training NAME; whoever puts one here adds a training.
     queue.json: the state of each; see `Entry`.
     runs/NAME: the folder of its run.
+    weights/: copies of the models that recipes name as `weights`, by their SHA-256.
     sites.json: the clients, and what they have decided; see `quorate.sites.queue.board`.
     events.jsonl: what happened, a line each: `time`, `training`, `text`, and `problem`, whether it needs attention.
     lock: locked while queue.json changes.
@@ -29,6 +30,7 @@ import tomli_w
 from pydantic import BaseModel, ConfigDict
 
 from quorate.core import locks
+from quorate.core._pinned_weights import pin_weights
 from quorate.core.errors import DataError, QuorateWarning, RecipeError, RunError, suggestion
 from quorate.core.files import parse_toml, quote_path, read_bounded, read_text, to_json, write_atomically
 from quorate.core.jsonl import append_line, read_lines
@@ -214,7 +216,7 @@ class Queue:
         name = name or recipe.stem
         if _NAME.fullmatch(name) is None:
             raise RecipeError(f"`{name}` can't be the name of a training", "letters, digits, `-`, `_` and dots")
-        text = _read_with_plan(recipe)
+        text = _make_self_contained(recipe, self.folder)
         path = self.folder / f"{name}.toml"
         same = next((each for each in self.entries() if each.name == name), None)
         if same is not None:
@@ -390,9 +392,20 @@ def read_recipe(path: Path) -> tuple[str, dict[str, Any]]:
         raise RecipeError(f"`{path}` is not valid TOML: {error}") from error
 
 
-def _read_with_plan(path: Path) -> str:
-    """Return the text of a recipe with the content of its plan's file, which may change or move while it waits."""
+def _pin_task_weights(whole: dict[str, Any], source: Path, folder: Path) -> bool:
+    """Point `weights` of a recipe in the folder `source` to a copy in a queue's folder; return whether it has any."""
+    task = whole.get("task")
+    if not isinstance(task, dict) or not isinstance(task.get("weights"), str):
+        return False
+    task["weights"] = pin_weights(source / task["weights"], folder)
+    return True
+
+
+def _make_self_contained(path: Path, folder: Path) -> str:
+    """Return the text of a recipe with its plan, and copy its weights to `folder`: both may change while it waits."""
     text, whole = read_recipe(path)
+    if _pin_task_weights(whole, path.parent, folder):
+        text = tomli_w.dumps(whole)
     if not isinstance(whole.get("plan"), str):
         return text
     from quorate._disclosure.planned_recipes import load_plan  # imports torch

@@ -10,11 +10,12 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.files import parse_toml
+from quorate.runs._model.continuing import inherit_settings
 from quorate.runs.federation.common_task import is_settled, make_counting_recipe
 from quorate.runs.federation.handshake import require_federated
 from quorate.runs.recipe import recipe as recipes
 from quorate.runs.recipe.recipe import Recipe
-from quorate.sites.queue.entries import read_recipe
+from quorate.sites.queue.entries import _pin_task_weights, read_recipe
 
 _USUAL, _HOLDING = "key_holders", ("key_holders", "homomorphic")
 """The protocol that `secure_aggregation = true` means, and those in which some clients hold keys for all."""
@@ -42,11 +43,14 @@ def load_queued_recipe(path: Path, name: str, clients: int) -> Recipe:
     if "cohort" in registry.settings(registry.find("program", program.get("name"), folder)):
         program["cohort"] = min(registry.convert_value("`cohort`", int, program.get("cohort", clients)), clients)
     whole |= {"program": program}
+    _pin_task_weights(whole, folder, folder)
     recipe = recipes.resolve(whole, name, folder)
     require_federated(recipe)
     if (held := _limit_key_holders(recipe, min_clients_to_start(path, recipe))) is not None:
         whole["privacy"] = {**whole["privacy"], "secure_aggregation": held}
         recipe = recipes.resolve(whole, name, folder)
+    recipe = inherit_settings(recipe)  # so that sites see the encoding before they approve
+    recipe._require_stored_encoding()
     if not is_settled(recipe):
         make_counting_recipe(recipe, ())  # or say now that sites can't agree on their columns
     return recipe

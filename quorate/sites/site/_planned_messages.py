@@ -8,12 +8,14 @@ from typing import Any
 from quorate._disclosure.planned_recipes import find_plan
 from quorate._disclosure.requests.questions import list_dangers
 from quorate._disclosure.tables.plan import AnalysisPlan
+from quorate.core._pinned_weights import read_pinned_digest
+from quorate.federated._fixed_model import SPLITS
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.recipe._definition import SETTINGS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import violations
-from quorate.sites.site._request import _format_value, describe_settings
+from quorate.sites.site._request import MODEL, _format_value, describe_settings
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 
@@ -46,6 +48,13 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
     dangers = list_dangers(recipe, rules)
     if dangers:
         first["Can expose a person"] = _format_value(" ".join(dangers))
+    digest = read_pinned_digest(recipe.tables["task"].get("weights"))
+    if digest is not None:
+        first[MODEL] = f"the safetensors file with the SHA-256 {digest}"
+        shown["task"] = recipe._without_weights().tables["task"]
+    if recipe._evaluates_model:
+        rows = SPLITS[recipe.program.keywords["split"]]
+        first["No training"] = f"the sites only score this model, on {rows}; no update leaves"
     if plan is not None:
         first |= _describe_plan(plan)
         shown.pop("plan", None)
@@ -121,6 +130,11 @@ def _list_contents(recipe: Recipe, rules: Rules) -> Iterator[str]:
     if recipe.privacy.auditors:
         yield "each update for an auditor, who can read it"
     if rules.limits_epsilon:  # the exit gate withholds all that has no noise
+        return
+    if recipe._evaluates_model:
+        if recipe.federation.compare_data:
+            yield "which columns differ from the server's"
+        yield "measures of the model's quality, pooled and for this site, with histograms of its predictions"
         return
     if recipe.federation.compare_data:
         yield "which columns differ from those of others" if trains else "a coarse description of each column used"

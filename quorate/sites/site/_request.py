@@ -13,6 +13,8 @@ from typing import Any
 from quorate.core.files import parse_toml, quote_path
 from quorate.sites.site.site import Site, Training
 
+MODEL = "Model from the server"
+"""The title under which a request shows the digest of its `weights`."""
 _TITLES = {
     "federation": {"purpose": "Purpose"},
     "task": {

@@ -210,7 +210,7 @@ def _check_task(
         usage = measure_rows(gate, columns, name)
         target = columns[name]
     try:
-        loaded = load_federated_training(recipe, place.data)
+        loaded = load_federated_training(recipe._without_weights(), place.data)  # they arrive with the run
         loaded.task.train.require_all()
         clients = make_client(recipe.program, loaded, recipe.exchange, recipe.workers, study=recipe.study)
         usage = measure_usage(gate, clients, number, loaded.shards[0])

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.files import sync_folder, write_atomically
+from quorate.federated._fixed_model import find_scored_split
 from quorate.federated.client import Client
 from quorate.federated.statistics.records import count_terms, find_test_rows
 from quorate.sites.site import violations
@@ -66,7 +67,7 @@ def reveals_own_sums(clients: Client, statistic: Statistic) -> bool:
 
 def has_few_rows(clients: Client, number: int, shard: Tensor, per_term: int = ROWS_PER_TERM) -> bool:
     """Return whether a regression has so many terms that a site's own sums could reveal its complete rows."""
-    if clients.trains or clients.schema is None:
+    if clients.trains or clients.schema is None or find_scored_split(clients.program):
         return False
     rows = int((~np.isnan(clients.build_site(number, shard, {}).train.values).any(axis=1)).sum())
     return 0 < rows < per_term * count_terms(clients.schema)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate._disclosure.training.update_rules import find_model_violations
+from quorate.core._pinned_weights import read_pinned_digest
 from quorate.core.errors import QuorateError
 from quorate.federated.private_updates import find_privacy
 from quorate.federated.statistics.catalog import trains_model
@@ -44,7 +45,7 @@ def find_text_violations(whole: Mapping[str, Any], rules: Rules, code: Path | No
     name = str(task.get("name", "")) if isinstance(task, Mapping) else ""
     for place, value in files_outside(whole):
         yield f"the recipe names a file outside the data folder: {place} = {value[:100]!r}"
-    if isinstance(task, Mapping) and "weights" in task:
+    if isinstance(task, Mapping) and "weights" in task and read_pinned_digest(task["weights"]) is None:
         yield "the recipe begins with parameters from a file, which no rule can allow"
     if "attack" in whole:
         yield "the recipe simulates an [attack], which no rule can allow"

@@ -12,7 +12,7 @@ from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.evaluation.predictions import Outcome
 from quorate.statistics.results import Estimate, Performance, Validation
 
-Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out"]
+Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external"]
 
 _NUMBERS = (
     "Intervals are from influence functions (delta method), on the log scale for RMSE, MAE and 1 - R2. The calibration"
@@ -43,6 +43,10 @@ _OVERLAP = (
 _DESIGNS: dict[Design, str] = {
     "apparent": (
         "The model is evaluated on the rows of its own fit, which flatters it; the intervals do not allow for this."
+    ),
+    "external": (
+        "An existing model is evaluated without any change. Intervals are about this model on new people of these"
+        " sites, provided that it was not fitted to the evaluated rows."
     ),
     "held_out": (
         "The model is evaluated on rows that were held out. Intervals are about this model on new people of these"

@@ -25,6 +25,7 @@ MAX_SITES = 12
 """The largest number of sites that get a line each."""
 _DESIGNS = {
     "apparent": "on the rows of the fit (optimistic)",
+    "external": "the unchanged model",
     "held_out": "on held-out rows",
     "cross_validation": "in cross-validation",
     "leave_one_site_out": "at the site that was left out",
@@ -69,7 +70,8 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
     pooled, folds = validation.pooled, f" with {validation.folds} folds" if validation.folds else ""
     count = len(validation.by_site)
     counts = ", ".join([*_format_counts(pooled), *([f"{count} site{'s' * (count > 1)}"] if count else [])])
-    lines = [f"{_DESIGNS[validation.design]}{folds}{f' ({counts})' if counts else ''}, with 95 % intervals:"]
+    intervals = ", with 95 % intervals" if validation.design != "external" or validation.method else ""
+    lines = [f"{_DESIGNS[validation.design]}{folds}{f' ({counts})' if counts else ''}{intervals}:"]
     at_threshold = [name for name in pooled.measures if name in _AT_THRESHOLD and validation.threshold is not None]
     calibration = [name for name in pooled.measures if name in _CALIBRATION]
     main = [name for name in pooled.measures if name not in (*at_threshold, *calibration)]

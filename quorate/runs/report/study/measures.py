@@ -65,6 +65,11 @@ MOST_SITES = 100
 _MAIN = ("auc", "concordance", "r2", "accuracy")
 
 DESIGNS = {
+    "external": (
+        "Validation of an existing model",
+        "The sites scored a given model, and did not train it. If it was fitted to some of these rows, the figures are"
+        " optimistic.",
+    ),
     "leave_one_site_out": (
         "Leave-one-site-out validation",
         "Each site tested a model that was fitted without it. This estimates how the model works at a new site.",

@@ -23,6 +23,7 @@ FAMILIES = {"linear": "Linear", "logistic": "Logistic", "poisson": "Poisson", "c
 _SETTINGS = {
     "leave_one_site_out": "At sites that were left out of the fit",
     "cross_validation": "In cross-validation",
+    "external": "For the unchanged model",
     "held_out": "On held-out rows",
     "apparent": "On the rows of the fit, which is optimistic",
 }

@@ -1,0 +1,50 @@
+"""The defaults of a recipe whose program only evaluates a model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from quorate.core import registry
+from quorate.core.errors import RecipeError
+from quorate.core.settings import StudySettings
+from quorate.runs.recipe.builders import WEIGHTS
+from quorate.tasks._properties import find_properties
+
+
+def add_defaults(whole: Mapping[str, Any], folder: Path) -> dict[str, Any]:
+    """Return the tables of a recipe in which no rows are held out, and each owner of a table is a site.
+
+    Raises:
+        RecipeError: If the recipe has no model, or a setting of [study] that an evaluation would ignore.
+    """
+    task = whole.get("task")
+    if not isinstance(task, Mapping) or WEIGHTS not in task:
+        raise RecipeError(
+            "an evaluation needs the model that it scores",
+            'weights = "RUN" in [task], with the folder of a finished run or a safetensors file',
+        )
+    _refuse_unused_study(whole.get("study"))
+    tables = dict(whole)
+    reads_table = find_properties(task.get("name"), folder).reads_table
+    share = registry.settings(registry.find("task", task.get("name"), folder)).get("test")
+    splits_rows = share is not None and (reads_table or isinstance(share.default, float))
+    if splits_rows and whole["program"].get("split", "all") == "all":
+        tables["task"] = {"test": 0.0, **task}
+    files = task.get("file")
+    if reads_table and (task.get("owner") or not isinstance(files, str) or "*" in files):
+        tables.setdefault("partition", {"name": "natural"})
+    record = whole.get("record", {})
+    if isinstance(record, Mapping):
+        tables["record"] = {"evaluate": 0, "metrics": 1, **record}
+    return tables
+
+
+def _refuse_unused_study(study: object) -> None:
+    if not isinstance(study, Mapping):
+        return
+    defaults = StudySettings().model_dump(mode="json")
+    for key, value in study.items():
+        if key != "min_cell" and value and value != defaults.get(key):
+            raise RecipeError(f"an evaluation has no use for `{key}` in [study]", "leave it out")
