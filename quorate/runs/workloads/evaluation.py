@@ -19,6 +19,8 @@ from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
+from quorate.statistics.evaluation.text import describe
+from quorate.statistics.results import read_study
 from quorate.tasks import Data
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
@@ -72,9 +74,16 @@ class Evaluation(Federated):
         return [escape_controls(" ".join(each.splitlines())) for each in lines]
 
     def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
-        lines = self.outcome(where, facts)
-        warnings = [line for line in super()._summarize(where, facts, room) if line.startswith("warning: ")]
-        return [line for line in lines if f"warning: {line}" not in warnings] + warnings
+        study = read_study(where)
+        if study is None:
+            return []
+        (validation,) = study.validations
+        lines = describe(validation.model_copy(update={"warnings": ()}))
+        if study.event is not None:
+            lines.append(f"  the event is `{study.target}` = `{study.event}`")
+        warnings = (*validation.warnings, *facts["evaluation"]["notes"], *facts.get("data_warnings", ()))
+        lines += [f"warning: {each}" for each in warnings]
+        return [escape_controls(" ".join(each.splitlines())) for each in lines]
 
     def first_step(self, recipe: Recipe, size: int, training: PreparedTask) -> None:
         """Do nothing: `forecast` simulates the whole run, and raises its errors."""

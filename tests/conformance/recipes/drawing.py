@@ -19,7 +19,10 @@ from quorate.training.optimizer import known_optimizers
 Tables = dict[str, Any]
 
 PROGRAMS = [
-    name for name in registry.names("program") if not get_traits(registry.find("program", name)).fits_regression
+    name
+    for name in registry.names("program")
+    if not get_traits(registry.find("program", name)).fits_regression
+    and not get_traits(registry.find("program", name)).evaluates_model
 ]
 TASKS = "tests.conformance.recipes.tasks"
 _SMALL_PROGRAM = {

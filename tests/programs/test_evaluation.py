@@ -1,0 +1,76 @@
+"""An evaluation gives the metrics of PyTorch and scikit-learn on the pooled rows, and changes nothing."""
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+from sklearn.metrics import brier_score_loss, roc_auc_score
+
+from quorate.core.errors import RecipeError, RunError
+from quorate.federated import Request
+from quorate.federated.client import ClientTask, make_client
+from quorate.runs import run_folder
+from quorate.runs.recipe.recipe import parse
+from tests.runs.federation.given_model import SECURE, format_recipe, run_real, run_simulated, write_model
+
+PROGRAM = 'name = "evaluation"'
+TWO_SETS = 'loss = "cross_entropy", test = "other_data"'
+ENGINES = [(run_simulated, ""), pytest.param(run_real, SECURE, marks=pytest.mark.integration)]
+
+
+@pytest.mark.parametrize(("run", "more"), ENGINES)
+def test_metrics_are_those_of_the_unchanged_model(tmp_path, run, more):
+    model, x, y = write_model(tmp_path)
+    (tmp_path / "site").mkdir()
+    save_file(model.state_dict() | {"shift": torch.ones(4)}, tmp_path / "site" / "start.safetensors")  # a stale copy
+    where = run(tmp_path, format_recipe(PROGRAM, more=more))
+    found = run_folder.read(where)["evaluation"]
+    risk = model(x).softmax(dim=1)[:, 1].detach()
+    assert found["rows"] == len(y)
+    assert found["measures"]["auc"]["value"] == pytest.approx(roc_auc_score(y, risk), abs=1e-3)
+    assert found["measures"]["brier"]["value"] == pytest.approx(brier_score_loss(y, risk), abs=1e-6)
+    torch.testing.assert_close(
+        load_file(where / "parameters.safetensors"), dict(model.state_dict()), rtol=0, atol=0, check_dtype=False
+    )
+
+
+@pytest.mark.parametrize(("run", "more"), ENGINES)
+def test_a_custom_loss_is_the_mean_over_all_samples(tmp_path, run, more):
+    model, x, y = write_model(tmp_path)
+    where = run(tmp_path, format_recipe(PROGRAM, 'loss = "own_loss", metrics = []', more))
+    found = run_folder.read(where)["evaluation"]["measures"]["loss"]["value"]
+    assert found == pytest.approx((model(x)[:, 0] - y).abs().mean().item(), abs=1e-6)
+
+
+@pytest.mark.parametrize(("split", "rows"), [("train", 211), ("test", 100)])
+def test_split_selects_the_rows(tmp_path, split, rows):
+    write_model(tmp_path)
+    where = run_simulated(tmp_path, format_recipe(f'{PROGRAM}, split = "{split}"', TWO_SETS))
+    assert run_folder.read(where)["evaluation"]["rows"] == rows
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        (format_recipe(PROGRAM, TWO_SETS), "separate training and test data"),
+        (format_recipe(PROGRAM).replace('weights = "start.safetensors",', ""), "needs the model"),
+        (format_recipe(PROGRAM, more="study = {folds = 3}"), "`folds`"),
+        (format_recipe(PROGRAM, more="privacy = {clip_norm = 1.0, noise_multiplier = 1.0}"), "exact sums"),
+        (format_recipe('name = "federated", rounds = 1', more='optimizer = {name = "sgd", lr = 0}'), "BatchNorm"),
+    ],
+    ids=["two sets", "no weights", "folds", "noise", "zero rate"],
+)
+def test_recipes_that_would_mislead_are_refused(tmp_path, text, problem):
+    write_model(tmp_path)
+    with pytest.raises(RecipeError, match=problem):
+        run_simulated(tmp_path, text)
+
+
+def test_a_client_neither_trains_nor_takes_parameters_for_its_statistics(tmp_path):
+    write_model(tmp_path)
+    recipe = parse(format_recipe(PROGRAM), "given", tmp_path)
+    training = recipe.training(3, None)
+    client = make_client(recipe.program, training, recipe.exchange, 3)
+    assert all("parameters" not in each.argument_shapes for each in client.statistics.statistics)
+    for kind in ("train", "alone", client._scoring.format.kind):
+        with pytest.raises(RunError, match="recipe has no"):
+            client(ClientTask(0, {}, Request(0, {}, {}, kind), training.shards[0]))
