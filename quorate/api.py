@@ -16,7 +16,9 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never
 
+from quorate.core._own_inputs import protect_inputs
 from quorate.core.errors import RecipeError
+from quorate.core.files import require_replaceable
 from quorate.runs import run_folder
 from quorate.runs.progress import in_notebook, is_interactive, progress_bar, write_line
 from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source
@@ -93,6 +95,7 @@ def compare(
         >>> "comparison.html" in str(table.caption)
         True
     """
+    _require_free_output(out, what, options)
     if seeds is not None or tune:
         from quorate.analyses.experiments import commands
         from quorate.analyses.experiments.measure import parse_metric_options
@@ -128,6 +131,13 @@ def compare(
     report = write_report(folders, Path(out), goal)
     table.caption = f"{table.caption}\nreport: {report}" if table.caption else f"report: {report}"
     return table
+
+
+def _require_free_output(out: Path | str, what: Sequence[Any], options: Mapping[str, Any]) -> None:
+    """Raise if a report would replace an input, before anything is run."""
+    given = [each.folder if isinstance(each, Run) else each for each in what]
+    with protect_inputs([*given, options.get("cluster")], data=options.get("data")):
+        require_replaceable(Path(out))
 
 
 def _require_direction(target: Target, what: Sequence[Described], options: Mapping[str, Any]) -> None:
@@ -184,6 +194,7 @@ def sweep(
             "`sweep` takes a model, task or recipe, then the values of settings, and everything else as keywords",
             'quorate.sweep(model, {"optimizer.lr": [0.01, 0.1]}, train_data=train_data)',
         )
+    _require_free_output(out, [what, values], options)
     chosen, tables, metric = _split_experiment_options(seeds, options)
     source = build_recipe_source(what, tables, write_line, expand_keys(values))
     with use_trackers(track, "sweep"), _with_notebook_progress(chosen) as chosen:

@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import typer
-from typer.core import TyperCommand, TyperOption
+from typer.core import TyperOption
+
+from quorate.cli._outputs import GuardedCommand
 
 _MAX_UNGROUPED = 6
 _OTHERS = "Options"
@@ -123,7 +125,7 @@ def use_help_layout(app: typer.Typer) -> None:
             use_help_layout(group.typer_instance)
 
 
-class _CommandWithExamples(TyperCommand):
+class _CommandWithExamples(GuardedCommand):
     def format_help(self, ctx: Any, formatter: Any) -> None:
         name = ctx.command_path.removeprefix(ctx.find_root().command_path).strip()
         options = [each for each in self.get_params(ctx) if isinstance(each, TyperOption)]

@@ -117,7 +117,7 @@ def predict(
     for note in () if rows is None else rows.notes:
         err_console.print(escape_controls(note), markup=False)
     if rows is not None and out is not None:
-        prediction_files.require_room(out, len(rows.x))
+        prediction_files._require_alignment(out, rows)
     if rows is None and not len(final.task.test):
         raise RunError(
             f"`{run}` has no test data to predict", f"name a file of inputs: quorate predict {quote_path(run)} FILE"
@@ -138,12 +138,13 @@ def predict(
         text = ", ".join(f"{name} {value:.4f}" for name, value in found.measures.items())
         err_console.print(f"{text}, on {found.samples} samples", markup=False)
     if as_json:
-        keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
         decided = {} if rows is None else rows.decide(found.outputs[0])
         if rows is not None and table is not None:
             decided |= {name: list(table[name]) for name in rows.names}
-        predicted = [sample.tolist() for sample in each]
-        print(to_json({"measures": found.measures, **keys, "prediction": predicted, **decided}))
+        columns: predictor.Table = {"prediction": [sample.tolist() for sample in each], **decided}
+        if rows is not None:
+            columns = predictor.align_with_inputs(rows, columns, "keys")
+        print(to_json({"measures": found.measures, **columns}))
     elif out is None and table is not None:
         print_csv(prediction_files.to_csv(table))
     elif out is None:
@@ -155,8 +156,6 @@ def _predict_clicks(run: Path, inputs: Path | None, out: Path | None, data: Path
     """Stream the predictions of a `streamed_clicks` run. The JSON has only metrics, since there may be many rows."""
     from quorate.serving.click_predictions import ClickModel, RunningMeasures, write_predictions
 
-    if out is not None and inputs is not None and out.resolve() == inputs.resolve():
-        raise RunError(f"`{out}` is the input file, and would be overwritten", "name another file with --out")
     model, measures = ClickModel(run), RunningMeasures()
     pieces = model.predict(model.read_test_data(data) if inputs is None else model.read(inputs), measures)
     if out is not None:

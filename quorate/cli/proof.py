@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -29,6 +30,7 @@ from quorate.cli.proof_arguments import (
     verdict_json,
     verdict_lines,
 )
+from quorate.core._own_inputs import note_input, require_no_input
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.files import quote_path
 
@@ -207,11 +209,15 @@ def challenge(
     from quorate.proofs.claim import write_document
     from quorate.proofs.keys import Unsealer
 
+    note_input(proof / "claim.json")
+    require_no_input(out)
     claim, unsealer = read_claim(proof), Unsealer() if sealed else None
     drawn = draw_challenge(
         claim, required_segments(detect, forged), ends, None if unsealer is None else unsealer.public
     )
     if unsealer is not None:
+        if out.suffix == ".key":
+            raise DataError(f"`{out}` would hold both the challenge and its key", "--out challenge.json")
         write_atomically(out.with_suffix(".key"), unsealer.private.hex().encode(), private=True)
         out_console.print(f"key:       {out.with_suffix('.key')}, needed for `quorate proof verify`", markup=False)
     write_document(out, drawn)
@@ -306,23 +312,27 @@ def verify(
         drawn = draw_challenge(commitment, _ALL if everything else required_segments(detect, forged))
     of_run = proof.absolute().parent / "parameters.safetensors"
     model = of_run if model is None and of_run.exists() else model
+    verified = count(1)
 
     def print_segment(segment: verifier.SegmentResult) -> None:
-        """Print the verification result of one training segment, unless the output is JSON."""
-        if not as_json:
+        """Print the result of a segment that differs; the verdict counts the equal ones."""
+        show_progress(next(verified), {})
+        is_equal = segment.error is None and segment.exact and not segment.distance
+        if not as_json and not is_equal:
             out_console.print(segment_line(commitment.job, segment), markup=False)
 
-    verdict = verifier.verify(
-        commitment,
-        checkpoints,
-        drawn.parts,
-        procedure,
-        nonce=nonce,
-        worker=None if worker is None else public_key(worker),
-        model=model,
-        tolerance=allowed,
-        on_segment=print_segment,
-    )
+    with progress_bar(len(drawn.parts), label="verifying") as show_progress:
+        verdict = verifier.verify(
+            commitment,
+            checkpoints,
+            drawn.parts,
+            procedure,
+            nonce=nonce,
+            worker=None if worker is None else public_key(worker),
+            model=model,
+            tolerance=allowed,
+            on_segment=print_segment,
+        )
     if as_json:
         print(verdict_json(verdict, old_rules))
     else:

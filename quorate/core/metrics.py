@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from math import inf, isnan
-from typing import Literal
+from typing import Any, Literal
 
 from quorate.core.errors import RecipeError
 
@@ -169,3 +169,10 @@ def _find_known_word(words: list[str]) -> str | None:
         before = before[:-2]
     opposite = _LOWER if last in _HIGHER else frozenset() if last == "loss" else _HIGHER  # `dice_loss` is a loss
     return None if (_REVERSING | opposite).intersection(before) else last
+
+
+def _drop_class_metrics(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the metrics for one line of text: without those by class, such as "f1 setosa" beside "f1"."""
+    families = [name.partition(" ")[0] for name in metrics if " " in name]
+    by_class = tuple(f"{name} " for name in metrics if families.count(name) > 2)
+    return {name: value for name, value in metrics.items() if not name.startswith(by_class)}

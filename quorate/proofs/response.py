@@ -9,6 +9,7 @@ from pydantic import Field
 from safetensors.torch import save
 from torch import Tensor
 
+from quorate.core._own_inputs import require_no_input
 from quorate.core.errors import DataError
 from quorate.core.files import read_bounded, write_atomically
 from quorate.proofs import claim as claims
@@ -112,6 +113,8 @@ def respond(proof: Proof, challenge: Challenge, out: Path) -> None:
     if not 0 <= min(challenge.parts) <= max(challenge.parts) < job.checkpoints - 1:
         raise DataError(f"the challenge requests segments that do not exist; there are {job.checkpoints - 1}")
     require_same_training(proof.procedure, job)
+    for path in (out / FILE, *out.glob("*.safetensors")):
+        require_no_input(path)
     out.mkdir(parents=True, exist_ok=True)
     for number in sorted({*challenge.checkpoints, job.checkpoints - 1}):
         content = save(dict(proof.state(number)))

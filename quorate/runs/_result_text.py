@@ -8,6 +8,7 @@ from typing import Any
 
 from quorate.core._run_facts import is_simulated
 from quorate.core.files import quote_path
+from quorate.core.metrics import _drop_class_metrics
 from quorate.runs import workloads
 
 MAX_LINES = 10
@@ -74,7 +75,7 @@ def _list_metrics(result: Mapping[str, Any], facts: Mapping[str, Any]) -> list[s
     metrics = {"accuracy": result["accuracy"]} | result.get("metrics", {})  # runs of version 0.1 have no `metrics`
     if facts.get("federated"):  # epsilons are no test metrics, and have lines of their own
         metrics = {name: value for name, value in metrics.items() if name not in ("epsilon", "example_epsilon")}
-    values = [*metrics.items(), ("loss", result["loss"])]
+    values = [*_drop_class_metrics(metrics).items(), ("loss", result["loss"])]
     return [f"test {' '.join(name.split())} {value:.4f}" for name, value in values if value is not None]
 
 

@@ -21,6 +21,9 @@ from quorate.runs._model.exports import to_onnx as to_onnx
 from quorate.runs._model.exports import to_pretrained as to_pretrained
 from quorate.runs._model.exports import to_safetensors as to_safetensors
 from quorate.runs._model.exports import to_torch_export as to_torch_export
+from quorate.runs._model.input_shapes import (
+    judge_shapes,
+)
 from quorate.runs._model.loading import Final as Final
 from quorate.runs._model.loading import _describe_tensor
 from quorate.runs._model.loading import flat_parameters as flat_parameters
@@ -53,15 +56,19 @@ def validate_inputs(final: Final, x: Tensor) -> Tensor:
     like = _example_inputs(final)
     if not isinstance(like, Tensor):
         raise DataError("this model takes several inputs, which a file of arrays can't hold", "leave out the file")
-    has_any_length = x.dim() == 2 and final.preprocessing is not None and final.preprocessing.get_padding() is not None
-    fits = has_any_length or x.shape[1:] == like.shape[1:]
+    shapes = judge_shapes(final)
+    is_usual = x.shape[1:] == like.shape[1:]
+    fits = is_usual or (shapes != "fixed" and x.dim() == like.dim())
     if not fits or (x.is_floating_point() and not like.is_floating_point()):
         raise DataError(
             f"the inputs are {_describe_tensor(x)}, but this model takes {like.dtype} of shape"
             f" (n{''.join(f', {length}' for length in like.shape[1:])})"
         )
-    if not len(x):
+    if not x.numel():
         raise DataError("there are no inputs to predict from")
+    if shapes == "unknown" and not is_usual:
+        text = f"the inputs have another shape than {tuple(like.shape[1:])}, the only one known from the training"
+        warnings.warn(QuorateWarning(text), stacklevel=2)
     _warn_of_suspicious_inputs(x, like, final.largest)
     return x.to(like.dtype)
 

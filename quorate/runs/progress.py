@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from quorate.core import units
+from quorate.core.metrics import _drop_class_metrics
 from quorate.runs.console import TextConsole
 
 err_console = TextConsole(stderr=True, force_jupyter=False)
@@ -39,6 +40,7 @@ def write_line(text: str) -> None:
 
 
 def _format_metrics(measures: Mapping[str, float]) -> str:
+    measures = _drop_class_metrics(measures)
     return "  ".join(f"{name} {value:{',.0f' if value >= 1000 else '.4f'}}" for name, value in measures.items())
 
 

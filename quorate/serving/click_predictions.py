@@ -33,7 +33,9 @@ class RunningMeasures:
     def add(self, log_odds: Tensor, y: Tensor | None) -> None:
         """Add a batch of log odds (n,) and their labels; `y` is None if the labels are unknown."""
         self.rows += len(log_odds)
-        if y is not None:
+        if y is not None and not y.isnan().all():
+            log_odds = log_odds[~y.isnan()]
+            y = y[~y.isnan()]
             self._loss += log_loss(log_odds, y) * len(y)
             bins = ((log_odds.double() / _LARGEST_LOG_ODDS + 1) * _BINS / 2).clamp(0, _BINS - 1).long()
             np.add.at(self._counts, (y.long().numpy(), bins.numpy()), 1)
@@ -43,7 +45,7 @@ class RunningMeasures:
         from sklearn.metrics import roc_auc_score
 
         labels, bins = self._counts.nonzero()
-        found = {"log_loss": self._loss / self.rows} if len(labels) else {}
+        found = {"log_loss": self._loss / int(self._counts.sum())} if len(labels) else {}
         if 0 < labels.sum() < len(labels):
             found["auc"] = float(roc_auc_score(labels, bins, sample_weight=self._counts[labels, bins]))
         return found

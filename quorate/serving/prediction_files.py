@@ -20,6 +20,7 @@ from quorate.runs._model.input_files import read_for as read_for
 from quorate.runs._model.predictor import Table as Table
 from quorate.runs._model.predictor import as_table as as_table
 from quorate.runs.report.table_file import csv_text
+from quorate.tasks.data.new_rows import NewRows
 
 TABLES = (".csv", ".xlsx")
 """The file extensions to which the predictions for a table's rows can be written."""
@@ -42,6 +43,16 @@ def require_room(path: Path, rows: int, columns: int = 1) -> None:
             f"`{path}` can't hold {found}: a sheet has {limits.SHEET_ROWS - 1:,} rows below its header, and"
             f" {limits.SHEET_COLUMNS:,} columns",
             f"--out {quote_path(path.with_suffix('.csv'))}",
+        )
+
+
+def _require_alignment(path: Path, rows: NewRows) -> None:
+    """Raise if `path` can't hold one row for each input."""
+    require_room(path, len(rows.x) + len(rows.unread))
+    if rows.unread and path.suffix not in TABLES:
+        raise DataError(
+            f"`{rows.unread[0][1]}` can't be read, and an array has no empty row for it",
+            f"remove it, or write a table: --out {quote_path(path.with_suffix('.csv'))}",
         )
 
 
@@ -70,6 +81,8 @@ def _to_workbook(path: Path, table: Table) -> bytes:
 
 def _write_cell(sheet: Any, row: int, column: int, cell: Any) -> None:
     """Write a worksheet cell as a finite number or as literal text, never as a formula."""
+    if cell is None:
+        return
     if not isinstance(cell, str) and math.isfinite(cell):
         sheet.write(row, column, cell)
     elif (text := str(cell)).startswith("<r>") and text.endswith("</r>"):  # XlsxWriter would take it for its own XML

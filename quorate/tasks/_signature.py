@@ -23,11 +23,16 @@ PRETRAINED = "pretrained"
 
 
 class TensorType(BaseModel):
-    """The name, the dtype and the shape of one sample's tensor."""
+    """The name, the dtype and the shape of one sample's tensor.
+
+    Args:
+        extremes: Its shapes in a small and a large sample, if samples are known to differ.
+    """
 
     name: str = ""
     shape: tuple[NonNegativeInt, ...]
     dtype: str
+    extremes: list[tuple[NonNegativeInt, ...]] = []
 
     @field_validator("dtype")
     @classmethod
@@ -59,6 +64,7 @@ class Signature(BaseModel):
         largest: A power of two that bounds the inputs, or one for each of `columns`; empty if it is unknown.
         fitted: What the task has derived from its data, beyond the settings in the run's recipe.
         continues_adapters: Whether the run began with the adapters of another one.
+        has_fixed_shapes: Whether all samples are known to have the shapes of `inputs`.
     """
 
     form: Literal["tensor", "tuple", "mapping"] = "tensor"
@@ -69,6 +75,7 @@ class Signature(BaseModel):
     largest: list[float] = []
     fitted: dict[str, Any] = {}
     continues_adapters: bool = False
+    has_fixed_shapes: bool = False
 
     def make_batch(self) -> tuple[Any, Tensor]:
         """Return made-up inputs and targets of two samples."""

@@ -26,6 +26,7 @@ from quorate.tasks.readers import LIMIT, find
 from quorate.tasks.readers.click_logs import read_criteo, read_one_hot
 from quorate.tasks.readers.hashing import require_bits
 from quorate.tasks.readers.linear_rows import require_l2
+from quorate.tasks.readers.lines import read_lines
 
 Model = Literal["logistic_regression", "factorisation_machine"]
 TEST_SHARE = 0.2  # share of the rows, the last ones, if there is no test file
@@ -126,6 +127,7 @@ class _LogReader(Preprocessing):
 
     def __call__(self, path: Path) -> NewRows:
         rows = read_rows(path.parent, path.name, self.bits)
+        _refuse_blank_rows(path)
         x = rows.x
         if self.adds_bias:
             x = torch.cat([x, torch.full((len(x), 1), 2**self.bits)], dim=1)
@@ -136,6 +138,21 @@ class _LogReader(Preprocessing):
 
     def describe_outputs(self, rows: NewRows) -> NewRows:
         return rows._replace(logits=True)
+
+
+def _refuse_blank_rows(path: Path) -> None:
+    """Raise if a row of empty cells stands before others, whose predictions would then be shifted."""
+    blank = None
+    is_below_header = False
+    for number, text in read_lines(path):
+        if text.strip(',;\t| "'):
+            if blank is not None:
+                raise DataError(
+                    f"`{path}`: line {blank} has only empty cells", "give it an id and a label, or delete it"
+                )
+            is_below_header = is_below_header or "label" in text.lower()
+        elif is_below_header and text.strip(" "):
+            blank = number
 
 
 def require_factors(factors: int) -> None:

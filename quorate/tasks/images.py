@@ -159,8 +159,9 @@ class _ImageReader(Preprocessing):
                 "give an image such as x.png, or a folder of them; or give encoded inputs as `x`",
             )
         x, kept, notes, _ = read_images([root / each for each in names], self.reader, chooses_range=False)
-        keys = [os.fsencode(names[place]).decode(errors="replace") for place in kept.tolist()]
-        return self.describe_outputs(NewRows(x, None, "file", keys, notes=notes))
+        unread = {place: os.fsencode(name).decode(errors="replace") for place, name in enumerate(names)}
+        keys = [unread.pop(place) for place in kept.tolist()]
+        return self.describe_outputs(NewRows(x, None, "file", keys, notes=notes, unread=list(unread.items())))
 
     def describe_inputs(self) -> list[str]:
         channels = self.reader.transform.shape[0]

@@ -46,7 +46,7 @@ def test_a_proof_is_shown_and_accepted(proven, monkeypatch, capsys):
     assert "20 steps on" in shown
     assert call(monkeypatch, "proof", "verify", proof, recipe, "--nonce", "ab12", "--size", 2) == 0
     output = capsys.readouterr().out
-    assert "steps 1 to 5: equal bits" in output
+    assert "equal bits" not in output
     assert "accepted: 4 of 4 segments, 100.0% of the training, recomputed and compared bit by bit" in output
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from quorate.analyses.experiments import page, tables
 from quorate.analyses.experiments.experiment import Experiment
+from quorate.core._own_inputs import protect_inputs
 
 if TYPE_CHECKING:
     import polars
@@ -34,7 +35,8 @@ class Results(Experiment):
 
     def write(self, to: Path | str) -> Path:
         """Write a table: .tex or .md with means and standard deviations, or .csv with a row for each run."""
-        return tables.write(self, Path(to))
+        with protect_inputs([each.get("run") for each in tables.records(self)], [to]):
+            return tables.write(self, Path(to))
 
     def __repr__(self) -> str:
         return tables.text(self)

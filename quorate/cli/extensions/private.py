@@ -49,9 +49,9 @@ def private(
     rows = None if inputs is None else predictor.read_inputs(final, inputs)
     for note in () if rows is None else rows.notes:
         err_console.print(escape_controls(note), markup=False)
-    if out is not None and rows is not None and rows.is_table and out.suffix in prediction_files.TABLES:
-        prediction_files.require_room(out, len(rows.x))
-    elif out is not None:
+    if out is not None and rows is not None:
+        prediction_files._require_alignment(out, rows)
+    if out is not None and not (rows is not None and rows.is_table and out.suffix in prediction_files.TABLES):
         prediction_files.require_npz(out)
     machines = None if cluster is None else load_cluster(cluster, PredictionProtocol.TWO_PARTY.ranks, needs_speed=False)
     if machines is not None:
@@ -92,8 +92,10 @@ def private(
         err_console.print(f"written: {out}", markup=False)
     if as_json:
         costs = {"private": found.facts(), "protocol": found.protocol.value}
-        keys = {"keys": list(rows.keys)} if rows is not None and rows.keys else {}
-        print(to_json({"measures": measures, **keys, "prediction": found.classes.tolist(), **costs}))
+        columns: predictor.Table = {"prediction": found.classes.tolist()}
+        if rows is not None:
+            columns = predictor.align_with_inputs(rows, columns, "keys")
+        print(to_json({"measures": measures, **columns, **costs}))
     elif out is None and table is not None:
         print_csv(prediction_files.to_csv(table))
     elif out is None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from quorate.core._run_facts import is_simulated
+from quorate.core.terminal import escape_line
 from quorate.runs import run_folder
 from quorate.runs._model.continuing import lacks_global_model
 from quorate.runs._model.loading import Final
@@ -38,8 +40,8 @@ def format_card(final: Final, usage: Sequence[str]) -> str:
 
 
 def _escape(text: str) -> str:
-    """Return one line in which users' names can't be tags, links or images."""
-    return re.sub(r"[\\<*`&]|(?<=\])[(\[:]", r"\\\g<0>", " ".join(text.replace("`", "").split()))
+    """Return one line in which users' names can't be tags, links, images or terminal escapes."""
+    return re.sub(r"[\\<*`&]|(?<=\])[(\[:]", r"\\\g<0>", escape_line(text))
 
 
 def _describe_interface(final: Final) -> list[str]:
@@ -63,7 +65,7 @@ def _describe_training(final: Final, facts: Mapping[str, Any], recipe: Recipe) -
     lines = [f"Task {task}, program {program}: {length}, {workers}: {facts['workers']}; Quorate {facts['quorate']}."]
     base = recipe.base_model
     if base is not None and base.weights:
-        name = base.name if base.revision else base.name.rpartition("/")[2]
+        name = base.name if base.revision and not Path(base.name).is_absolute() else Path(base.name).name
         lines.append(f"Base model: {name}, whose weights have the digest {base.weights[:12]}.")
     if "weights" in recipe.tables["task"]:
         lines.append("It began with the weights of an earlier training, which this card does not cover.")

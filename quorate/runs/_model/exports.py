@@ -11,7 +11,8 @@ import os
 import re
 import tempfile
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -21,12 +22,20 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from quorate.core._library_versions import require_supported
-from quorate.core.errors import DataError, RunError
+from quorate.core._own_inputs import protect_inputs, require_no_input, require_no_run_part
+from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
 from quorate.core.files import require_replaceable, write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder
 from quorate.runs._model.card import TITLE, format_card
+from quorate.runs._model.input_shapes import (
+    free_dimensions,
+    list_examples,
+    list_traced_shapes,
+    split_arguments,
+    warn_of_frozen_sizes,
+)
 from quorate.runs._model.loading import Final
 from quorate.runs._model.standalone import Standalone
 from quorate.tasks import logits
@@ -39,6 +48,11 @@ SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onn
 
 def export_model(final: Final, form: str, where: Path, standalone: bool) -> list[str]:
     """Write a model in one of the formats of `SUFFIXES`, and return notes for the user; the module may change."""
+    with protect_inputs([final.run], [where]):
+        return _write_form(final, form, where, standalone)
+
+
+def _write_form(final: Final, form: str, where: Path, standalone: bool) -> list[str]:
     if form == "pretrained":
         merge_adapters = getattr(final.module, "_merge_adapters", None)
         if standalone and merge_adapters is not None:
@@ -50,13 +64,15 @@ def export_model(final: Final, form: str, where: Path, standalone: bool) -> list
         to_safetensors(final, where)
         return []
     if standalone:
-        return [*final.notes, f"model card: {_write_standalone(final, where, form == 'onnx')}"]
-    (to_onnx if form == "onnx" else to_torch_export)(final, where)
+        return [*final.notes, *_write_standalone(final, where, form == "onnx")]
+    notes = _write_program(final, where, form == "onnx")
     if hasattr(final.module, "_compute_logits"):
-        return ["this form returns the loss of each token, for one length; --standalone returns logits for any length"]
-    if final.preprocessing is not None:
-        return ["this form takes encoded inputs; --standalone has named inputs, predictions and a model card"]
-    return []
+        notes.append(
+            "this form returns the loss of each token, for one length; --standalone returns logits for any length"
+        )
+    elif final.preprocessing is not None:
+        notes.append("this form takes encoded inputs; --standalone has named inputs, predictions and a model card")
+    return notes
 
 
 def to_safetensors(final: Final, where: Path) -> Path:
@@ -98,6 +114,10 @@ def _write_pretrained(final: Final, where: Path) -> list[str]:
             "the model has no `save_pretrained` method, as `transformers` models have", "--format safetensors"
         )
     _require_adapters_only(final)
+    with protect_inputs([final.run]):
+        for path in (*where.glob("*model*.safetensors"), *where.glob("*config.json")):  # which would be replaced
+            require_no_input(path)
+            require_no_run_part(path)
     card = where / "README.md"
     notes = list(filter(None, [getattr(model, "export_note", None)]))
     try:
@@ -114,9 +134,14 @@ def _write_pretrained(final: Final, where: Path) -> list[str]:
 
 
 def _read_front_matter(card: Path) -> str:
-    """Return the metadata that `peft` has written for the hub; "" if there are none."""
+    """Return the metadata that `peft` has written for the hub, without paths; "" if there are none."""
     found = re.match(r"---\n.*?\n---\n", card.read_text("utf-8"), re.DOTALL) if card.exists() else None
-    return found[0] if found else ""
+    if found is None:
+        return ""
+    base = re.search(r"""^base_model: ['"]?(.*?)['"]?$""", found[0], re.MULTILINE)
+    if base is None or not (os.path.isabs(base[1]) or os.path.isdir(base[1])):
+        return found[0]
+    return re.sub(r"""^(?:- ['"]?)?base_model:.*\n(?: .*\n)*""", "", found[0], flags=re.MULTILINE)
 
 
 def _require_adapters_only(final: Final) -> None:
@@ -133,8 +158,8 @@ def _require_adapters_only(final: Final) -> None:
             )
 
 
-def _write_standalone(final: Final, where: Path, is_onnx: bool) -> Path:
-    """Write a program with named inputs and predictions, and return the path of its model card."""
+def _write_standalone(final: Final, where: Path, is_onnx: bool) -> list[str]:
+    """Write a program with named inputs and predictions, and its model card; return notes."""
     copied, args, kwargs, _ = _prepare_for_export(final)
     example = kwargs or inspect.signature(copied.forward).bind(*args).arguments
     module = Standalone(final, copied, dict(example)).eval()
@@ -142,27 +167,36 @@ def _write_standalone(final: Final, where: Path, is_onnx: bool) -> Path:
         outputs = list(module(module.example))
     if is_onnx:  # whose inputs and outputs share one set of names
         outputs = [f"output/{name}" if name in module.example else name for name in outputs]
-    inputs = {name: _describe_input(each, bool(module.longest)) for name, each in module.example.items()}
+    shapes = {"inputs": module.list_dynamic_shapes()}
+    if is_onnx:
+        program = _convert_to_onnx(module, (), {"inputs": module.example}, shapes)
+        traced = program.exported_program
+    else:
+        traced = _trace(module, (module.example,), {}, shapes)
+    notes = warn_of_frozen_sizes(final, traced)
+    inputs = {
+        name: _describe_input(each, shape)
+        for (name, each), shape in zip(module.example.items(), list_traced_shapes(traced), strict=True)
+    }
     facts: dict[str, Any] = {"inputs": inputs, "outputs": outputs, "classes": module.rule.classes}
     if module.columns is not None:
         facts |= {"inputs": module.columns.describe(is_onnx), "categories": module.columns.list_categories()}
     metadata = {name: json.dumps(each) for name, each in facts.items()}
-    shapes = {"inputs": module.list_dynamic_shapes()}
     if is_onnx:
-        program = _convert_to_onnx(module, (), {"inputs": module.example}, shapes)
         from quorate.runs._model.onnx_strings import add_names
 
         add_names(program.model, module, outputs)
         program.model.metadata_props.update(metadata)
         _save_onnx(program, where)
     else:
-        _write_export_file(where, _convert_to_program(module, (module.example,), {}, shapes, metadata=metadata))
+        _write_export_file(where, _serialize(traced, metadata))
     usage = [*(f"Input {name}: {what}." for name, what in facts["inputs"].items()), f"Outputs: {', '.join(outputs)}."]
-    return _write_export_file(where.with_name(f"{where.name}.md"), format_card(final, usage).encode())
+    card = _write_export_file(where.with_name(f"{where.name}.md"), format_card(final, [*usage, *notes]).encode())
+    return [*notes, f"model card: {card}"]
 
 
-def _describe_input(example: Tensor, has_any_length: bool) -> str:
-    shape = ["n", "length"] if has_any_length else ["n", *map(str, example.shape[1:])]
+def _describe_input(example: Tensor, sizes: list[int | None]) -> str:
+    shape = ["n", *("length" if each is None else str(each) for each in sizes)]
     return f"{str(example.dtype).removeprefix('torch.')} ({', '.join(shape)})"
 
 
@@ -172,17 +206,44 @@ def to_torch_export(final: Final, where: Path) -> Path:
     Raises:
         QuorateError: if the module can't be exported, or the file not be written.
     """
-    return _write_export_file(where, _convert_to_program(*_prepare_for_export(final)))
+    for note in _write_program(final, where, is_onnx=False):
+        warnings.warn(QuorateWarning(note), stacklevel=2)
+    return where
 
 
-def _convert_to_program(
-    module: nn.Module, args: Any, kwargs: Any, shapes: Any, *, metadata: dict[str, str] | None = None
-) -> bytes:
+def _write_program(final: Final, where: Path, is_onnx: bool) -> list[str]:
+    """Write the bare module as a program, and return warnings."""
+    if is_onnx:
+        program = _convert_to_onnx(*_prepare_for_export(final))
+        _save_onnx(program, where)
+        return warn_of_frozen_sizes(final, program.exported_program)
+    traced = _trace(*_prepare_for_export(final))
+    _write_export_file(where, _serialize(traced))
+    return warn_of_frozen_sizes(final, traced)
+
+
+def _trace(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> torch.export.ExportedProgram:
     try:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "The tensor attributes .*_flat_weights")  # of torch's recurrent layers
-            program = torch.export.export(module, args, kwargs, dynamic_shapes=shapes)
-        buffer = io.BytesIO()
+        with warnings.catch_warnings(action="ignore"), _keep_recurrent_loops():  # the exporter's own warnings
+            return torch.export.export(module, args, kwargs, dynamic_shapes=shapes)
+    except Exception as error:
+        raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
+
+
+def _keep_recurrent_loops() -> ExitStack:
+    """Return a context in which torch does not unroll LSTMs and GRUs for one length."""
+    stack = ExitStack()
+    with suppress(ImportError, AttributeError):  # early versions lack this, and the export gets a warning
+        from torch.export import _patches
+
+        stack.enter_context(_patches.register_lstm_while_loop_decomposition())
+        stack.enter_context(_patches.register_gru_while_loop_decomposition())
+    return stack
+
+
+def _serialize(program: torch.export.ExportedProgram, metadata: dict[str, str] | None = None) -> bytes:
+    buffer = io.BytesIO()
+    try:
         torch.export.save(program, buffer, extra_files=metadata)
     except Exception as error:
         raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
@@ -195,7 +256,9 @@ def to_onnx(final: Final, where: Path) -> Path:
     Raises:
         QuorateError: if `onnx` is not installed, the module can't be exported, or the file not be written.
     """
-    return _save_onnx(_convert_to_onnx(*_prepare_for_export(final)), where)
+    for note in _write_program(final, where, is_onnx=True):
+        warnings.warn(QuorateWarning(note), stacklevel=2)
+    return where
 
 
 def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
@@ -275,12 +338,12 @@ def _example_inputs(final: Final) -> Any:
 
 
 def _example_arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], Any]:
-    """Return the module's args and kwargs for two samples, and their dynamic dimensions: the batch dimension."""
-    like, free = _example_inputs(final), {0: torch.export.Dim.DYNAMIC}
-    if isinstance(like, Mapping):
-        return (), dict(like), dict.fromkeys(like, free)
-    args = tuple(each[:2].clone() for each in (like if isinstance(like, tuple) else (like,)))
-    return args, {}, (free,) * len(args)
+    """Return the module's args and kwargs for two samples, and their dynamic dimensions."""
+    like, *others = list_examples(final)
+    args, kwargs = split_arguments(like)
+    if kwargs:
+        return args, kwargs, {name: free_dimensions(each, bool(others)) for name, each in kwargs.items()}
+    return args, kwargs, tuple(free_dimensions(each, bool(others)) for each in args)
 
 
 def _write_export_file(where: Path, content: bytes) -> Path:

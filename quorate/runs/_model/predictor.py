@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -94,4 +94,16 @@ def as_table(rows: NewRows, predictions: Sequence[Tensor], outputs: Sequence[Ten
         found["probability"] = [round(each, 4) for each in sure.tolist()]
         found |= rows.decide(torch.cat(list(outputs)))
     key = f"{rows.key} (key)" if rows.key in found else rows.key
-    return {key: rows.keys, **found} if rows.keys else found
+    return align_with_inputs(rows, found, key)
+
+
+def align_with_inputs(rows: NewRows, columns: Mapping[str, Sequence[Any]], key: str) -> Table:
+    """Return columns with None for each input that can't be read, after the rows' keys under the name `key`."""
+    table: Table = {key: rows.keys, **columns} if rows.keys else dict(columns)
+    if rows.unread:
+        for name, column in table.items():
+            cells = list(column)
+            for place, unread in rows.unread:
+                cells.insert(place, unread if name == key else None)
+            table[name] = cells
+    return table

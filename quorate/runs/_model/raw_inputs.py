@@ -20,7 +20,7 @@ from quorate.tasks.data.new_rows import NewRows
 
 EXAMPLE = '{"rows": [{"age": 61, "ward": "east"}, ...]}, with null for a missing value'
 _IMAGE_MARKS = (b"\x89PNG", b"\xff\xd8\xff", b"GIF8", b"BM", b"RIFF", b"II*\0", b"MM\0*")
-_KEY = "row of the request"  # a first column of numbers, so that no row looks blank or like a total
+_KEY = "row of the request"  # so that rows without any column keep their number
 
 
 def list_rows(given: Any, text_column: str | None) -> Any:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
 from quorate.core.errors import RunError
 from quorate.core.files import write_json
+from quorate.core.prng import Rand
 from quorate.tasks import Data
 from quorate.tasks._signature import PRETRAINED, RANGES, Signature, TensorType
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
 NAME = "model.json"
+_SAMPLED = 32  # samples of a data set whose shapes are compared
 
 
 def save_signature(folder: Path, training: PreparedTask, privacy: Any, rank: int = 0) -> None:
@@ -36,6 +41,7 @@ def save_signature(folder: Path, training: PreparedTask, privacy: Any, rank: int
             signature.fitted.pop(RANGES, None)
         elif not task.test.of_parties:
             signature.largest = _measure_inputs(training.task.train, signature.columns is not None)
+        _describe_shapes(signature, [training.task.train, training.task.test], may_read=not has_noise)
         model = training.gradient.objective.model
         if training.task.weights is not None:
             from quorate.tasks.models.adapters import _has_excluded_entries
@@ -93,6 +99,34 @@ def _describe_samples(data: Any) -> Signature:
             signature.binary_labels = labels
             break
     return signature
+
+
+def _describe_shapes(signature: Signature, parts: list[Data], may_read: bool) -> None:
+    """Add to a signature whether, and how, the shapes of samples differ."""
+    if not signature.inputs:
+        return
+    parts = [each for each in parts if len(each)]
+    shapes = set[tuple[tuple[int, ...], ...]]()
+    if all(type(each) is Data for each in parts):
+        shapes = {(tuple(each.x.shape[1:]),) for each in parts if isinstance(each.x, Tensor)}
+        signature.has_fixed_shapes = len(shapes) < 2
+    elif may_read:
+        shapes = {each for part in parts for each in _sample_shapes(part, signature)}
+    ranks = [len(each.shape) for each in signature.inputs]
+    ordered = sorted(each for each in shapes if list(map(len, each)) == ranks)
+    if len(ordered) > 1:
+        ordered.sort(key=lambda sample: sum(map(math.prod, sample)))
+        for place, each in enumerate(signature.inputs):
+            each.extremes = [ordered[0][place], ordered[-1][place]]
+
+
+def _sample_shapes(data: Data, signature: Signature) -> Iterator[tuple[tuple[int, ...], ...]]:
+    """Yield the inputs' shapes for some samples, each collated alone, so that none is padded to another's length."""
+    for index in torch.randint(len(data), (_SAMPLED,), generator=Rand(0).generator()).unique().split(1):
+        with suppress(Exception):  # of the user's data set, which may not collate a single sample
+            x, _ = data.take(index, Rand(0), ("evaluation",))
+            tensors = [x[each.name] for each in signature.inputs] if isinstance(x, Mapping) else tree_leaves(x)
+            yield tuple(tuple(each.shape[1:]) for each in tensors)
 
 
 def _is_dense_batch(value: Any) -> bool:

@@ -7,6 +7,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from quorate.runs._model.input_shapes import (
+    free_dimensions,
+    list_examples,
+)
 from quorate.runs._model.loading import Final
 from quorate.tasks import logits
 from quorate.tasks._preprocessing import choose_predictions
@@ -31,8 +35,9 @@ class Standalone(nn.Module):
         self.longest = 0
         """The largest length of an input's second dimension, if that may vary."""
         self._padding: int | None = None
-        x, y = next(iter(final.task.test.batches(2)))
-        self._targets = y
+        x, *others = list_examples(final)
+        self._may_vary = bool(others)
+        _, self._targets = next(iter(final.task.test.batches(2)))
         self._takes_keywords = not isinstance(x, Tensor | tuple)
         reader = final.preprocessing
         if isinstance(reader, TableReader):
@@ -50,7 +55,9 @@ class Standalone(nn.Module):
 
     def list_dynamic_shapes(self) -> dict[str, Any]:
         """Return the dimensions of each input that may vary."""
-        free = dict.fromkeys(range(2 if self.longest else 1), torch.export.Dim.DYNAMIC)
+        if not self.longest:
+            return {name: free_dimensions(each, self._may_vary) for name, each in self.example.items()}
+        free = dict.fromkeys(range(2), torch.export.Dim.DYNAMIC)
         return dict.fromkeys(self.example, free)
 
     def forward(self, inputs: dict[str, Tensor]) -> dict[str, Tensor]:

@@ -17,6 +17,7 @@ from markupsafe import Markup
 from plotly.offline import get_plotlyjs
 
 from quorate.core import units
+from quorate.core._own_inputs import protect_inputs, require_no_input
 from quorate.core.errors import QuorateError
 from quorate.runs.report import additions, diagnosis, energy
 from quorate.runs.report.figures import Picture, curves, pictures
@@ -52,7 +53,8 @@ def write_report(
         raise QuorateError("a report needs at least one run folder", "quorate report RUN...")
     records = [load(folder) for folder in folders]
     text = _render_report(records, target, leaks)
-    return write_text_file(text, Path(to))
+    with protect_inputs(folders, [to]):
+        return write_text_file(text, Path(to))
 
 
 def write_text_file(text: str, to: Path) -> Path:
@@ -63,6 +65,7 @@ def write_text_file(text: str, to: Path) -> Path:
     """
     if to.is_dir():
         raise QuorateError(f"`{to}` is a folder", f"name a file, for example `{to / 'report.html'}`")
+    require_no_input(to)
     temporary = to.with_name(f".{to.name}.{os.getpid()}.part")
     try:
         to.parent.mkdir(parents=True, exist_ok=True)

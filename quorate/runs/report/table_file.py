@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorate.core import units
+from quorate.core._own_inputs import protect_inputs
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_line
 from quorate.runs.report.page import write_text_file
@@ -47,7 +48,8 @@ def write(folders: Sequence[Path], to: Path, target: Target | None = None) -> Pa
         QuorateError: if a folder is no run folder, or the file can't be written.
     """
     require_format(to)
-    return write_text_file(_FORMATS[to.suffix]([load(folder) for folder in folders], target), to)
+    with protect_inputs(folders, [to]):
+        return write_text_file(_FORMATS[to.suffix]([load(folder) for folder in folders], target), to)
 
 
 def as_text(cell: str) -> str:

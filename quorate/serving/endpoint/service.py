@@ -142,7 +142,7 @@ class Service:
 
     def _compute_batch(self, inputs: Sequence[Tensor]) -> list[Answer]:
         """Run the model once on the concatenated inputs of several requests, and split the result by request."""
-        if len({x.shape[1:] for x in inputs}) > 1:  # texts that are longer than those of the training
+        if len({x.shape[1:] for x in inputs}) > 1:  # such as sequences of several lengths
             return [self._compute(x) for x in inputs]
         answer = self._compute(torch.cat(list(inputs)) if len(inputs) > 1 else inputs[0])
         found, start = list[Answer](), 0

@@ -156,6 +156,8 @@ class Table:
     notes: list[str] = field(default_factory=list)
     origins: Tensor | None = None
     _variables: Mapping[str, Variable] = field(default_factory=dict, repr=False)
+    _has_gaps: bool = False
+    """Whether empty lines between new rows were left out."""
 
     def __len__(self) -> int:
         return len(next(iter(self.columns.values()))) if self.columns else 0

@@ -12,6 +12,7 @@ import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from quorate.core import limits
 from quorate.core._library_versions import is_older
 from quorate.core.errors import DataError
 from quorate.tasks.columns import ByName, Cells, Table
+from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns._truncation import require_complete
 from quorate.tasks.columns.layout import SAMPLE, find_header
@@ -49,6 +51,7 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
             more cells than its header.
     """
     lines = count_lines(path)
+    is_new = is_reading_new_rows()
     found, notes = _detect_encoding(path, encoding)
     try:
         start = _read_text(path, found, _START)
@@ -69,8 +72,19 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
         require_complete(path, encoding, separator, len(header.names), begin)
         skipped = numbered[header.first][0] - 1 if header.first < len(numbered) else start.count("\n") + 1
         frame = _read_with_polars(path, found, separator, len(header.names), skipped)
+
+        def parse_body() -> Iterator[tuple[int, list[str]]]:
+            """Yield the line and the cells of each row below the header."""
+            return islice(_parse_rows(path, _read_text(path, found), separator), begin, None)
+
+        empty_lines = set[int]()
+        # Polars reads an empty line like a row of empty cells, but only the latter gets a prediction.
+        if is_new and (frame is None or _has_blank_row(frame) or [] in first[header.first :]):
+            frame = None
+            if len(header.names) > 1:
+                empty_lines = {line for line, row in parse_body() if len(row) < 2 and not "".join(row).strip()}
         if frame is None:
-            rows = islice(_parse_rows(path, _read_text(path, found), separator), begin, None)
+            rows = (each for each in parse_body() if each[0] not in empty_lines)
             frame = _frame_from_csv_rows(path, rows, len(header.names))
     except (LookupError, UnicodeDecodeError) as error:
         raise DataError(f"`{path}` is not {found}: {error}", "name its encoding, such as cp1250") from error
@@ -79,13 +93,26 @@ def read_delimited(path: Path, encoding: str = "", names: Sequence[str] = ()) ->
     elif header.row > 0 and any(any(row) for row in first[: header.row]):
         notes.append(f"left out the {header.row} lines above the header")
 
+    @cache
+    def list_lines() -> list[int]:
+        """Return the lines of all new rows, which may become their keys."""
+        return [line for line, _ in parse_body() if line not in empty_lines]
+
     def line_number(row: int) -> int:
         """Return the 1-based line in the file at which the table's row `row` begins; 0 if there is no such row."""
-        rows = _parse_rows(path, _read_text(path, found), separator)
-        return next((line for line, _ in islice(rows, begin + row, None)), 0)
+        if is_new and row < len(list_lines()):
+            return list_lines()[row]
+        return next((line for line, _ in islice(parse_body(), row, None)), 0)
 
+    has_gaps = bool(empty_lines) and min(empty_lines) < max(list_lines(), default=0)
+    if has_gaps:
+        notes.append(f"empty lines, such as line {min(empty_lines)}, are no rows and get no prediction")
     columns = ByName({name: Cells(frame[str(number)]) for number, name in enumerate(header.names)})
-    return Table(path, columns, line_number, "." if separator == "," else "", notes)
+    return Table(path, columns, line_number, "." if separator == "," else "", notes, _has_gaps=has_gaps)
+
+
+def _has_blank_row(frame: pl.DataFrame) -> bool:
+    return bool(frame.select(pl.all_horizontal(pl.all().fill_null("").str.strip_chars() == "").any()).item())
 
 
 def _header_too_long_error(path: Path) -> DataError:

@@ -14,19 +14,19 @@ import polars as pl
 from quorate.core import limits
 from quorate.core.errors import DataError
 from quorate.tasks.columns import _MOST_DAYS, MISSING, ByName, Cells, Table
+from quorate.tasks.columns._data_rows import PARQUET, find_data_rows
+from quorate.tasks.columns._new_rows import LINE, is_reading_new_rows
 from quorate.tasks.columns._readstat import FORMATS, read_labelled
 from quorate.tasks.columns._variables import Variable
 from quorate.tasks.columns.delimited import read_delimited
-from quorate.tasks.columns.layout import Locate, find_header, is_total
+from quorate.tasks.columns.layout import Locate, find_header
 from quorate.tasks.columns.parquet_footer import read_sizes
 from quorate.tasks.columns.workbooks import SUFFIXES, read_workbook
 from quorate.tasks.columns.written import unambiguous_numbers
 from quorate.tasks.readers import DAMAGED, open_file, out_of_memory
-from quorate.tasks.readers.old_reading import is_old_reading
 
 _DECIMAL_DIGITS = 38  # the most that polars reads
 _LEFT_OUT = f"left out: lists, objects, binary values and decimals of over {_DECIMAL_DIGITS} digits are not read"
-_LAST = 5  # rows below a table, at most
 _MANY = 1 << 14  # rows that show whether a column has few different texts
 
 
@@ -91,7 +91,7 @@ def read_cells(
 
 def is_delimited(path: Path) -> bool:
     """Return whether a table is read as a file of text."""
-    return path.suffix.lower() not in (*SUFFIXES, *FORMATS, ".parquet", ".pq")
+    return path.suffix.lower() not in (*SUFFIXES, *FORMATS, *PARQUET)
 
 
 def keep_table_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
@@ -236,35 +236,18 @@ def _drop_non_data_rows(table: Table, is_code: Callable[[str], bool]) -> Table:
         name: _clean_cells(table.columns.pop(name), is_code(name) or bool(table._get_variable(name).labels))
         for name in list(table.columns)
     }  # popped, because numbers stored as text take much memory
-    present = {name: cells.present() for name, cells in cleaned.items()}
     columns = ByName[Cells](
-        {name: each for name, each in cleaned.items() if not name.startswith("column ") or present[name].any()}
+        {name: each for name, each in cleaned.items() if not name.startswith("column ") or each.present().any()}
     )
     if not columns:
         return table
-    # A row such as `None,None` is not blank: its cells may be categories.
-    words = [each.markers.str.contains("(?i)^(?:none|nil)$") for each in columns.values() if each.markers is not None]
-    words = [] if is_old_reading() else [each.fill_null(False) for each in words]
-    filled = pl.select(pl.any_horizontal(*(present[name] for name in columns), *words)).to_series()
-    repeated = filled.arg_true()
-    for name, each in columns.items():
-        repeated = repeated.filter(each.text.gather(repeated).cast(pl.String) == name)
-    kept = filled.scatter(repeated, False).arg_true() if len(repeated) else filled.arg_true()
-    notes, below = [*table.notes], 0
-    last = [each.take(kept.tail(_LAST)) for each in columns.values()]
-    last = [each if is_old_reading() else each.with_categories(("None", "none", "NONE")) for each in last]
-    if table.path.suffix.lower() in FORMATS:  # all rows are observations, also `Total hip replacement`
-        last = []
-    for row in reversed(list(zip(*(each.as_text().to_list() for each in last), strict=True))):
-        if below + 1 >= len(kept) or not is_total([cell or "" for cell in row]):
-            break
-        below += 1
-        notes.append(f"left out `{' '.join(cell for cell in row if cell)[:40]}` below the table")
-    if len(repeated):
-        notes.append(f"left out {len(repeated)} rows that repeat the header")
-    kept = kept.head(len(kept) - below)
-    if len(kept) < len(filled):
+    cleaned_table = replace(table, columns=columns)
+    kept, left_out = find_data_rows(cleaned_table)
+    notes = [*table.notes, *left_out]
+    if len(kept) < len(cleaned_table):
         columns = ByName({name: each.take(kept) for name, each in columns.items()})
+    if is_reading_new_rows() and len(kept) and (table._has_gaps or kept[-1] >= len(kept)):
+        columns.setdefault(LINE, Cells(pl.Series([str(table.place(row)) for row in kept])))
     origins = None if table.origins is None else table.origins[kept.cast(pl.Int64).to_torch()]
     return replace(table, columns=columns, place=lambda row: table.place(int(kept[row])), notes=notes, origins=origins)
 

@@ -16,11 +16,13 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
+from quorate.tasks.columns._amounts import describe_amounts, has_many_amounts
 from quorate.tasks.columns._bounds import is_measured, list_bounds, replace_bounds, suggest_settings
-from quorate.tasks.columns._earlier_runs import began_before_0_5
+from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6
+from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns._order import read_declared_order
 from quorate.tasks.columns._value_labels import apply_labels, format_labels
-from quorate.tasks.columns._variables import summarize_notes
+from quorate.tasks.columns._variables import join_first, summarize_notes
 from quorate.tasks.columns.codes import has_codes, has_labelled_codes, is_singular_and_plural
 from quorate.tasks.columns.settings import ColumnSettings, Kind, suggest_values_setting
 from quorate.tasks.columns.spellings import is_category, merge_spellings
@@ -34,6 +36,7 @@ MOST_STRAYS = 0.25
 FEW = 20
 """The number of distinct texts up to which a column is always categorical."""
 _EMPTY = "empty"
+_LEAST_FILLED = 0.9  # share of the rows that have an identifier
 _YEARS = 300  # in a table with a row for each year, at most
 _FIRST = 1000  # rows that show a file's decimal mark
 _KEY = re.compile(r"(?i:^|[\W_])(?i:id|key|nr|no|uuid|number|nummer|index)$|[a-z](ID|Id|Nr|No)$")
@@ -73,6 +76,8 @@ class Column:
     """Notes on labels, formats and bounds, which the notes of the table summarize."""
     _order: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The order of the categories that the file or its settings declare."""
+    _amounts: str = field(default="", repr=False, compare=False)
+    """What was assumed about a unit or a notation, if the kind was inferred."""
 
     @property
     def is_empty(self) -> bool:
@@ -142,6 +147,9 @@ def parse_columns(
         )
         found[name] = one.read(cells)
     table.notes.extend(summarize_notes({name: each._assumptions for name, each in found.items()}))
+    amounts = [f"`{name}` ({each._amounts})" for name, each in found.items() if each._amounts]
+    if amounts and not is_reading_new_rows():
+        table.notes.append(f"read amounts as numbers: {join_first(amounts)}")
     return found
 
 
@@ -216,6 +224,12 @@ class _Reader:
             column = self._parse_texts(cells, exact=True)
         else:
             column = self._parse_by_kind(cells)
+            is_inferred_text = self.settings.kind is None and column.values.dtype == pl.String
+            if is_inferred_text and has_many_amounts(column.values, FEW):
+                notes.append(
+                    "amounts are NOT read as numbers, since their units differ or some cells are no single number;"
+                    f' write one number in one unit in each cell (kind = "number" in {self.where} shows a wrong one)'
+                )
         if self.settings.kind in ("ignore", "key"):
             notes = []
         labels = "; ".join(filter(None, (variable.title, format_labels(variable.labels))))
@@ -338,7 +352,8 @@ class _Reader:
                     "convert them to one unit in the file, or " + self._setting_hint('kind = "category"'),
                 )
         column = self._make_number_or_key_column(values, cells, max(found.units, key=len, default=""), note, asked)
-        return replace(column, _notation=_find_marks(text, found.point))
+        amounts = "" if asked else describe_amounts(text, column._written_unit)
+        return replace(column, _notation=_find_marks(text, found.point), _amounts=amounts)
 
     def _make_number_or_key_column(self, values: pl.Series, cells: Cells, unit: str, note: str, asked: bool) -> Column:
         """Return a numeric column scaled by the `factor` setting, or a key column if the values are row identifiers."""
@@ -444,8 +459,10 @@ def _strip_zero_decimals(text: pl.Series) -> pl.Series:
 def _is_row_identifier(values: pl.Series, name: str) -> bool:
     """Return whether the values are distinct integers that either count up by one or have a key-like column name."""
     known = values.drop_nulls()
-    if len(known) < len(values) or bool((known != known.floor()).any()) or known.n_unique() < len(known):
+    if len(known) < len(values) and (began_before_0_6() or len(known) < _LEAST_FILLED * len(values)):
+        return False
+    if bool((known != known.floor()).any()) or known.n_unique() < len(known):
         return False
     can_count = known[0] in (0, 1) or len(known) > _YEARS  # else they may be a series of years
-    counts_rows = can_count and bool((known.diff().drop_nulls() == 1).all())
+    counts_rows = can_count and len(known) == len(values) and bool((known.diff().drop_nulls() == 1).all())
     return counts_rows or _KEY.search(name) is not None

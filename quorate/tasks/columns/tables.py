@@ -16,6 +16,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError
 from quorate.tasks.columns import MISSING, ByName, Table, normalize_name
+from quorate.tasks.columns._new_rows import LINE, reading_new_rows
 from quorate.tasks.columns._notes import FileNote, HeaderNote
 from quorate.tasks.columns._trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
@@ -146,6 +147,9 @@ def read_rows(
     Raises:
         DataError: if a file can't be read, or has other columns than the first.
     """
+    is_new = new_for is not None or _trained is not None
+    if is_new and isinstance(names, str) and (require_folder(data) / names).is_file():
+        literal = True  # or `new [1].csv` would get the predictions for `new 1.csv`
     paths, folder = [find(data, str(names))] if literal else find_files(data, names), require_folder(data)
     if _trained is not None:
         mappings = [_choose_mapping(path, new_for, trained_on, site, _trained) for path in paths]
@@ -163,13 +167,15 @@ def read_rows(
             encoding=encoding,
             sheet=sheet,
             site=site,
-            partly=new_for is not None or _trained is not None,
+            partly=is_new,
             texts=texts,
             keeps_codes=keeps_codes,
             _notations=None if _trained is None else _trained.notations,
             is_optional=partial(mapping.holds_for_other_tables, path),
         )
         notes += [FileNote(f"{path.name}: {note}") for note in table.notes]
+        if len(paths) > 1 and is_new:  # a line number identifies no row among several files
+            columns.pop(LINE, None)
         if _trained is not None:
             used = [columns[name] for name in needed or () if columns.has(name)]
             reading = TrainedColumns.describe(folder, mapping.settings, used)
@@ -276,7 +282,8 @@ def read_columns(
     }
     written |= dict.fromkeys(codes, True)
     read_table = read if gate is None else partial(read_guarded, gate)
-    with use_old_reading(is_old_reading() and not partly):  # new rows come from a visible sheet, for every model
+    # New rows come from a visible sheet, for every model.
+    with use_old_reading(is_old_reading() and not partly), reading_new_rows(partly):
         table = read_table(
             path, encoding, sheet, header, lambda name: written.get(normalize_name(name), is_other_written)
         )
@@ -312,7 +319,7 @@ def read_columns(
         settings = {name: ColumnSettings(kind=others) for name in table.columns if name not in sources} | own
     elif partly:
         settings = {name: each for name, each in settings.items() if table.columns.has(each.source or name)}
-    with report_failures(path):
+    with report_failures(path), reading_new_rows(partly):
         columns = parse_columns(table, settings, site, _notations)
     columns.update({name: keys_as_numbers(columns[name]) for name, each in own.items() if each.kind is None})
     if table.origins is not None:

@@ -21,6 +21,7 @@ from quorate.core import limits, units
 from quorate.core.errors import DataError, suggestion
 from quorate.core.idle_process import wait_for_hang
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
+from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns._notes import NO_HEADER
 from quorate.tasks.columns.layout import SAMPLE, Locate, find_header
 from quorate.tasks.readers import DAMAGED, LIMIT, open_file
@@ -74,12 +75,15 @@ def read_workbook(path: Path, sheet: str = "", names: Sequence[str] = (), locate
                 f"`{path}` has only formulas without a stored value in its sheet `{name}`",
                 "open the workbook in a spreadsheet program, recalculate and save it",
             )
+    if is_reading_new_rows() and numbers:
+        limits.require_table(path, numbers[-1], len(header.names))
+        numbers = list(range(header.first, numbers[-1] + 1))
     for what, places in (("row", numbers), ("column", range(len(header.names)))):
         if count := sum(
             bisect_left(places, end) - bisect_left(places, first) for first, end in facts[f"hidden_{what}s"]
         ):
             notes.append(f"read {count:,} hidden {what}{'s' * (count > 1)} like the others")
-    body, columns = [rows[number] for number in numbers], ByName[Cells]()
+    body, columns = [rows.get(number, empty) for number in numbers], ByName[Cells]()
     for place, each in enumerate(header.names):
         column = [row[place] for row in body]
         if column.count("") < len(column) or not each.startswith("column "):

@@ -12,16 +12,26 @@ from typing import NamedTuple
 import polars as pl
 
 from quorate.tasks.columns import MISSING
+from quorate.tasks.columns._amounts import CURRENCY, LONG_UNIT, normalize_amounts
+from quorate.tasks.columns._earlier_runs import began_before_0_6
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _SIGNS = {"\u2212": "-", "\u2013": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u2019": "'"}
 _PLAIN = r"^[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d{1,3})?$"
 _THREE = r"^[+-]?[1-9]\d{0,2}\.\d{3}$"  # thousands, or decimals
-_CELL = (
+_CELL_OF_0_5 = (
     r"^(?P<open>\()?(?P<minus>[+-]?) ?(?P<before>(?:\p{L}{3} |[^\p{L}\p{N}\s.,'()+/<>=~-]{1,3}) ?)?(?P<second>-?)"
     r"(?P<number>\d[\d.,' ]*|\.\d+)(?P<exponent>[eE][+-]?\d{1,3})?"
     r"(?P<after> ?[^\p{N}\s.,'()+/<>=~-]\S{0,9})?(?P<last>-?)(?P<close>\))?$"
 )
+_CELL = (
+    rf"^(?P<open>\()?(?P<minus>[+-]?) ?(?P<before>(?:{CURRENCY}"
+    r"|\p{L}{3} |[^\p{L}\p{N}\s.,'()+/<>=~-]{1,3}) ?)?(?P<second>-?)"
+    r"(?P<number>\d[\d.,' ]*|\.\d+)(?P<exponent>[eE][+-]?\d{1,3})?"
+    rf"(?P<after> ?(?:{LONG_UNIT}"
+    r"|[^\p{N}\s.,'()+/<>=~-](?:[^\s()]{0,9}|\S{0,9})))?(?P<last>-?)(?P<close>\))?$"
+)
+_IN_LAKHS = r"^[1-9]\d?(?:,\d\d)+,\d{3}(?:\.\d*)?$"  # 12,34,567.5
 _WITH_POINT = r"^(?:(?:[1-9]\d{0,2}(?:,\d{3})+|[1-9]\d{0,2}(?:[' ]\d{3})+|\d+)(?:\.\d*)?|\.\d+)$"  # 1,234.5 or 1'234.5
 _WITH_COMMA = r"^(?:[1-9]\d{0,2}(?:\.\d{3})+|[1-9]\d{0,2}(?:[' ]\d{3})+|\d+)(?:,\d*)?$"  # 1.234,5 or 1 234,5
 _PLAIN_COMMA = r"^-?(?:[1-9]\d{0,2}(?:\.\d{3})+|\d+)(?:,\d*)?$"
@@ -130,8 +140,22 @@ def _sample_cells(text: pl.Series) -> pl.Series:
 
 def mostly_numbers(text: pl.Series) -> bool:
     """Return whether at least half of a column's texts look like numbers."""
-    alike = _sample_cells(text).cast(pl.String).str.replace_many(_SIGNS).str.contains(_CELL)
+    sample = _sample_cells(text).cast(pl.String)
+    if not sample.str.contains(r"\d").any():
+        return False
+    alike = _split_cells(sample)["number"].is_not_null()
     return float(alike.mean() or 0.0) >= _LEAST  # type: ignore[arg-type]
+
+
+def _split_cells(text: pl.Series) -> pl.DataFrame:
+    """Split cells into signs, digits and units: the groups of `_CELL`, all null where a cell is no number."""
+    text = text.str.replace_many(_SIGNS)
+    if began_before_0_6():
+        return text.str.extract_groups(_CELL_OF_0_5).struct.unnest()
+    parts = normalize_amounts(text).str.extract_groups(_CELL).struct.unnest()
+    number = parts["number"].str.strip_chars()
+    is_in_lakhs = number.str.contains(_IN_LAKHS).fill_null(False)
+    return parts.with_columns(number.str.replace_all(",", "", literal=True).zip_with(is_in_lakhs, number))
 
 
 def read_numbers(text: pl.Series, point: str = "") -> Numbers:
@@ -156,7 +180,7 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
         plain = text.str.replace_all(".", "", literal=True) if has_thousands else text
         plain = plain.str.replace(",", ".", literal=True)
         return Numbers(plain.cast(pl.Float64, strict=False), ",", None, [""])
-    parts = text.str.replace_many(_SIGNS).str.extract_groups(_CELL).struct.unnest()
+    parts = _split_cells(text)
     number = parts["number"].str.strip_chars()
     found = number.drop_nulls()
     fits = [mark for mark, form in ((".", _WITH_POINT), (",", _WITH_COMMA)) if bool(found.str.contains(form).all())]
@@ -174,7 +198,10 @@ def read_numbers(text: pl.Series, point: str = "") -> Numbers:
     )
     values = (plain + parts["exponent"].fill_null("")).cast(pl.Float64, strict=False)
     beside = (parts["before"].fill_null("") + parts["after"].fill_null("")).str.strip_chars()
-    units = beside.filter(values.is_not_null()).unique().sort().to_list()
+    shows_unit = values.is_not_null()
+    if not began_before_0_6() and beside.str.contains(rf"^(?:%|{CURRENCY})$").any():
+        shows_unit &= (values != 0) | (beside != "")  # a bare 0 is the same in every currency
+    units = beside.filter(shows_unit).unique().sort().to_list()
     negative = pl.select(pl.when(signs.fill_null(False)).then(-values).otherwise(values)).to_series()
     return Numbers(negative.alias(text.name), mark, unclear, units)
 

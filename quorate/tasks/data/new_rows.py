@@ -63,6 +63,7 @@ class NewRows(NamedTuple):
         notes: what was assumed or left out.
         decision: the event and its threshold, if the model has two classes.
         names: the headings of the model's outputs, if they have some.
+        unread: the position among all inputs, and the key, of each input that can't be read and is not in `x`.
     """
 
     x: Tensor
@@ -75,6 +76,7 @@ class NewRows(NamedTuple):
     notes: Sequence[str] = ()
     decision: Decision | None = None
     names: Sequence[str] = ()
+    unread: Sequence[tuple[int, str]] = ()
 
     def decide(self, logits: Tensor) -> dict[str, list[Any]]:
         """Return the columns of `Decision.apply` for the model's outputs (n, ...); none if there is no event."""
@@ -102,7 +104,7 @@ def read_new_rows(path: Path, train: Data) -> NewRows:
     if not train.absent:
         _warn_if_scale_differs(x, train.columns, train.x.nan_to_num().abs().amax(0))
     x = x.long() if not train.x.is_floating_point() and bool((x == x.round()).all()) else x
-    return NewRows(x, None, *find_key_column(rows.columns, needed))
+    return NewRows(x, None, *find_key_column(rows.columns, needed), notes=rows.notes)
 
 
 def find_key_column(columns: ByName[Column], used: Collection[str], usual: str = "") -> tuple[str, list[str]]:
@@ -115,11 +117,15 @@ def find_key_column(columns: ByName[Column], used: Collection[str], usual: str =
     inputs = set(map(normalize_name, used))
     others = [each for each in columns.values() if normalize_name(each.name) not in inputs and each.kind != "ignore"]
     for each in others:
-        if normalize_name(each.name) == normalize_name(usual) or (
-            not usual and each.values.n_unique() == len(each.values)
-        ):
+        if normalize_name(each.name) == normalize_name(usual) or (not usual and _identifies_rows(each.values)):
             return each.name, as_text(each).fill_null("").to_list()
     return find_key_column(columns, used) if usual else ("", [])
+
+
+def _identifies_rows(values: pl.Series) -> bool:
+    """Return whether all values differ; up to half of the rows may have none."""
+    present = values.drop_nulls()
+    return present.n_unique() == len(present) >= len(values) / 2
 
 
 def _column_as_floats(column: Column) -> pl.Series | None:

@@ -19,6 +19,7 @@ from typing import BinaryIO
 from torch import Tensor
 
 from quorate.core import limits
+from quorate.core._own_inputs import note_input
 from quorate.core.errors import DataError, MissingFile
 from quorate.tasks.data_gate.gate import admit_file, get_gate
 
@@ -102,6 +103,7 @@ def open_file(path: Path) -> Iterator[BinaryIO]:
         DataRefused: if a site's rules forbid the file, or columns of the table in it.
     """
     admit_file(path)
+    note_input(path)
     try:
         if not path.is_file():
             raise DataError(f"`{path}` does not exist, or is not a file", "give the path of a file")

@@ -28,7 +28,7 @@ class Samples(NamedTuple):
 
     Args:
         x: (n, features + 1), the ids of their features in the order of the columns' names, and last that of the bias.
-        y: (n,), 1 for a click and 0 for none; None if the file has no labels.
+        y: (n,), 1 for a click, 0 for none, and NaN for a blank row; None if the file has no labels.
         keys: (n,), the column `id`; None if there is none, or it was not asked for.
     """
 
@@ -51,6 +51,7 @@ class BlockParser:
     def __init__(self, layout: Layout, schema: Schema, bits: int, *, for_prediction: bool = False) -> None:
         """Find the positions of the schema's columns in the file, and derive each feature's hash seed."""
         self.layout, self._bits = layout, bits
+        self._for_prediction = for_prediction
         numbers, categories = sorted(schema.numbers, key=normalize_name), sorted(schema.categories, key=normalize_name)
         self._numbers, self._categories = (
             list(map(layout.column_index, numbers)),
@@ -70,6 +71,10 @@ class BlockParser:
             DataError: With the file and the line of a row that is not valid.
         """
         is_row = find_rows(block, self.layout.separator)
+        is_filled = is_row
+        if self._for_prediction and not is_row.all():  # a row of empty cells gets a prediction, too
+            separator = self.layout.separator.encode()
+            is_row = is_row | np.array([separator in each for each in block.split(b"\n")[: len(is_row)]])
         lines = line + np.flatnonzero(is_row)
         x = np.empty((len(lines), len(self._seeds) + 1), np.int64)
         if not len(lines):
@@ -78,7 +83,11 @@ class BlockParser:
             text = np.frombuffer(block, np.uint8)
             block = text[np.repeat(is_row, np.diff(np.flatnonzero(text == LINE_FEED), prepend=-1))].tobytes()
         cells = self._split_with_polars(block, len(lines)) or self._split_line_by_line(block, lines)
-        y = None if self._label is None else self._read_labels(cells[self._label], self._label, lines)
+        y = None
+        if self._label is not None:
+            known = is_filled[is_row]
+            y = np.full(len(lines), np.nan, np.float32)
+            y[known] = self._read_labels(cells[self._label].filter(pl.Series(known)), self._label, lines[known])
         hashes, count = np.empty((len(self._seeds), len(lines)), np.uint64), len(self._numbers)
         for field, place in enumerate(self._numbers):
             hashes[field] = hash_numbers(self._read_numbers(cells[place], place, lines), self._seeds[field])
