@@ -24,6 +24,7 @@ from quorate.tasks.columns.written import read_dates, read_numbers
 _NUMBERS = (
     *("1625.18", "1,625.18", "1625,18", "1.625,18", "1'625.18", "1\u2019625,18", "1 625,18", "1.62518e3"),
     *("-5", "\u22125", "- 5", "(5)", "5-", "12 %", "12%", "\u20ac 12", "12 \u20ac", "12 mg", "EUR 12", "$12"),
+    *("$(5)", "(5 %)", "US$12", "CHF 12.-", "12 sq ft", "$12/mo"),
 )
 _DATES = (
     *("2024-05-31", "2024/05/31", "31.5.2024", "31.05.24", "31/05/2024", "5/31/2024", "5/31/24", "31-05-2024"),
@@ -102,7 +103,8 @@ def _files() -> list[tuple[str, str, str]]:
             f"notes in a single cell; sums that begin with {words}",
             f"nothing, with a note: {total}",
         ),
-        ("rows between", "blank ones, and repeated headers", "nothing"),
+        ("further header rows", "one or two rows of questions or units", "nothing, with a note"),
+        ("rows between", "blank ones, and repeated headers", "nothing; but `predict` keeps rows of empty cells"),
     ]
 
 

@@ -10,6 +10,7 @@ test file lists them.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -185,3 +186,16 @@ def get_default_timeout() -> float:
     except (AttributeError, IndexError, RuntimeError):  # MPI, and backends of other packages
         timeout = torch.distributed.constants.default_pg_timeout
     return float(timeout.total_seconds())
+
+
+def keep_recurrent_loops() -> ExitStack:
+    """Return a context in which `torch.export` does not unroll LSTMs and GRUs for one length."""
+    stack = ExitStack()
+    with suppress(ImportError, AttributeError):  # early versions lack this, and the export gets a warning
+        from torch.export import _patches
+
+        for operator in (torch.ops.aten.lstm.input, torch.ops.aten.gru.input):
+            operator._dispatch_cache.clear()  # an earlier export leaves the unrolling kernel there
+        stack.enter_context(_patches.register_lstm_while_loop_decomposition())
+        stack.enter_context(_patches.register_gru_while_loop_decomposition())
+    return stack

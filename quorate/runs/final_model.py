@@ -22,6 +22,7 @@ from quorate.runs._model.exports import to_pretrained as to_pretrained
 from quorate.runs._model.exports import to_safetensors as to_safetensors
 from quorate.runs._model.exports import to_torch_export as to_torch_export
 from quorate.runs._model.input_shapes import (
+    find_class_dimension,
     judge_shapes,
 )
 from quorate.runs._model.loading import Final as Final
@@ -115,7 +116,7 @@ def predictions(final: Final, output: Tensor) -> Tensor:
         output: the model's outputs; see `class_dimension`.
     """
     _, y = next(iter(final.task.test.batches(2)))
-    return choose_predictions(output, y)
+    return choose_predictions(output, y, find_class_dimension(final, y) if output.dim() > 2 else None)
 
 
 def measures(final: Final, output: Any, y: Tensor) -> dict[str, float]:

@@ -52,9 +52,9 @@ class Preprocessing(ABC):
         return []
 
 
-def choose_predictions(output: Tensor, y: Tensor) -> Tensor:
+def choose_predictions(output: Tensor, y: Tensor, dimension: int | None = None) -> Tensor:
     """Return the most likely classes if targets such as `y` are classes; otherwise the outputs themselves."""
     if y.is_floating_point() or output.dim() != y.dim() + 1:
         return output
-    classes = class_dimension(output, y)
+    classes = dimension or class_dimension(output, y)
     return output.argmax(dim=classes) if output.shape[classes] > 1 else output

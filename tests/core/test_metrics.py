@@ -3,7 +3,14 @@ from math import inf, nan
 import pytest
 
 from quorate.core.errors import RecipeError
-from quorate.core.metrics import bounds, higher_is_better, is_better, read_directions, require_direction
+from quorate.core.metrics import (
+    _drop_class_metrics,
+    bounds,
+    higher_is_better,
+    is_better,
+    read_directions,
+    require_direction,
+)
 
 HIGHER = """accuracy top5_accuracy top_1_accuracy accuracy_top5 acc1 val_acc auc roc_auc auc_roc f1 f1_macro
 BinaryF1Score r2 r2_score dice mIoU mAP precision recall@10 neg_mse neg_log_loss log_likelihood rouge1 exact_match"""
@@ -46,3 +53,8 @@ def test_nan_is_never_better(higher):
     assert is_better(0.0, nan, higher)
     assert not any(is_better(value, other, higher) for value, other in [(nan, 0.0), (nan, nan), (1.0, 1.0)])
     assert is_better(2.0, 1.0, higher) is higher
+
+
+def test_line_of_metrics_leaves_out_those_by_class():
+    metrics = dict.fromkeys(["f1", "f1 a", "f1 b", "f1 c d", "loss", "loss a", "top 1", "top 3", "top 5"], 0.5)
+    assert list(_drop_class_metrics(metrics)) == ["f1", "loss", "loss a", "top 1", "top 3", "top 5"]

@@ -12,7 +12,6 @@ import re
 import tempfile
 import warnings
 from collections.abc import Iterable
-from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from torch import Tensor, nn
 
 from quorate.core._library_versions import require_supported
 from quorate.core._own_inputs import protect_inputs, require_no_input, require_no_run_part
+from quorate.core._torch_internals import keep_recurrent_loops
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
 from quorate.core.files import require_replaceable, write_atomically
@@ -224,21 +224,10 @@ def _write_program(final: Final, where: Path, is_onnx: bool) -> list[str]:
 
 def _trace(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> torch.export.ExportedProgram:
     try:
-        with warnings.catch_warnings(action="ignore"), _keep_recurrent_loops():  # the exporter's own warnings
+        with warnings.catch_warnings(action="ignore"), keep_recurrent_loops():  # the exporter's own warnings
             return torch.export.export(module, args, kwargs, dynamic_shapes=shapes)
     except Exception as error:
         raise RunError(f"torch.export can't take this model: {short(error)}", "--format safetensors") from error
-
-
-def _keep_recurrent_loops() -> ExitStack:
-    """Return a context in which torch does not unroll LSTMs and GRUs for one length."""
-    stack = ExitStack()
-    with suppress(ImportError, AttributeError):  # early versions lack this, and the export gets a warning
-        from torch.export import _patches
-
-        stack.enter_context(_patches.register_lstm_while_loop_decomposition())
-        stack.enter_context(_patches.register_gru_while_loop_decomposition())
-    return stack
 
 
 def _serialize(program: torch.export.ExportedProgram, metadata: dict[str, str] | None = None) -> bytes:
@@ -267,8 +256,7 @@ def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> 
     require_supported("ONNX files", "onnx", "onnxscript")
     logging.getLogger("torch.onnx._internal.exporter._registration").setLevel(logging.ERROR)  # it misses torchvision
     try:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # the exporter's own
+        with warnings.catch_warnings(action="ignore"), keep_recurrent_loops():  # the exporter's own warnings
             program = torch.onnx.export(module, args, kwargs=kwargs, dynamic_shapes=shapes, dynamo=True, verbose=False)
         assert program is not None
     except Exception as error:

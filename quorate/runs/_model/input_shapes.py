@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
+from quorate.core.devices import find_device
 from quorate.runs._model.loading import Final
-from quorate.tasks import Data
+from quorate.tasks import Data, logits
+from quorate.tasks.data import to_device
 
 _LONGER = 3  # torch takes the sizes 0 and 1 for constants, and may take 2 for the batch size
+_class_dimensions = WeakKeyDictionary[nn.Module, int | None]()
 
 
 def judge_shapes(final: Final) -> Literal["fixed", "varying", "unknown"]:
@@ -43,12 +47,31 @@ def list_examples(final: Final) -> list[Any]:
             others.append(tuple([size + change for size in each.shape[1:2]] for each in tensors))
     examples = [x]
     for shapes in others:
-        with suppress(Exception), torch.no_grad():  # the model takes no such inputs
+        with suppress(Exception):  # the model takes no such inputs
             resized = _resize(x, shapes)
-            args, kwargs = split_arguments(resized)
-            final.module(*args, **kwargs)
+            _compute_shape(final, resized)
             examples.append(resized)
     return sorted(examples, key=lambda each: -sum(tensor.numel() for tensor in tree_leaves(each)))
+
+
+@torch.no_grad()
+def _compute_shape(final: Final, x: Any) -> torch.Size:
+    args, kwargs = split_arguments(to_device(x, find_device(final.module)))
+    return logits(final.module(*args, **kwargs)).shape
+
+
+def find_class_dimension(final: Final, y: Tensor) -> int | None:
+    """Return the dimension of the classes of each token or pixel, if their number varies; otherwise None.
+
+    The shape of the example targets `y` can't show it for inputs of another length.
+    """
+    if y.dim() < 2 or y.is_floating_point() or judge_shapes(final) == "fixed":
+        return None
+    if final.module not in _class_dimensions:
+        shapes = [_compute_shape(final, each) for each in list_examples(final)]
+        constant = [each for each in (1, -1) if len({shape[each] for shape in shapes}) == 1]
+        _class_dimensions[final.module] = constant[0] if len(constant) == 1 else None
+    return _class_dimensions[final.module]
 
 
 def _resize(x: Any, shapes: Sequence[Sequence[int]]) -> Any:

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.runs._model.input_shapes import (
+    find_class_dimension,
     free_dimensions,
     list_examples,
 )
@@ -38,6 +39,7 @@ class Standalone(nn.Module):
         x, *others = list_examples(final)
         self._may_vary = bool(others)
         _, self._targets = next(iter(final.task.test.batches(2)))
+        self._class_dimension = find_class_dimension(final, self._targets) if others else None
         self._takes_keywords = not isinstance(x, Tensor | tuple)
         reader = final.preprocessing
         if isinstance(reader, TableReader):
@@ -73,7 +75,7 @@ class Standalone(nn.Module):
         return self._decide(logits(model(**inputs) if self._takes_keywords else model(*inputs.values())))
 
     def _decide(self, output: Tensor) -> dict[str, Tensor]:
-        prediction = choose_predictions(output, self._targets)
+        prediction = choose_predictions(output, self._targets, self._class_dimension)
         if prediction is output:
             return {"probability": output.sigmoid()} if self.rule.logits else {"prediction": output}
         if not self.rule.logits:

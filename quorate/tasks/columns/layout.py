@@ -9,6 +9,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from quorate.tasks.columns import normalize_name
+from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns.written import looks_like_number
 
 _YEAR = re.compile(r"(19|20)\d\d")
@@ -54,6 +55,8 @@ def find_header(rows: Sequence[Sequence[str]], names: Sequence[str] = ()) -> Hea
         return _named_header(rows, names)
     filled = [sum(map(bool, row)) for row in rows]
     usual = Counter(count for count in filled[len(rows) // 2 :] if count)
+    if not usual and is_reading_new_rows():  # most rows are blank
+        usual = Counter(filter(None, filled))
     width = max(usual, key=lambda count: (usual[count], count), default=0)
     first = next(
         (place for place, count in enumerate(filled) if count and _is_table_start(rows[place:], count, width)), 0

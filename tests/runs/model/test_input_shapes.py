@@ -3,7 +3,10 @@
 import onnxruntime
 import pytest
 import torch
+from torch import nn
+from torch.utils.data import DataLoader
 
+import quorate
 from quorate.core.errors import DataError, QuorateWarning
 from tests.runs.model.samples import train
 
@@ -75,3 +78,19 @@ def test_exports_take_every_length(tmp_path, capsys, name, model, standalone):
 def test_export_warns_if_a_loop_fixes_the_length(tmp_path, capsys):
     train_script(tmp_path, "loop").export(tmp_path / "m.pt2")
     assert "may not take samples of shape" in "".join(capsys.readouterr())
+
+
+def test_tagger_predicts_a_class_for_each_token_at_every_length(tmp_path):
+    def pad(rows):
+        x = nn.utils.rnn.pad_sequence(rows, batch_first=True)
+        return x, x % 5
+
+    def loss(output, y):
+        return nn.functional.cross_entropy(output.flatten(0, 1), y.flatten())
+
+    data = DataLoader([torch.arange(2 + row) for row in range(8)], collate_fn=pad)
+    task = quorate.Task(lambda: nn.Embedding(20, 5), loss, data, data)
+    run = quorate.simulate(task, workers=1, steps=1, batch=2, out=tmp_path / "run")
+    for length in (2, 5, 9):
+        x = torch.arange(length)[None]
+        assert [each for (each,) in run.predict(x).values()] == run.model(x)[0].argmax(1).tolist()
