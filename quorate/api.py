@@ -16,9 +16,8 @@ from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Never
 
-from quorate.core._own_inputs import protect_inputs
+from quorate.core._own_inputs import protect_inputs, require_expendable
 from quorate.core.errors import RecipeError
-from quorate.core.files import require_replaceable
 from quorate.runs import run_folder
 from quorate.runs.progress import in_notebook, is_interactive, progress_bar, write_line
 from quorate.runs.recipe.given import OF_A_MODEL, Described, build_recipe_source
@@ -137,7 +136,7 @@ def _require_free_output(out: Path | str, what: Sequence[Any], options: Mapping[
     """Raise if a report would replace an input, before anything is run."""
     given = [each.folder if isinstance(each, Run) else each for each in what]
     with protect_inputs([*given, options.get("cluster")], data=options.get("data")):
-        require_replaceable(Path(out))
+        require_expendable(Path(out))
 
 
 def _require_direction(target: Target, what: Sequence[Described], options: Mapping[str, Any]) -> None:

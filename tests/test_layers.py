@@ -172,6 +172,7 @@ def test_imports_point_one_way(prefixes, forbidden):
 def test_the_report_reads_folders_only():
     own = (
         "quorate.runs.report",
+        "quorate.core._own_inputs",
         "quorate.core._run_facts",
         "quorate.core.errors",
         "quorate.core.extras",
@@ -420,7 +421,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     for line, most in zip(
-        done.stdout.splitlines(), (167, 228), strict=True
+        done.stdout.splitlines(), (168, 229), strict=True
     ):  # the second one with the diagnosis and the report
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         assert len(loaded) < most, sorted(loaded)

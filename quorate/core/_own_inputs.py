@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate.core.errors import QuorateError, RunError
+from quorate.core.files import parse_toml, read_text, require_replaceable
 
 _RUN_PARTS = (
     *("*.toml", "*.jsonl", "lock", "parameters*", "part-*", "best-*", "exit-*"),
@@ -71,6 +72,13 @@ def note_input(path: Path) -> None:
     inputs = _inputs.get()
     if inputs is not None:
         inputs.opened.add(path)
+
+
+def require_expendable(output: Path) -> None:
+    """Raise `RunError` if a file is an input, a part of a run, or may be a recipe."""
+    require_no_input(output)
+    require_no_run_part(output)
+    require_replaceable(output)
 
 
 def require_no_input(output: Path) -> None:
@@ -133,8 +141,6 @@ def _list_paths(inputs: _Inputs) -> Iterator[Path]:
 
 def _follow_recipe(path: Path, data: list[Path]) -> Iterator[Path]:
     """Yield the paths that a recipe file or a run names."""
-    from quorate.core.files import parse_toml, read_text  # which imports this module
-
     folders = [path.parent, *data]
     if _is_run(path):
         facts = json.loads((path / "run.json").read_bytes())

@@ -22,7 +22,6 @@ from typing import Any
 import tomli_w
 
 from quorate.core import limits
-from quorate.core._own_inputs import require_no_input, require_no_run_part
 from quorate.core.errors import DataError, RunError
 
 _MOST_BITS = 1000  # of an integer; a larger one overflows a float, and may be too long to print
@@ -239,14 +238,13 @@ def _check_key_limits(bare: str) -> None:
 
 
 def require_replaceable(path: Path) -> None:
-    """Raise an error if an output file would overwrite an input, a recipe, or a file needed to resume or compare a run.
+    """Raise an error if an output file would overwrite a recipe, or a file needed to resume or compare a run.
 
     Raises:
         RunError: naming the file.
     """
-    require_no_input(path)
-    require_no_run_part(path)
-    if path.exists() and (path.parent.name == "checkpoints" or path.suffix in (".toml", ".json", ".jsonl")):
+    of_run = path.with_name("run.json").exists() and path.name.startswith("parameters")
+    if path.exists() and (of_run or path.parent.name == "checkpoints" or path.suffix in (".toml", ".json", ".jsonl")):
         raise RunError(f"`{path}` would be lost: it is a recipe, or a part of a run", "name another file with --out")
 
 

@@ -10,8 +10,9 @@ import polars as pl
 import torch
 from torch import Tensor
 
+from quorate.core._own_inputs import require_expendable
 from quorate.core.errors import DataError
-from quorate.core.files import quote_path, require_replaceable, write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.runs import final_model
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss
@@ -109,5 +110,5 @@ def write_predictions(path: Path, pieces: Iterable[str]) -> None:
         raise DataError(
             f"streamed predictions are written as CSV, not to `{path}`", f"--out {quote_path(path.with_suffix('.csv'))}"
         )
-    require_replaceable(path)
+    require_expendable(path)
     write_atomically(path, (piece.encode() for piece in pieces))

@@ -12,8 +12,9 @@ import numpy as np
 from torch import Tensor
 
 from quorate.core import limits
+from quorate.core._own_inputs import require_expendable
 from quorate.core.errors import DataError
-from quorate.core.files import quote_path, require_replaceable, write_atomically
+from quorate.core.files import quote_path, write_atomically
 from quorate.runs._model.input_files import ARRAYS as ARRAYS
 from quorate.runs._model.input_files import read as read
 from quorate.runs._model.input_files import read_for as read_for
@@ -97,7 +98,7 @@ def write_table(path: Path, table: Table) -> None:
     Raises:
         DataError: if they can't be written, or a workbook can't hold them.
     """
-    require_replaceable(path)
+    require_expendable(path)
     _write(path, _to_workbook(path, table) if path.suffix == ".xlsx" else to_csv(table).encode())
 
 

@@ -21,11 +21,11 @@ from safetensors.torch import save
 from torch import Tensor, nn
 
 from quorate.core._library_versions import require_supported
-from quorate.core._own_inputs import protect_inputs, require_no_input, require_no_run_part
+from quorate.core._own_inputs import protect_inputs, require_expendable, require_no_input, require_no_run_part
 from quorate.core._torch_internals import keep_recurrent_loops
 from quorate.core.errors import DataError, QuorateWarning, RunError
 from quorate.core.extras import install_command
-from quorate.core.files import require_replaceable, write_atomically
+from quorate.core.files import write_atomically
 from quorate.core.registry import short
 from quorate.runs import run_folder
 from quorate.runs._model.card import TITLE, format_card
@@ -265,7 +265,7 @@ def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> 
 
 
 def _save_onnx(program: Any, where: Path) -> Path:
-    require_replaceable(where)
+    require_expendable(where)
     try:
         with tempfile.TemporaryDirectory(prefix=f".{where.name}-", dir=where.parent) as private:
             # Files of ONNX end at 2 GB: of a larger model, torch writes the parameters to a second one, which the first
@@ -336,7 +336,7 @@ def _example_arguments(final: Final) -> tuple[tuple[Any, ...], dict[str, Any], A
 
 def _write_export_file(where: Path, content: bytes) -> Path:
     """Write the bytes atomically, after checking that the path may be replaced, and return the path."""
-    require_replaceable(where)
+    require_expendable(where)
     try:
         write_atomically(where, content)
     except OSError as error:
