@@ -1,11 +1,13 @@
 """What the server receives from sites with rules for evaluations and curves, and how close the results stay."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from scipy import special, stats
 
+from quorate._disclosure.answers.support import find_least_rows
 from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate._disclosure.people.identities import identify_records
 from quorate.core.prng import Rand
@@ -147,3 +149,17 @@ def test_a_recipes_higher_min_cell_tells_no_more_than_the_sites_own(min_cell):
         site.train.target[:] = np.arange(200) < events
         received.append(evaluate([site])[1])
     np.testing.assert_equal(received[1:], received[:-1])
+
+
+@pytest.mark.parametrize("is_selected", [True, False])
+@pytest.mark.parametrize("outcome", [0, 1])
+def test_no_long_group_shows_the_person_with_many_rows(is_selected, outcome):
+    everybody = np.repeat(np.arange(81), [6, *[1, 2] * 40])
+    people = everybody if is_selected else everybody[6:]
+    site = SimpleNamespace(read_unfiltered=lambda: SimpleNamespace(person=everybody))
+    least_rows = find_least_rows(site, people, 5)
+    assert least_rows == 6 + 2 + 2 + 2 + 1
+    classes = np.where(people == 0, outcome, people % 4 // 2).astype(float)
+    coarse = coarsen_by_class(classes, people.astype(float), people, 5, least_rows)
+    lengths = np.unique(np.column_stack(coarse), axis=0, return_counts=True)[1]
+    assert not (lengths[:-1] % least_rows).any()

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, list_group_sizes
+from quorate._disclosure.answers.support import Support, find_least_rows, list_group_sizes
 from quorate._disclosure.people.counting import count_people, count_sharing
 from quorate._disclosure.people.grouping import coarsen_by_class
 from quorate._disclosure.people.identities import get_people
@@ -204,7 +204,8 @@ class GroupedColumnsView:
             values = values[is_counted]
             classes = records.target[is_counted] if self.layout.outcomes else np.zeros(len(values))
             for size in sizes if len(values) else ():
-                classes, values = coarsen_by_class(classes, values, people, max(size, count // _MAX_GROUPS))
+                least = max(size, count // _MAX_GROUPS)
+                classes, values = coarsen_by_class(classes, values, people, least, find_least_rows(site, people, least))
             columns.append((people, classes, values))
         return GroupedColumns(columns, records.count_people())
 

@@ -10,7 +10,7 @@ import numpy as np
 from scipy import special
 
 from quorate._disclosure.answers import metric_reports
-from quorate._disclosure.answers.support import Support, find_group_size, list_group_sizes
+from quorate._disclosure.answers.support import Support, find_group_size, find_least_rows, list_group_sizes
 from quorate._disclosure.people.counting import count_people, count_sharing, number_cells
 from quorate._disclosure.people.grouping import coarsen_by_class, coarsen_values
 from quorate.statistics import Arrays, Disclosure, Site
@@ -44,7 +44,7 @@ class PredictionsView:
     source: Source
 
     def read(self, site: Site, arguments: Arrays) -> Evaluated:
-        rows = coarsen_rows(self.source.read(site, arguments), self.source.outcome, site.disclosure)
+        rows = coarsen_rows(self.source.read(site, arguments), self.source.outcome, site)
         return Evaluated(rows, site.number, site.disclosure)
 
     def count_support(self, site: Site, data: Evaluated) -> Support:
@@ -69,7 +69,7 @@ class ComparisonView(PredictionsView):
         size = find_group_size(limits)
         records, predicted = self.source.predictor.predict(site, arguments)
         exact = self.source.align(records, predicted, self.baseline.predict(site, arguments)[1])
-        grouped = [coarsen_rows(each, outcome, limits) for each in exact]
+        grouped = [coarsen_rows(each, outcome, site) for each in exact]
         counts = metric_reports.count_people(grouped[1], outcome)
         difference = None
         if metric_reports.allows_measures(counts, limits) and not metric_reports._has_few_groups(counts, size):
@@ -96,14 +96,14 @@ def _round_difference(numbers: Floats, outcome: Outcome, size: int) -> Floats:
     return numbers.round(2)
 
 
-def coarsen_rows(rows: Rows, outcome: Outcome, limits: Disclosure) -> Rows:
-    """Return the rows from which a site with these limits answers; the exact ones unless it has rules."""
-    for size in list_group_sizes(limits):
-        rows = _group_rows(rows, outcome, size)
+def coarsen_rows(rows: Rows, outcome: Outcome, site: Site) -> Rows:
+    """Return the rows from which a site answers; the exact ones unless it has rules."""
+    for size in list_group_sizes(site.disclosure):
+        rows = _group_rows(rows, outcome, size, find_least_rows(site, rows._people, size))
     return rows
 
 
-def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
+def _group_rows(rows: Rows, outcome: Outcome, size: int, least_rows: int) -> Rows:
     """Return rows whose values are those of groups of at least `size` people; no rows if there are fewer people."""
     people = rows._people
     if count_people(people) < size:
@@ -111,19 +111,23 @@ def _group_rows(rows: Rows, outcome: Outcome, size: int) -> Rows:
     if outcome != "survival":  # what is not grouped is not handed out
         rows = rows._replace(time=np.full(len(people), np.nan), entry=None)
     if outcome == "binary":
-        target, logits = coarsen_by_class(rows.target, compute_logits(rows.predicted), people, size)
+        target, logits = coarsen_by_class(
+            rows.target, compute_logits(rows.predicted), people, size, least_rows=least_rows
+        )
         rows = rows._replace(target=target, predicted=special.expit(logits))
     elif outcome == "classes":
-        is_correct, errors = coarsen_by_class(*rows._score_classes(), people, size)
+        is_correct, errors = coarsen_by_class(*rows._score_classes(), people, size, least_rows=least_rows)
         rows = rows._replace(target=np.zeros_like(rows.target), predicted=np.zeros_like(rows.predicted))
         rows = rows._replace(scores=(is_correct, errors.clip(0, 2)))
     elif outcome == "survival":
-        target, predicted = coarsen_by_class(rows.target, rows.predicted, people, size)
-        rows = rows._replace(target=target, predicted=predicted, time=coarsen_values(rows.time, people, size))
+        target, predicted = coarsen_by_class(rows.target, rows.predicted, people, size, least_rows=least_rows)
+        rows = rows._replace(
+            target=target, predicted=predicted, time=coarsen_values(rows.time, people, size, least_rows=least_rows)
+        )
         if rows.entry is not None:
-            rows = rows._replace(entry=coarsen_values(rows.entry, people, size))
+            rows = rows._replace(entry=coarsen_values(rows.entry, people, size, least_rows=least_rows))
     else:
-        rows = _coarsen_numbers(rows, size)
+        rows = _coarsen_numbers(rows, size, least_rows)
     if outcome == "survival" or rows.people == len(rows.person):
         return rows
     return rows._replace(cluster=_deal_clusters(rows, outcome))
@@ -138,16 +142,16 @@ def _list_binned_columns(rows: Rows, outcome: Outcome) -> tuple[Floats, ...]:
     return (rows.predicted,)
 
 
-def _coarsen_numbers(rows: Rows, size: int) -> Rows:
+def _coarsen_numbers(rows: Rows, size: int, least_rows: int) -> Rows:
     """Coarsen predictions and errors separately, which keeps the spread of the errors."""
     people = rows._people
-    levels = coarsen_values(rows.target, people, size)
+    levels = coarsen_values(rows.target, people, size, least_rows=least_rows)
     if max(count_sharing(people, levels)) >= max(_FREQUENT * count_people(people), 2 * size):
         # The sum of a bin would tell whether nobody or one person in it differs from the frequent value.
-        target, predicted = coarsen_by_class(levels, rows.predicted, people, size)
+        target, predicted = coarsen_by_class(levels, rows.predicted, people, size, least_rows=least_rows)
         return rows._replace(target=target, predicted=predicted)
-    predicted = coarsen_values(rows.predicted, people, size)
-    errors = coarsen_values(rows.target - rows.predicted, people, size)
+    predicted = coarsen_values(rows.predicted, people, size, least_rows=least_rows)
+    errors = coarsen_values(rows.target - rows.predicted, people, size, least_rows=least_rows)
     return rows._replace(target=predicted + errors, predicted=predicted)
 
 
@@ -156,7 +160,9 @@ def _deal_clusters(rows: Rows, outcome: Outcome) -> Integers:
 
     With the true clusters, the product of two bins could rest on the one person who has rows in both.
     """
-    length = round(float(np.square(np.bincount(rows.person)).sum()) / len(rows.person), 1)
+    sizes = np.sort(np.bincount(rows.person))
+    sizes[-1] = max(sizes[-2:][0], 1)  # one person's many rows must not show in the length
+    length = round(float(np.square(sizes).sum() / sizes.sum()), 1)
     cells = number_cells(*_list_binned_columns(rows, outcome))
     if outcome in ("number", "count"):
         order = np.lexsort((cells, rows.target > rows.predicted))

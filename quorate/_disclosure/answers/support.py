@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from quorate._disclosure.people.grouping import order_group_sizes, round_rows
+from quorate._disclosure.people.grouping import count_covering_rows, order_group_sizes, round_rows
+from quorate._disclosure.people.identities import get_people
 from quorate.statistics import Disclosure, Site
 from quorate.tasks.records import Integers
 
@@ -44,3 +45,14 @@ def find_group_size(limits: Disclosure) -> int:
 def list_group_sizes(limits: Disclosure) -> tuple[int, ...]:
     """Return the sizes by which a site coarsens, one after the other; none if its answers are exact."""
     return order_group_sizes(limits.own_min_cell, limits.min_cell) if limits.has_rules else ()
+
+
+def find_least_rows(site: Site, people: Integers, size: int) -> int:
+    """Return the smallest number of rows in a group of these people (n,).
+
+    The whole table comes first, or the groups' lengths would tell whether a filter keeps a person with many rows.
+    """
+    of_table = 0
+    if site.read_unfiltered is not None:
+        of_table = count_covering_rows(get_people(site.read_unfiltered()), size)
+    return of_table or count_covering_rows(people, size)

@@ -47,15 +47,31 @@ def round_rows(people: Integers, sizes: Sequence[int]) -> int:
     return len(people) - len(people) % size
 
 
-def coarsen_values(values: Floats, people: Integers, size: int, chance: np.random.Generator | None = None) -> Floats:
+def count_covering_rows(people: Integers, size: int) -> int:
+    """Return a number of rows that always hold `size` people, if one has twice the rows of anybody else; otherwise 0.
+
+    Among shorter groups, the one long group would show that person's class or value.
+    """
+    descending = np.sort(np.unique(people[people >= 0], return_counts=True)[1])[::-1]
+    if len(descending) < 2 or descending[0] < 2 * descending[1]:
+        return 0
+    return int(descending[: size - 1].sum()) + 1
+
+
+def coarsen_values(
+    values: Floats, people: Integers, size: int, chance: np.random.Generator | None = None, least_rows: int = 0
+) -> Floats:
     """Replace finite values (n,) by the rounded median of at least `size` neighbours; equal values stay together.
 
     Args:
         people: The id (n,) of each row's person. There must be at least `size` different ones.
         chance: Makes groups up to twice as large, so that their number does not count the people.
+        least_rows: The smallest number of rows in a group; see `count_covering_rows`.
     """
     order = np.argsort(values, kind="stable")
-    bounds = _cut_groups(people[order], max(size, count_people(people) // _MAX_VALUES), values[order], chance)
+    bounds = _cut_groups(
+        people[order], max(size, count_people(people) // _MAX_VALUES), values[order], chance, least_rows
+    )
     groups = np.split(order, bounds[1:-1])
     medians = np.array([_find_median(values[rows], people[rows]) for rows in groups])
     gaps = np.diff(medians, prepend=-np.inf, append=np.inf)
@@ -72,15 +88,17 @@ def coarsen_values(values: Floats, people: Integers, size: int, chance: np.rando
     return coarse
 
 
-def coarsen_by_class(classes: Floats, values: Floats, people: Integers, size: int) -> tuple[Floats, Floats]:
+def coarsen_by_class(
+    classes: Floats, values: Floats, people: Integers, size: int, least_rows: int = 0
+) -> tuple[Floats, Floats]:
     """Return classes and values (n,) of which each combination is shared by at least `size` people.
 
     The size of each class is rounded to whole groups, so a class that one person has vanishes. The arguments are like
     those of `coarsen_values`.
     """
-    values = coarsen_values(values, people, size)
+    values = coarsen_values(values, people, size, least_rows=least_rows)
     order = np.lexsort((values, classes))
-    bounds = _cut_groups(people[order], size)
+    bounds = _cut_groups(people[order], size, least_rows=least_rows)
     lengths = np.diff(bounds)
     group_classes = classes[order[bounds[:-1]]]
     for mixed in np.flatnonzero(group_classes != classes[order[bounds[1:] - 1]]):
@@ -135,7 +153,11 @@ def _find_median(ascending: Floats, people: Integers) -> float:
 
 
 def _cut_groups(
-    people: Integers, size: int, ascending: Floats | None = None, chance: np.random.Generator | None = None
+    people: Integers,
+    size: int,
+    ascending: Floats | None = None,
+    chance: np.random.Generator | None = None,
+    least_rows: int = 0,
 ) -> Integers:
     """Return the bounds (g + 1,) of consecutive groups of rows with at least `size` people each.
 
@@ -146,7 +168,8 @@ def _cut_groups(
     may_end = np.ones(rows, dtype=bool)
     if ascending is not None:
         may_end[:-1] = np.diff(ascending) > 0
-    if chance is None and may_end.all() and count_people(people) == rows:
+    least_rows = min(least_rows, rows)
+    if chance is None and not least_rows and may_end.all() and count_people(people) == rows:
         count = rows // size
         return (np.arange(count + 1) * rows + count // 2) // count
     further = np.zeros(rows, dtype=np.int64) if chance is None else chance.integers(size, size=rows)
@@ -155,13 +178,13 @@ def _cut_groups(
     for row, person in enumerate(people.tolist()):
         if person >= 0:
             members.add(person)
-        if len(members) < size or not may_end[row]:
-            continue
         start = bounds[-1]
+        if len(members) < size or row + 1 - start < least_rows or not may_end[row]:
+            continue
         has_one_value = ascending is not None and ascending[start] == ascending[row]
         if has_one_value or len(members) >= size + further[start]:
             bounds.append(row + 1)
             members.clear()
-    if len(members) < size:  # the rest joins the last group
+    if len(members) < size or rows - bounds[-1] < least_rows:  # the rest joins the last group
         bounds.pop()
     return np.array([*bounds, rows])

@@ -18,6 +18,8 @@ def solve_prediction_bins(person, studies):
         if not seen.task["target"] == person.secret == "virus":
             continue
         for query in seen.find_queries((".ranks", ".measures")):
+            if "evaluation_unit" in query.arguments:  # a linear model or a rate has no events by bin
+                continue
             scheme = query.statistic.name.rpartition(".")[0]
             for model, risk in enumerate(predict(person, seen, query)):
                 below.setdefault((scheme, model, round(risk, 10)), {}).update(_count_below_edges(query))
