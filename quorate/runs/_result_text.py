@@ -92,7 +92,8 @@ def _describe_costs(result: Mapping[str, Any], facts: Mapping[str, Any], seconds
     clock = "virtual" if is_simulated(facts) else "real"
     parts = [f"{result['clock_seconds']:.3f} {clock} seconds", f"{result['bytes'] / 1e6:.3f} MB sent"]
     if seconds is None:
-        parts.append(f"{result['wall_seconds']:.1f} s of training")
+        work = "evaluation" if facts.get("scored") else "training"
+        parts.append(f"{result['wall_seconds']:.1f} s of {work}")
     else:
         parts.append(f"{seconds:.1f} s wall time")
     if facts.get("tokens_per_second"):

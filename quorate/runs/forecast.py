@@ -108,6 +108,10 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
     """
     size = recipe.workers
     refuse_unused(recipe, size)  # also if the task can't be loaded here
+    if "weights" in recipe.tables["task"] and recipe.run_rules is None:
+        from quorate.runs._model.continuing import inherit_settings
+
+        recipe = inherit_settings(recipe)
     try:
         with readable():
             with without_weights():

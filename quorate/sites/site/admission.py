@@ -151,6 +151,7 @@ def _check_recipe(place: Place, rules: Rules, training: Training, whole: Mapping
     old = compute_spent((each for each in entries if not each.is_recent), rules.delta).total
     _raise_if_broken(list(violations.find_recipe_violations(recipe, rules, Spent(old, old))))
     _raise_if_broken(list(find_use_violations(recipe, rules)))
+    recipe._require_stored_encoding()  # which the server must not choose after the approval
     plan = find_plan(recipe)
     if plan is not None:
         with _open_data_gate(place, rules) as gate:
