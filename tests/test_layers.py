@@ -16,6 +16,7 @@ from quorate.core.moved import find_new_path
 ROOT = Path(quorate.__file__).parent
 TREES = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
 MAY_LOOP = (
+    "runs/federation/_server_weights.py",
     "network/",
     "engines/grpc/",
     "runs/federation/_run_rules.py",
@@ -49,6 +50,8 @@ MAY_WAIT = (
     "exchange/codecs/power_sgd.py",
     "exchange/exchange.py",
     "federated/__init__.py",
+    "federated/_last_model.py",
+    "federated/_scoring.py",
     "federated/client_manager.py",
     "federated/encrypted_proofs/rounds.py",
     "federated/validation/fold_server.py",

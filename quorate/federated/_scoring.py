@@ -21,10 +21,10 @@ from quorate.federated.folds import Fold
 from quorate.federated.pooled_measures import PooledMeasure
 from quorate.federated.statistics import QUERY
 from quorate.federated.statistics._versions import WITH_VIEWS, read_version
-from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing, Replies
+from quorate.federated.statistics.attempts import Attempts, Incomplete, Missing
 from quorate.federated.statistics.messages import CLEAR, MASKED, Format, Sums
 from quorate.federated.statistics.rounds import StatisticsUnavailable, _format_missing
-from quorate.privacy.secure_aggregation import Participant, Vault
+from quorate.privacy.secure_aggregation import Participant, Replies, Vault
 from quorate.statistics import Shapes, Statistic
 
 SCORING = "scoring"

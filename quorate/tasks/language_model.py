@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import DataError, MissingFile, RecipeError
+from quorate.core.prng import Rand
 from quorate.core.registry import ADDED
 from quorate.tasks import Data, Task, TaskProperties
 from quorate.tasks.data import CompactData
@@ -268,7 +269,7 @@ def _split_and_pack(
     every = corpus.documents
     if count < len(every.starts):
         own, others = every.select(slice(count)), every.select(slice(count, None))
-    elif count >= _FEW or not corpus.is_all_learnt:
+    elif count >= _FEW or not corpus.is_all_learnt or not share:
         own, others = (every.select(each.numpy()) for each in split_indices(count, share))
     else:
         remarks.add(f"the last {100 * share:.3g}% of each text is held out for testing, because there are few texts")
@@ -276,12 +277,14 @@ def _split_and_pack(
     # Owners are numbered in the order in which the training's documents name them, and then the test's.
     first = np.unique(np.concatenate([own.owners, others.owners]), return_index=True)[1]
     numbers = torch.from_numpy(first.argsort().argsort())
-    held_out = _pack_data(corpus, others, numbers, length, tokens, alone=False)
+    held_out = _pack_data(corpus, others, numbers, length, tokens, alone=False) if len(others.starts) else None
     train = _pack_data(corpus, own, numbers, length, tokens, alone)
     if alone and (long := int((own.sizes > length + 1).sum())):
         remarks.add(f"of {long:,} texts, only the first {length} tokens are learnt")
     learnt = np.count_nonzero(train.y.numpy())
     remarks.add(f"{len(own.starts):,} texts, of which {learnt:,} tokens are learnt in {len(train):,} sequences")
+    if held_out is None:
+        held_out = Data(*(each[:0] for each in train.take(torch.arange(1), Rand(0), ("evaluation",))))
     return train, held_out
 
 

@@ -86,6 +86,7 @@ def test_a_federation_selects_by_the_pooled_auc_to_which_a_site_with_one_class_c
     rows = torch.cat([clients.find_selection_data(*each).positions for each in enumerate(training.shards)])
     stored = torch.cat([each.view(-1) for each in reversed(load_parameters(tmp_path / "run").values())])
     recorded = [line["clients_auc"] for line in read_lines(tmp_path / "run" / "metrics.jsonl") if "clients_auc" in line]
+    recorded.append(list(read_lines(tmp_path / "run" / "metrics.jsonl"))[-1]["last_clients_auc"])
     for parameters, value in ((training.initial(), recorded[0]), (stored, max(recorded))):
         scores = training.outputs(parameters, train.x[rows]).diff(dim=1)
         assert value == pytest.approx(roc_auc_score(train.y[rows], scores), abs=2e-3)

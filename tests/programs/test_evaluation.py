@@ -74,3 +74,10 @@ def test_a_client_neither_trains_nor_takes_parameters_for_its_statistics(tmp_pat
     for kind in ("train", "alone", client._scoring.format.kind):
         with pytest.raises(RunError, match="recipe has no"):
             client(ClientTask(0, {}, Request(0, {}, {}, kind), training.shards[0]))
+
+
+def test_a_task_that_splits_its_texts_holds_out_none(tmp_path):
+    (tmp_path / "a.csv").write_text("text,y\n" + "".join(f"this is note {i},{'ab'[i % 2]}\n" for i in range(20)))
+    table = 'name = "text", file = "a.csv", column = "text", target = "y", weights = "run"'
+    task = parse(f"task = {{{table}}}\nprogram = {{{PROGRAM}}}", "given", tmp_path).task(tmp_path)
+    assert (len(task.train), len(task.test)) == (20, 0)

@@ -234,7 +234,7 @@ def _report_notes(recipe: Recipe, size: int, training: PreparedTask, role: Role,
             report("data", note)
     for note in workloads.workload_for_recipe(recipe, size).describe_expected_effects(recipe, training):
         report("effects", note)
-    if has_all_rows:
+    if has_all_rows and not recipe._evaluates_model:
         for note in describe_loss(recipe, training):
             report("loss", note)
         for note in describe_selection(recipe, training):

@@ -28,7 +28,7 @@ from quorate.core.settings import ProcessSettings as ProcessSettings
 from quorate.core.settings import RecordSettings as RecordSettings
 from quorate.core.settings import SimulatorSettings as SimulatorSettings
 from quorate.core.user_modules import forget_changed
-from quorate.runs.recipe import _evaluation_recipe, builders, regression_recipe, sizes
+from quorate.runs.recipe import builders, regression_recipe, sizes
 from quorate.runs.recipe._definition import _FIELDS, _declares_evaluation, _declares_regression
 from quorate.runs.recipe._definition import SETTINGS as SETTINGS
 from quorate.runs.recipe._definition import Recipe as Recipe
@@ -126,6 +126,8 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
         regression_recipe._refuse_in_other_programs(whole, folder)
     is_evaluation = isinstance(whole["program"], Mapping) and _declares_evaluation(whole["program"], folder)
     if is_evaluation:
+        from quorate.runs.recipe import _evaluation_recipe
+
         whole = _evaluation_recipe.add_defaults(whole, folder)
     tables = _read_component_tables(whole)
     program = registry.find("program", tables["program"].get("name"), folder)

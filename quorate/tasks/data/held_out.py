@@ -7,6 +7,7 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
+from quorate.tasks.data.split_options import get_split_options
 
 
 def split_indices(samples: int, share: float, name: str = "test") -> tuple[Tensor, Tensor]:
@@ -20,6 +21,8 @@ def split_indices(samples: int, share: float, name: str = "test") -> tuple[Tenso
         RecipeError: if the share is not between 0 and 1.
         DataError: if there are too few samples.
     """
+    if share == 0 and get_split_options().only_evaluates:
+        return torch.arange(samples), torch.arange(0)
     if not 0 < share < 1:
         raise RecipeError(f"`{name}` must be a fraction between 0 and 1; got {share}", f"{name} = 0.2")
     count = max(1, round(share * samples))

@@ -19,6 +19,7 @@ class SplitOptions(NamedTuple):
             rows, features are fitted on all rows, and the inputs of a linear model are limited.
         overrides_test: Whether `held_out` also replaces a `test = 0.2` that the recipe states, as in version 0.4.
         before_0_6: Whether the run began with version 0.5 or earlier.
+        only_evaluates: Whether nothing is trained, so that any task may have `test = 0`.
     """
 
     seed: int = 0
@@ -27,6 +28,7 @@ class SplitOptions(NamedTuple):
     is_old: bool = False
     overrides_test: bool = False
     before_0_6: bool = False
+    only_evaluates: bool = False
 
 
 _DEFAULT = SplitOptions()
