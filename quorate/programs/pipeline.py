@@ -288,9 +288,10 @@ def divide_model(training: DividedTraining, schedule: Schedule, micro_batches: i
 
 
 async def _clip_by_global_norm(line: Node, passes: PartPasses, gradient: Tensor, most: float) -> Tensor:
-    """Clip this stage's gradient in place by the whole model's gradient norm; buffer changes are not scaled."""
+    """Clip this stage's gradient by the whole model's gradient norm; buffer changes are not scaled."""
     trained = gradient[: passes.stage.layout.parameters.numel]
     norm = float((await line.all_reduce(await passes.squared_norm(trained))).sqrt())
     if norm > most:
-        trained.mul_(most / (norm + 1e-6))
+        gradient = gradient.clone()  # the copies of a stage may share their average
+        gradient[: len(trained)] *= most / (norm + 1e-6)
     return gradient

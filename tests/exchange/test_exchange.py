@@ -109,6 +109,7 @@ def test_an_aggregator_that_needs_updates_which_the_codec_hides_is_refused():
     Exchange(Sealed(), mean)
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_aliasing_checks_do_not_change_the_result():
     updates = list(randn(5, 7))
     for exchange in (Exchange(), Exchange(Shifted()), Exchange(aggregator=largest)):

@@ -136,6 +136,7 @@ def test_a_resumed_run_has_the_same_bits(step):
 
 
 @pytest.mark.parametrize("forges", ["update", "upload"])
+@pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(forges):
     more = {"adversary": attacked_by(Constant()), "forges": forges, "optimizer": ADAM}
     assert_same(run(check_aliasing=True, **more), run(**more))

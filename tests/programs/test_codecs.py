@@ -83,6 +83,7 @@ def test_a_run_resumed_from_any_step_ends_with_the_same_bits(name, kind, step):
 
 
 @coded
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(name, kind):
     ends = simulate(program(name, training(size=4), CODED[name, kind]), 4)
     assert_same(simulate(program(name, training(size=4), CODED[name, kind]), 4, check_aliasing=True), ends)
@@ -120,6 +121,7 @@ def test_messages_are_shorter(name):
 
 @pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd", "diloco"])
 @pytest.mark.parametrize("step", [2, 4])
+@pytest.mark.usefixtures("shared_tensors")
 def test_codecs_with_a_collective_of_their_own_work_in_synchronous_programs(name, step):
     whole, exchange = Memory(), Exchange(Together())
     made = partial(training, size=3)

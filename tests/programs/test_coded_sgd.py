@@ -209,6 +209,7 @@ def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step, exclude):
 
 
 @pytest.mark.parametrize("forges", ["gradients", "answer", "upload"])
+@pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(forges):
     adversary = attacked_by(Alie())
     checked = run(adversary=adversary, forges=forges, check_aliasing=True, exclude=True)

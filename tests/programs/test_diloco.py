@@ -119,6 +119,7 @@ def test_is_resumed_from_any_step_with_the_same_bits_whatever_is_in_transit(sett
 
 
 @pytest.mark.parametrize("settings", SETTINGS)
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(settings):
     more = {"optimizer": ADAM, "period": partial(every, tau=2), **settings}
     ends = simulate(bound("diloco", training(size=SIZE), **more), SIZE)

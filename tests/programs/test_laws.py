@@ -95,6 +95,7 @@ def test_the_clock_does_not_change_the_parameters(name):
 
 @every_program
 @pytest.mark.parametrize("size", [1, 4])
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(name, size):
     ends = simulate(bound(name, training(size=size, unequal=True)), size)
     assert_same(simulate(bound(name, training(size=size, unequal=True)), size, check_aliasing=True), ends)

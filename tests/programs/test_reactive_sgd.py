@@ -221,6 +221,7 @@ def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step):
 
 
 @pytest.mark.parametrize("check", [1.0, 0.5])
+@pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(check):
     more = {"s": 2, "check": check, "adversary": attacked_by(Alie(), (0, 7), start=1)}
     assert_same(run(check_aliasing=True, **more), run(**more))

@@ -129,6 +129,7 @@ def test_a_run_is_resumed_from_a_checkpoint(step, colocated, staleness, optimize
 
 @pytest.mark.parametrize("staleness", [0, 2, inf])
 @pytest.mark.parametrize("colocated", [True, False])
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(staleness, colocated):
     chosen = {"servers": 2, "colocated": colocated, "staleness": staleness, "optimizer": ADAM, "memory": Evaluated()}
     assert_same(run(3, check_aliasing=True, **chosen), run(3, **chosen))

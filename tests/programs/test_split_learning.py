@@ -94,6 +94,7 @@ def test_a_resumed_run_ends_with_the_same_bits(step, parallel):
     assert set(before.kept) == {(rank, done) for rank in range(4) for done in range(1, STEPS + 1)}
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks():
     for settings in ({}, {"parallel": True}, {"last": 1, "parallel": True}, {"last": 1}):
         ends = split(training(classes(deep), 3), **settings)

@@ -84,6 +84,7 @@ def test_a_resumed_run_ends_with_the_same_bits(step, secret):
     assert torch.equal(merge_party_parameters(after), expected)
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks():
     checked = ends(simulator={"check_aliasing": True})
     assert_same([merge_party_parameters(checked)], [merge_party_parameters(ends())])

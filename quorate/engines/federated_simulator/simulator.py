@@ -20,6 +20,7 @@ from quorate.core.errors import Diverged, QuorateError, QuorateWarning, RecipeEr
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.engines import NullRecorder, Recorder
+from quorate.engines._aliasing_switch import always_checks_aliasing
 from quorate.engines.federated_simulator.availability import ClientAvailability
 from quorate.engines.federated_simulator.requests import InFlightRequest, Phase, RequestSimulator
 from quorate.engines.federated_simulator.saved_backlog import (
@@ -84,7 +85,8 @@ class FederationSimulator:
                 "the speed of a federation's clients can't be \"measured\"", 'seconds_per_sample = "100 us"'
             )
         self.size, self._clients, self._shards = len(shards), clients, shards
-        self._train, self._check_aliasing = train or clients.train, check_aliasing
+        self._train = train or clients.train
+        self._check_aliasing = check_aliasing or always_checks_aliasing()
         self._recorder: Recorder = recorder or NullRecorder()
         self._trace, self._rounds = trace or Trace(self.size + 1), rounds or RoundLog()
         self._memory, self._rand = values_by_machine(cluster, self.size, "memory"), rand

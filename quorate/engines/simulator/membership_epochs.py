@@ -21,6 +21,7 @@ from quorate.core.prng import Rand
 from quorate.core.state_names import copy_codec_state, new_worker_state
 from quorate.core.trees import Tree, branch, leaf, leaves, map_tree
 from quorate.engines import Recorder
+from quorate.engines._aliasing_switch import always_checks_aliasing
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.failures import Epoch, EpochEnded, FaultInjector
@@ -121,7 +122,8 @@ class ElasticSimulator:
         while True:
             epoch = self.epoch
             self._data.divide(epoch.step, epoch.position, len(epoch.members))
-            commits = _Commits(epoch, self._recorder, self._data, copying=self._check_aliasing or self._isolates)
+            copying = self._check_aliasing or self._isolates or always_checks_aliasing()
+            commits = _Commits(epoch, self._recorder, self._data, copying=copying)
             starts = [epoch.committed[each].clock if epoch.committed else epoch.begin for each in epoch.members]
             simulator = Simulator(
                 len(epoch.members),

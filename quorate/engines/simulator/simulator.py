@@ -15,6 +15,7 @@ from quorate.core.errors import RunError
 from quorate.core.group_node import format_ranks
 from quorate.core.prng import Rand
 from quorate.engines import NullRecorder, Recorder
+from quorate.engines._aliasing_switch import always_checks_aliasing
 from quorate.engines.fault_schedule import Absence, FaultSchedule
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.collectives import CollectiveScheduler
@@ -71,10 +72,11 @@ class Simulator:
         batching = batching or Batching(exact=True)
         checker = None
         if check_aliasing:
+            batching.exact = True
+        if check_aliasing or (always_checks_aliasing() and not _isolates):  # an isolated program may write in place
             from quorate.engines.simulator.aliasing_checks import AliasingChecker
 
             checker = AliasingChecker()
-            batching.exact = True
         elif _isolates:
             from quorate.engines.simulator._isolation import Isolation
 

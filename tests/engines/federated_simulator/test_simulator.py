@@ -65,6 +65,7 @@ def test_a_resumed_run_equals_the_undisturbed_one_bitwise(name, coded, tmp_path)
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.usefixtures("shared_tensors")
 def test_clients_write_to_nothing_that_they_received(name):
     program, exchange = with_algorithm(PROGRAMS[name]), Exchange(ErrorFeedback(TopK(0.3)))
     checked = simulate(program, exchange, check_aliasing=True, availability=ON_AND_OFF)

@@ -35,6 +35,7 @@ async def uses_what_it_reduced(node):
     return x.sum().item(), (await node.all_reduce(x)).tolist()
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_the_tensor_of_an_all_reduce_is_nan_afterwards():
     for total, again in checked(uses_what_it_reduced):
         assert total != total
@@ -47,6 +48,7 @@ async def uses_what_it_donated(node):
     return doubled.tolist(), x[0].item(), state["step"].item(), state["branch"]["sum"][0].item()
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_donated_tensors_are_nan_afterwards():
     for doubled, *rest in checked(uses_what_it_donated):
         assert doubled == [2.0] * 3
@@ -87,6 +89,7 @@ def read(node, x):
         (read, "# read", "computing with", "compute"),
     ],
 )
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_tensor_that_a_call_reads_must_not_be_written_to_before_the_await(give, mark, doing, what):
     program, place = lends(give, mark)
     assert error_of(program) == (
@@ -99,6 +102,7 @@ async def writes_in_what_only_reads(node):
     await node.compute(torch.Tensor.zero_, torch.ones(3))  # written
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_computation_must_not_write_to_arguments_that_were_not_donated():
     place = line_of(writes_in_what_only_reads, "# written")
     assert error_of(writes_in_what_only_reads).startswith(
@@ -119,6 +123,7 @@ async def writes_after_the_await(node):
     return [tensor[0].item() for (tensor,) in gathered]
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_tensor_may_be_written_to_after_the_await_and_the_message_does_not_change():
     assert checked(writes_after_the_await) == [[0.0, 2.0]] * 2
 
@@ -158,6 +163,7 @@ async def writes_before_it_commits(node):
         (writes_before_it_commits, 0, "all_reduce"),
     ],
 )
+@pytest.mark.usefixtures("shared_tensors")
 def test_received_tensors_must_not_be_written_to(program, rank, source):
     assert error_of(program) == (
         f"rank {rank} wrote to a tensor that it got from {source}, which other ranks may share"
@@ -171,6 +177,7 @@ async def donates_the_sum(node):
     return (await node.all_reduce(total)).tolist()
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_received_tensors_may_be_donated():
     assert checked(donates_the_sum) == [[12.0] * 3] * 2
 
@@ -186,6 +193,7 @@ PROGRAMS = [
 @pytest.mark.parametrize(("program", "settings"), PROGRAMS)
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize("optimizer", [Optimizer("adam", {"lr": 0.01}), Optimizer("adafactor")])
+@pytest.mark.usefixtures("shared_tensors")
 def test_programs_give_the_same_bits_when_checked(program, settings, size, optimizer):
     def run(check_aliasing):
         settings_of_run = {

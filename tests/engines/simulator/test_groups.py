@@ -22,6 +22,7 @@ def group_of(node):
 
 @pytest.mark.parametrize("check_aliasing", [False, True])
 @pytest.mark.parametrize(("size", "dimensions"), [(4, (ROWS, COLUMNS)), (5, (THREE_OF_FIVE,))])
+@pytest.mark.usefixtures("shared_tensors")
 def test_members_get_the_bits_of_a_run_of_their_group_alone(size, dimensions, check_aliasing):
     found = simulate(in_groups(*dimensions), size, check_aliasing=check_aliasing)
     for one, other in zip(found, alone(size, *dimensions), strict=True):

@@ -38,6 +38,7 @@ def sparse(node, training, _):
 
 
 @pytest.mark.parametrize("check_aliasing", [False, True])
+@pytest.mark.usefixtures("shared_tensors")
 def test_members_that_stay_keep_their_residuals_and_new_ones_start_without(check_aliasing, monkeypatch):
     """The step that a crash interrupts has written to the residuals already."""
     monkeypatch.setattr(elastic_runs, "Memory", Memory)

@@ -35,6 +35,7 @@ def test_messages_that_arrive_before_their_receive_are_kept_by_sender():
 
 
 @pytest.mark.parametrize("check_aliasing", [False, True])
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_ragged_message_may_have_any_number_of_rows_and_costs_its_own_bytes(check_aliasing):
     like = Ragged((torch.zeros(0, 3), torch.zeros(0, dtype=torch.int64)))
 

@@ -261,6 +261,7 @@ def test_messages_are_kept_until_they_are_received():
     assert simulate(program, 4, SLOW)[0] == [2, 1, 3]
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_message_to_the_own_rank_is_free():
     async def program(node):
         await node.send(node.rank, (BYTES + node.rank,))

@@ -113,6 +113,7 @@ HINT = "\nhint: all ranks must call the same collectives, in the same order, on 
 
 
 @pytest.mark.parametrize("check_aliasing", [False, True])
+@pytest.mark.usefixtures("shared_tensors")
 def test_collectives_that_differ_name_both_ranks_and_places(check_aliasing):
     gather, reduce = line_of(other_kind, "# gather"), line_of(other_kind, "# reduce")
     assert stops(other_kind, 3, check_aliasing=check_aliasing) == (

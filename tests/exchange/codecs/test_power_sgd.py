@@ -183,6 +183,7 @@ def test_it_goes_on_from_a_checkpoint_to_the_bit(codec, split):
 
 
 @pytest.mark.parametrize("codec", [PowerSgd(2), PowerSgd(2, alternate=True), PowerSgd(error_feedback=False)])
+@pytest.mark.usefixtures("shared_tensors")
 def test_no_worker_writes_to_tensors_of_others(codec):
     updates = randn(3, 3, LAYOUT.numel)
     checked, _ = run(codec.laid_out(LAYOUT), updates, check_aliasing=True)

@@ -82,6 +82,7 @@ def test_a_late_worker_changes_no_bit_and_the_next_sum_may_follow_at_once(name, 
 
 @every_collective
 @pytest.mark.parametrize("n", SIZES)
+@pytest.mark.usefixtures("shared_tensors")
 def test_no_collective_writes_to_tensors_of_other_workers(name, n):
     checked = simulate(lambda node: all_sums(node, [name]), n, check_aliasing=True)
     for one, other in zip(checked, simulate(lambda node: all_sums(node, [name]), n), strict=True):

@@ -57,6 +57,7 @@ def test_components_are_discovered():
     weighted=st.booleans(),
     check_aliasing=st.booleans(),
 )
+@pytest.mark.usefixtures("shared_tensors")
 def test_total_and_dropped_entries_add_up_to_the_updates(name, n, d, kept, step, weighted, check_aliasing):
     """All workers get the same bits, and nothing is lost; what leaves nothing out gives the sum itself."""
     updates = [given(rank, d, step, kept, torch.float64) for rank in range(n)]

@@ -92,6 +92,7 @@ def test_a_run_that_goes_on_from_any_step_ends_with_the_same_bits(period, step):
 
 
 @every_period
+@pytest.mark.usefixtures("shared_tensors")
 def test_aliasing_checks_do_not_change_the_result(period):
     settings = {"optimizer": ADAM, "period": period}
     ends = simulate(bound("local_sgd", training(size=3, unequal=True), **settings), 3)
