@@ -30,6 +30,7 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
+from quorate.programs._schedulers import align_scheduler
 from quorate.programs.redundancy.reactive_exchange import (
     PRIMARY,
     Probability,
@@ -121,7 +122,8 @@ async def audited_local_sgd(
     local, state = leaf(own, "local"), branch(own, "optimizer")
     for step in range(start, steps):
         if step % tau == 0:
-            local, state = average.clone(), {}
+            local = average.clone()
+            state = align_scheduler(training, update, {}, step)
         at, loss, metrics = StepContext(step, node.rank, size, training.rand), nan, None
         periods = assign_batches(size, fault_counts, s).batches(node.rank, PRIMARY, range(size))
         if periods:  # the first of the workers whose periods this one does; an excluded worker does none
@@ -207,7 +209,7 @@ def _run_period(
 ) -> Tensor:
     """Run a worker's local steps of a period, and return its parameter change (d,), bit for bit as an honest worker."""
     local = average.clone()
-    state: Tree = {}
+    state = align_scheduler(training, update, {}, period.start)
     for step in period:
         _, gradient = training.gradient(local, training.original_batch(worker, step, batch))
         local, state = update.at(step)(local, gradient, state, learning_rate(step, training.size))

@@ -28,6 +28,7 @@ from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
 from quorate.programs._deltas import require_single_message
 from quorate.programs._outer_step import OuterStep
 from quorate.programs._quorum import HOST, MERGED, UPDATE, Deadline, Synchroniser, append_header
+from quorate.programs._schedulers import align_scheduler
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -131,6 +132,7 @@ async def decoupled_diloco(
         if not deadline.has_passed(replica.synchronisations):
             samples = training.batch(node.rank, step, batch)
             loss, gradient = await node.compute(training.gradient, replica.local, samples, samples=samples.size)
+            optimizer_state = align_scheduler(training, update, optimizer_state, step)
             replica.local, optimizer_state = await node.compute(
                 update.at(step), replica.local, gradient, optimizer_state, learning_rate(step, node.size), donate=True
             )

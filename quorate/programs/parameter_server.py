@@ -12,6 +12,7 @@ et al., "Revisiting distributed synchronous SGD", 2016, section 3 (backup worker
 from __future__ import annotations
 
 import itertools
+from collections.abc import Awaitable
 from math import inf, nan
 from typing import Annotated, Any, Literal
 
@@ -29,6 +30,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Messages, Plan, with_plan
 from quorate.programs._barrier import Barrier
 from quorate.programs._deltas import require_single_message
+from quorate.programs._schedulers import align_scheduler
 from quorate.programs._whole_batch import WholeBatch
 from quorate.programs.parameter_servers.shard import FINAL, PULL, PUSH, ParameterShard, with_clock
 from quorate.training.lr_schedules import LearningRate
@@ -82,6 +84,11 @@ def server_plan(
             f"backup = {backup} drops the last gradients of a round, which needs staleness = 0 and more than"
             f" {backup} trainers; got staleness = {staleness:g} and {trainers} trainers",
             "backup = 1" if not staleness and trainers > 1 else "backup = 0",
+        )
+    if servers > 1 and optimizer.clip_norm is not None:
+        raise RecipeError(
+            "`clip_norm` needs the whole gradient, but several servers hold ranges of the parameters",
+            "servers = 1, or leave out `clip_norm`",
         )
     if servers > 1 and not optimizer.elementwise:
         raise RecipeError(
@@ -184,12 +191,22 @@ async def parameter_server(
     if node.rank in ranges:
         a, b = ranges[node.rank]
         update = optimizer.update(training.layout if servers == 1 else training.layout.between(a, b))
+
+        def take_step(parameters: Tensor, gradient: Tensor, state: Tree, step: int) -> Awaitable[tuple[Tensor, Tree]]:
+            state = align_scheduler(training, update, state, step)
+            factor = learning_rate(step, trainers)
+            return node.compute(update.at(step), parameters, gradient, state, factor, donate=True)
+
+        clip = None
+        first_buffers = 0
+        if not training.in_loop and not training.task.rules.before_0_6:
+            clip = update._clip_flat
+            if training.task.buffers.name == "first":
+                first_buffers = update.layout.buffers
         shard = ParameterShard(
             node,
             exchanges[node.rank],
-            lambda parameters, gradient, state, step: node.compute(
-                update.at(step), parameters, gradient, state, learning_rate(step, trainers), donate=True
-            ),
+            take_step,
             parameters[a:b].clone(),
             branch(own, "optimizer"),
             rand=training.rand,
@@ -201,6 +218,8 @@ async def parameter_server(
             backup=backup,
             on_clock=None if trains else commit_as_server,
             in_background=in_background,
+            clip=clip,
+            first_buffers=first_buffers,
         )
     if shard is not None and not trains:
         await shard.serve(steps)

@@ -177,7 +177,8 @@ async def pipeline(
     pipe = _build_stage_worker(line, group, training, divided, mesh.weights, channel)
     pipe.exact_ties = exact_ties
     stage, actions = pipe.stage, schedule(line.rank, line.size, micro_batches)
-    update, exchange = optimizer.without_clipping.update(stage.layout), exchange.laid_out(stage.layout)
+    update = optimizer.without_clipping._update_part(stage.layout, training.layout)
+    exchange = exchange.laid_out(stage.layout)
     start, own = _restore_stage_state(node, stage, exchange, averages=local_steps > 1)
     parameters, state, codec_state = leaf(own, "part"), branch(own, "optimizer"), branch(own, "exchange")
     average = leaf(own, "average") if local_steps > 1 else None
@@ -200,7 +201,9 @@ async def pipeline(
             gradient, codec_state = await exchange(copies, gradient, codec_state, context, training.weights)
             gradient = await pipe.passes.agree(gradient, exchange)
         if optimizer.clip_norm is not None:
-            gradient = await _clip_by_global_norm(line, pipe.passes, gradient, optimizer.clip_norm)
+            gradient = await _clip_by_global_norm(
+                line, pipe.passes, update._zero_unstepped(gradient), optimizer.clip_norm
+            )
         if free is not None:  # it is not given away
             parameters, state = await node.compute(
                 _step_with_reused_gradient, update.at(step), parameters, free, state, factor, donate=True

@@ -42,6 +42,7 @@ from quorate.programs._rounds.over_node import NodeLink, NodeServer
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.programs._rounds.worker import PacedWorker
+from quorate.programs._schedulers import align_scheduler
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 from quorate.training.optimizer import Optimizer
@@ -210,6 +211,7 @@ async def _train(
         samples = training.batch(node.rank, drawn, batch)
         described["samples"] = samples.size
         loss, gradient = await node.compute(training.gradient, model.flat.clone(), samples, samples=samples.size)
+        optimizer_state = align_scheduler(training, update, optimizer_state, worker.step)
         stepped, optimizer_state = await node.compute(
             update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, pace.boost, donate=True
         )

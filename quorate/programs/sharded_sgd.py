@@ -106,9 +106,7 @@ async def sharded_sgd(
     Returns:
         The parameters (d,), bitwise equal on all workers; if the model is divided, some whole parts of it.
     """
-    steps_of = _ShardedOptimizer(
-        node, optimizer, learning_rate, shard_boundaries(shares, node.size), training.layout.numel
-    )
+    steps_of = _ShardedOptimizer(node, optimizer, learning_rate, shard_boundaries(shares, node.size), training.layout)
     if shards == "states":
         return await _train_with_whole_model(node, training, exchange, steps_of, steps, batch)
     if not isinstance(training, DividedTraining):
@@ -121,24 +119,24 @@ class _ShardedOptimizer:
 
     Args:
         ends: the boundaries of the workers' shards, as fractions from 0 to 1.
-        total: the number of the model's parameters.
+        whole: the layout of the whole model.
     """
 
     def __init__(
-        self, node: Node, optimizer: Optimizer, learning_rate: LearningRate, ends: Sequence[float], total: int
+        self, node: Node, optimizer: Optimizer, learning_rate: LearningRate, ends: Sequence[float], whole: Layout
     ) -> None:
-        self._node, self._learning_rate, self._ends, self._total = node, learning_rate, ends, total
+        self._node, self._learning_rate, self._ends, self._whole = node, learning_rate, ends, whole
         self._optimizer, self.clip_norm = optimizer.without_clipping, optimizer.clip_norm
 
     def divide(self, layout: Layout, start: int = 0) -> list[int]:
         """Return how many elements of a model part each worker holds; `start` is the number in earlier parts."""
         if self._optimizer.elementwise:
             return shard_sizes(layout, self._ends)
-        return whole_parameter_shard_sizes(layout, self._ends, start, self._total)
+        return whole_parameter_shard_sizes(layout, self._ends, start, self._whole.numel)
 
     def update(self, share: Layout) -> Update | None:
         """Return the optimizer's update function for a shard; None if the shard is empty."""
-        return self._optimizer.update(share) if share.numel else None
+        return self._optimizer._update_part(share, self._whole) if share.numel else None
 
     async def __call__(
         self, update: Update | None, share: Tensor, gradient: Tensor, state: Tree, step: int
@@ -149,20 +147,21 @@ class _ShardedOptimizer:
         factor = self._learning_rate(step, self._node.size)
         return await self._node.compute(update.at(step), share, gradient, state, factor, donate=True)
 
-    async def clip(self, gradients: Sequence[Tensor], layouts: Sequence[Layout]) -> Sequence[Tensor]:
+    async def clip(self, gradients: Sequence[Tensor], updates: Sequence[Update | None]) -> Sequence[Tensor]:
         """Clip this worker's gradient shards by the norm of the whole gradient over all workers."""
         if self.clip_norm is None:
             return gradients
-        trained = [each[: layout.parameters.numel] for each, layout in zip(gradients, layouts, strict=True)]
         squares = gradients[0].new_zeros(1).double()
-        for each in trained:
-            squares += each.double().square().sum()
+        for gradient, update in zip(gradients, updates, strict=True):
+            if update is not None:
+                trained = update._zero_unstepped(gradient)[: update.layout.parameters.numel]
+                squares += trained.double().square().sum()
         norm = float((await self._node.all_reduce(squares)).sqrt())
         if norm <= self.clip_norm:
             return gradients
         return [
-            _scale_gradient(each, layout, self.clip_norm / (norm + 1e-6))
-            for each, layout in zip(gradients, layouts, strict=True)
+            each if update is None else _scale_gradient(each, update.layout, self.clip_norm / (norm + 1e-6))
+            for each, update in zip(gradients, updates, strict=True)
         ]
 
 
@@ -195,7 +194,7 @@ async def _train_with_whole_model(
         context = StepContext(step, node.rank, node.size, training.rand)
         averaging = average_gradient_shard(node, exchange, gradient, sizes, context, training.weights)
         del gradient
-        (mine,) = await advance.clip([await averaging], [layout])
+        (mine,) = await advance.clip([await averaging], [update])
         share, state = await advance(update, parameters[first:last].clone(), mine, state, step)
         parameters = await all_gather(node, share, sizes)
         node.commit(step + 1, whole.scale_loss(loss, samples), {"parameters": parameters}, {"optimizer": state})
@@ -240,7 +239,7 @@ async def _train_with_divided_model(
         use: Callable[..., Any] = partial(step_shard, step) if advance.clip_norm is None else collect
         loss = await model.gradient(shares, samples, exchange, context, use)
         if gradients:
-            ordered = await advance.clip([gradients[number] for number in range(len(layouts))], layouts)
+            ordered = await advance.clip([gradients[number] for number in range(len(layouts))], updates)
             for number, gradient in enumerate(ordered):
                 await step_shard(step, number, gradient)
         del gradients

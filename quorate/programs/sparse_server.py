@@ -57,6 +57,8 @@ from quorate.training.optimizer import Optimizer
 
 def _plan(size: int, *, optimizer: Optimizer, exchange: Exchange | None = None, **settings: Any) -> Plan:
     """Return the parameter servers' `Plan`; require an elementwise optimizer, no codec, and the mean."""
+    if optimizer.clip_norm is not None:
+        raise RecipeError("`clip_norm` needs the whole gradient, but servers step row by row", "leave out `clip_norm`")
     plan = server_plan(size, optimizer=optimizer, backup=0, **settings)
     if not optimizer.elementwise:
         raise RecipeError(

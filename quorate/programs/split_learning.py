@@ -31,6 +31,7 @@ from quorate.core.node import Departed, Node
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, PlainStepSetup, Plan, Traits, with_model_check, with_plan, with_traits
+from quorate.programs._schedulers import align_scheduler
 from quorate.programs._split.activation_channel import ActivationChannel, require_activations_only
 from quorate.programs._split.split_batch import SplitBatch
 from quorate.training.lr_schedules import LearningRate
@@ -117,7 +118,8 @@ async def split_learning(
     parts = split_model(training, cut, last)
     of_server, of_clients = JoinedParts(parts[1:2]), JoinedParts([parts[0], *parts[2:]])
     own = of_server if node.rank == server else of_clients
-    initial, update = own.initial, optimizer.update(own.layout)
+    initial = own.initial
+    update = optimizer._update_part(own.layout, training.layout)
     # Two ranks hold parameters: the server those of its layers, and rank 0 those of the clients' layers.
     holds = node.rank in (0, server)
     start, _, state = node.restore({}, {"part": initial, "optimizer": {}} if holds else {})
@@ -131,6 +133,7 @@ async def split_learning(
             loss, gradients = await collect(split, parameters, clients, step)
             if gradients:
                 gradient, factor = _average(gradients, training.weights), learning_rate(step, len(clients))
+                optimizer_state = align_scheduler(training, update, optimizer_state, step)
                 parameters, optimizer_state = await node.compute(
                     update.at(step), parameters, gradient, optimizer_state, factor, donate=True
                 )

@@ -131,7 +131,7 @@ async def vertical_split_learning(
         layout, initial = own.layout, own.initial
         if secret_layers and training.task.weights is None:
             initial = _shuffle_secretly(layout, initial, node.secret().fold("layers"))
-        update = optimizer.update(layout)
+        update = optimizer._update_part(layout, training.layout)
         start, _, state = node.restore({}, {"part": initial, "optimizer": {}})
         parameters, optimizer_state = leaf(state, "part"), branch(state, "optimizer")
         channel = ActivationChannel(node, exchange.codec, training.rand, exchange.on_coding)

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core import state_names
+from quorate.core.node import Node
 from quorate.core.trees import Tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import find_ending
@@ -40,9 +41,13 @@ def model_at_step(program: Any, training: PreparedTask, exchange: Exchange) -> M
         if replicas and all(each is replicas[0] or torch.equal(each, replicas[0]) for each in replicas[1:]):
             return replicas[0]  # they have just averaged it
         simulator = Simulator(len(states), rand=training.rand)  # beside the run, whose clock does not notice
-        return simulator.run(
-            lambda node: ending(node, training, exchange, step, shared, state_names.copy_codec_state(states[node.rank]))
-        )[0]
+
+        async def end(node: Node) -> Any:
+            # The ending may donate only what its own node has given it; the run continues with the committed state.
+            _, common, state = node.restore(shared, state_names.copy_codec_state(states[node.rank]))
+            return await ending(node, training, exchange, step, common, state)
+
+        return simulator.run(end)[0]
 
     return model
 

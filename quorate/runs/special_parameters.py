@@ -34,7 +34,7 @@ def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
     if training.layout.dtype == torch.complex128:
         raise RecipeError("a run can't store parameters of the dtype complex128", "use `torch.complex64`")
     optimizer = recipe.program.keywords.get("optimizer")
-    if isinstance(optimizer, Optimizer) and training.has_common_batches:
+    if isinstance(optimizer, Optimizer):
         optimizer.check(training.layout)
     _check_max_norm(recipe, training)
 

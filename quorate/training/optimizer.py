@@ -203,6 +203,10 @@ class Optimizer:
         """Return the `Update` that applies this optimizer to flat parameters with the given layout."""
         return Update(self, layout)
 
+    def _update_part(self, part: Layout, whole: Layout) -> Update:
+        """Return the `Update` of one worker's part of a model; unless it is `elementwise`, of whole tensors."""
+        return self.update(part)
+
 
 class _Factors(NamedTuple):
     """What the learning rates of one step are multiplied by.
@@ -288,6 +292,20 @@ class Update:
     def _of_parameters(self) -> Update:
         """The same update for the parameters only, without the buffers."""
         return replace(self, layout=self.layout.parameters)
+
+    def _zero_unstepped(self, gradient: Tensor) -> Tensor:
+        """Return a gradient (d,) with zeros for parameters that the optimizer lacks, which `clip_norm` ignores."""
+        return gradient
+
+    def _clip_flat(self, gradient: Tensor) -> Tensor:
+        """Return the whole model's gradient (d,) as a step would clip it; the argument is not written to."""
+        most = self.optimizer.clip_norm
+        if most is None:
+            return gradient
+        clipped = self._zero_unstepped(gradient).clone()
+        trained = clipped[: self.layout.parameters.numel]
+        trained *= (most / (trained.norm() + 1e-6)).clamp(max=1)
+        return clipped
 
     def skips_some(self, gradient: Tensor) -> bool:
         """Return whether the step must skip a parameter whose gradient is missing in (d,), or in a row of (n, d)."""

@@ -14,7 +14,7 @@ import re
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
@@ -26,6 +26,7 @@ from quorate.core.layout import Layout
 from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
+from quorate.training import _optimizer_parts
 from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer, Update, _Factors, state_key
 
@@ -33,6 +34,7 @@ _STEPS = "steps"
 """The state key of the step count, which the schedule depends on."""
 _GROUPS = "groups"
 """The state key of the values that the optimizer itself writes to `param_groups`, such as an adapted learning rate."""
+_BY_NAME = 'an optimizer by its name, such as name = "adamw" in [optimizer]; or name = "synchronous_sgd" in [program]'
 _NUMBERS: dict[type, torch.dtype] = {bool: torch.bool, int: torch.int64, float: torch.float64}
 
 
@@ -100,10 +102,40 @@ class OwnOptimizer(Optimizer):
     def update(self, layout: Layout) -> OwnUpdate:
         """Return the optimizer's step for the parameters of a module."""
         if layout.module is None:
-            raise RecipeError(f"`{self.label}` needs the whole model, but gets a part of its parameters", "servers = 1")
+            raise RecipeError(f"`{self.label}` needs the whole model, but gets a part of its parameters", _BY_NAME)
         update = next((each for each in self._updates if each.layout is layout), None) or OwnUpdate(self, layout)
         self._updates[:] = [update]
         return update
+
+    def _update_part(self, part: Layout, whole: Layout) -> OwnUpdate:
+        """Return the step of some of a model's parameters, in the groups that the function forms of the whole model.
+
+        Raises:
+            RecipeError: if the optimizer's step of one parameter depends on others.
+        """
+        if whole.module is None:
+            return self.update(whole)
+        if part.parameters.numel < whole.parameters.numel:
+            self._require_separate_steps(whole)
+        return _PartUpdate(self, replace(part, module=whole.module, first_steps=whole.first_steps))
+
+    def _require_separate_steps(self, whole: Layout) -> None:
+        """Refuse an optimizer that would take other steps on parts of a model than on the whole."""
+        assert whole.module is not None
+        if vars(self).get("_steps_separately"):
+            return
+        model = getattr(whole.module, "model", whole.module)
+        problem = f"each worker steps only a part of the model, but the optimizer of `{self.label}`"
+        try:
+            separately = _optimizer_parts.steps_parameters_separately(lambda tiny: self.build_for_model(tiny)[0], model)
+        except Exception as error:  # the function may depend on the real shapes
+            built, _ = self.build_for_model(_optimizer_parts.copy_with_placeholders(model))
+            if not _is_of_torch(built):
+                raise RecipeError(f"{problem} failed in a trial of that: {short(error)}", _BY_NAME) from error
+            separately = True
+        if not separately:
+            raise RecipeError(f"{problem} needs the gradients of all parameters for the step of one", _BY_NAME)
+        vars(self)["_steps_separately"] = True
 
     @cached_property
     def _updates(self) -> list[OwnUpdate]:
@@ -191,11 +223,19 @@ class OwnUpdate(Update):
     def _made(self) -> tuple[dict[str, nn.Parameter], torch.optim.Optimizer, Any]:
         """The parameters by name, the optimizer and the scheduler, built once for a copy of the model."""
         assert self.layout.module is not None
-        module = copy_module(self.layout.module)
+        is_unbuilt = any(each.is_meta for each in self.layout.module.parameters())
+        if is_unbuilt:
+            module = _optimizer_parts.copy_with_placeholders(self.layout.module)
+        else:
+            module = copy_module(self.layout.module)
         for name, parameter in module.named_parameters():
             if name in dict(self.layout.first_steps):  # the function may leave out frozen parameters
                 parameter.requires_grad_(True)
         optimizer, scheduler = self.optimizer.build_for_model(getattr(module, "model", module))
+        if is_unbuilt and _optimizer_parts.has_read_placeholders(optimizer):
+            raise RecipeError(
+                f"`{self.optimizer.label}` reads the values of parameters, but no worker has the whole model", _BY_NAME
+            )
         held = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
         named = dict(module.named_parameters())
         if not held & set(map(id, named.values())):
@@ -211,7 +251,22 @@ class OwnUpdate(Update):
                     f" `{self.optimizer.label}` does not hold it",
                     "create the optimizer with all parameters that are ever trained",
                 )
-        return {name: named[name] for name, _, _ in self.layout.places if id(named[name]) in held}, optimizer, scheduler
+        stepped = {name: named[name] for name, _, _ in self.layout.parameters.places if id(named[name]) in held}
+        self._free_others(optimizer, stepped)
+        return stepped, optimizer, scheduler
+
+    def _free_others(self, optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter]) -> None:
+        """Free the memory of the parameters that other workers step; here, there are none."""
+
+    def _zero_unstepped(self, gradient: Tensor) -> Tensor:
+        """Return a gradient (d,) with zeros for the parameters that the function has left out or frozen."""
+        stepped = {name for name, parameter in self._made[0].items() if parameter.requires_grad}
+        others = self.layout.entries.keys() - stepped
+        if others:
+            gradient = gradient.clone()
+        for name in others:
+            gradient[self.layout.entries[name]] = 0
+        return gradient
 
     @cached_property
     def _schedule(self) -> list[list[dict[str, Any]]]:
@@ -266,7 +321,7 @@ class OwnUpdate(Update):
         ]
         _set_groups(optimizer, groups)
         skipped = self._missing(gradient).union(self.layout.frozen or ())
-        may_write = self.optimizer.clip_norm is not None or not type(optimizer).__module__.startswith("torch.optim.")
+        may_write = self.optimizer.clip_norm is not None or not _is_of_torch(optimizer)
         gradients = self.layout.views(gradient.clone() if may_write else gradient)
         # Of a model with buffers, each step gets a new view of the same parameters.
         if self._last.get("state") is not state or self._last["parameters"].data_ptr() != parameters.data_ptr():
@@ -347,6 +402,23 @@ class OwnUpdate(Update):
                     "use an optimizer of torch.optim",
                 )
         return found
+
+
+class _PartUpdate(OwnUpdate):
+    """One step of a user's optimizer on a worker's part of a model; the layout's `module` is the whole model."""
+
+    def _free_others(self, optimizer: torch.optim.Optimizer, stepped: Mapping[str, nn.Parameter]) -> None:
+        """Free the values and the state of the parameters that other workers step."""
+        own = set(stepped.values())
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter not in own and parameter.requires_grad:
+                    parameter.data = _optimizer_parts.make_placeholder(parameter)
+                    optimizer.state.pop(parameter, None)
+
+
+def _is_of_torch(optimizer: torch.optim.Optimizer) -> bool:
+    return type(optimizer).__module__.startswith("torch.optim.")
 
 
 def _copy_first_state(state: dict[str, Any], device: torch.device) -> dict[str, Any]:

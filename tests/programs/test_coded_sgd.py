@@ -55,6 +55,7 @@ def test_equals_one_worker_with_the_batches_of_all(batch):
         torch.testing.assert_close(ends[0], alone[0])
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_simulation_computes_the_gradient_of_each_batch_once():
     made, calls = training(size=9), []
     take = made.gradient

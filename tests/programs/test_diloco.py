@@ -156,6 +156,7 @@ def test_the_clock_shows_what_overlaps():
     assert clock(recorder=Memory(), overlap=3) == pytest.approx(21)  # every step is saved
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_equal_outer_steps_are_taken_once_for_all_workers():
     """The simulated workers share the outer parameters."""
     seen = {}

@@ -70,6 +70,7 @@ def test_without_an_attack_each_gradient_is_computed_once_and_by_s_more_workers_
     assert set(gradients(recorder)) == ({1.0 + s} if check == 1 else {1.0, 1.0 + s})
 
 
+@pytest.mark.usefixtures("shared_tensors")
 def test_a_simulation_computes_the_gradient_of_each_batch_once():
     made, calls = training(size=9), []
     take = made.gradient

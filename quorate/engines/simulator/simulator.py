@@ -77,6 +77,7 @@ class Simulator:
             from quorate.engines.simulator.aliasing_checks import AliasingChecker
 
             checker = AliasingChecker()
+            batching.owners = None  # the checker would take an update in place for the program's write
         elif _isolates:
             from quorate.engines.simulator._isolation import Isolation
 

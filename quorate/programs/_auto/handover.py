@@ -200,6 +200,9 @@ class HandoverNode:
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return (steps done, shared, own) from the carried-over state, using the given values for missing entries."""
         held = {**self.shared, **self.own}
+        for name, value in {**shared, **own}.items():
+            if name not in held and isinstance(value, Tensor) and not isinstance(value, FlatView):
+                held[name] = value.clone()  # the program may donate it, and `training.initial()` is read-only
         found = []
         for given, before in ((shared, self.shared), (own, self.own)):
             found.append({name: held.get(name, value) for name, value in given.items()})

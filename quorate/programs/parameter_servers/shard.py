@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 
 import torch
 from torch import Tensor
@@ -55,6 +55,8 @@ class ParameterShard:
         backup: number of updates per clock that are not waited for; only if staleness is 0.
         on_clock: called with each clock that all workers have reached, in order, and the optimizer's state then.
         in_background: the same rank trains meanwhile, and reads the parameters that it has pulled.
+        clip: applies `clip_norm` to a gradient that makes a step of its own, before its weight shortens it.
+        first_buffers: the number of trailing entries that are running statistics of the first worker alone.
     """
 
     def __init__(
@@ -74,7 +76,11 @@ class ParameterShard:
         backup: int,
         on_clock: Callable[[int, Tree], None] | None = None,
         in_background: bool = False,
+        clip: Callable[[Tensor], Tensor] | None = None,
+        first_buffers: int = 0,
     ) -> None:
+        self._clip = clip
+        self._first_buffers = first_buffers
         self._node, self._exchange, self._update = node, exchange, update
         self.parameters, self.optimizer_state = parameters, optimizer_state
         self.state_at_barrier: Tree = optimizer_state
@@ -115,7 +121,19 @@ class ParameterShard:
         workers.clocks[src] = clock
         combined = self._exchange.combine([gradient], [1.0], context, [src])
         share = self._weights[src] / sum(self._weights[rank] for rank in workers.clocks)
-        await self._step(combined * share if share != 1 else combined, clock - 1)
+        if share != 1:
+            if self._clip is not None:
+                combined = self._clip(combined)
+            combined = combined * share
+        await self._step(self._rescale_first_buffers(combined, workers.clocks), clock - 1)
+
+    def _rescale_first_buffers(self, gradient: Tensor, present: Collection[int]) -> Tensor:
+        """Undo the weight that the first worker's statistics gain if others are missing; it has scaled them for all."""
+        if not self._first_buffers or len(present) == len(self._weights):
+            return gradient
+        gradient = gradient.clone()
+        gradient[-self._first_buffers :] *= sum(self._weights[rank] for rank in present)
+        return gradient
 
     async def _advance(self) -> None:
         """Step if a round is complete, and reply to the workers that the bound on staleness allows to continue."""
@@ -145,7 +163,7 @@ class ParameterShard:
         )
         workers.pushed = {}
         await workers.wait_for_replies()
-        await self._step(combined, workers.reached)
+        await self._step(self._rescale_first_buffers(combined, ranks), workers.reached)
         workers.clocks = dict.fromkeys(workers.clocks, workers.reached + 1)
 
     async def _step(self, gradient: Tensor, step: int) -> None:

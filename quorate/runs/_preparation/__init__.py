@@ -118,6 +118,7 @@ def prepare_run(
     _require_possible(recipe, size, training, role)
     _check_continuation(recipe, training, role, report)
     if isinstance(role, Launcher):
+        _report_changing_epochs(recipe, role, report)
         recipe = recipe.with_steps(training, role.members)
         recipe = settle_evaluation_interval(recipe, training.task, role.members or training.size)
     _report_notes(recipe, size, training, role, report)
@@ -222,6 +223,17 @@ def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, repo
 
         for note in check_continuation(recipe, task):
             report("model", Problem(note))
+
+
+def _report_changing_epochs(recipe: Recipe, role: Launcher, report: Report) -> None:
+    """Say that `epochs` is converted to steps only once, if the workers may change."""
+    loses_workers = role.simulated and any(event.kind in ("crash", "cut") for event in recipe.cluster.event)
+    if recipe.epochs is not None and (loses_workers or role.members is not None):
+        report(
+            "settings",
+            "`epochs` is converted to steps for the initial workers: if workers leave or join, the run may make fewer"
+            " or more passes over the data",
+        )
 
 
 def _report_notes(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> None:

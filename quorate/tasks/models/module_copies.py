@@ -17,8 +17,21 @@ from quorate.core.registry import short
 
 def copy_module(module: nn.Module) -> nn.Module:
     """Deep-copy a module, even one that caches non-leaf tensors, as with `torch.nn.utils.weight_norm`."""
+    return copy.deepcopy(module, _detach_cached(module))
+
+
+def _copy_with_parameters(module: nn.Module, make: Callable[[Tensor], Tensor]) -> nn.Module:
+    """Deep-copy a module, with `make(parameter)` in place of each parameter's values."""
+    replaced = _detach_cached(module)
+    for parameter in module.parameters():
+        replaced[id(parameter)] = nn.Parameter(make(parameter), parameter.requires_grad)
+    return copy.deepcopy(module, replaced)
+
+
+def _detach_cached(module: nn.Module) -> dict[int, Tensor]:
+    """Return the non-leaf tensors that a module caches, detached, as a memo for `copy.deepcopy`."""
     held = [each for part in module.modules() for each in vars(part).values() if isinstance(each, Tensor)]
-    return copy.deepcopy(module, {id(each): each.detach() for each in held if not each.is_leaf})
+    return {id(each): each.detach() for each in held if not each.is_leaf}
 
 
 @dataclass(frozen=True)

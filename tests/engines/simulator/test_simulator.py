@@ -192,7 +192,7 @@ def test_a_collective_starts_with_the_last_rank_at_the_rate_of_the_slowest_link(
 
     async def program(node):
         await node.compute(no_work, samples=node.rank)
-        await node.all_reduce(BYTES)
+        await node.all_reduce(BYTES.clone())
         return node.now()
 
     assert simulate(program, 2, cluster) == [11.0, 11.0]
@@ -378,7 +378,7 @@ def test_a_resumed_run_starts_at_the_clock_of_its_trace():
 
     async def program(node):
         began = node.now()
-        await node.all_reduce(BYTES)
+        await node.all_reduce(BYTES.clone())
         return began, node.now()
 
     (first, end), (second, same) = simulate(program, 2, FREE, trace=trace)

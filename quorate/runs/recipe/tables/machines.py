@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from functools import lru_cache
 from math import inf, isfinite
 from statistics import fmean
@@ -12,6 +13,7 @@ import torch
 from torch import nn
 
 from quorate.core.cluster import Cluster
+from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.mesh import Place
 from quorate.core.prng import Rand
@@ -91,6 +93,9 @@ def bytes_of_parameter(optimizer: Optimizer, local_steps: int) -> float:
     side = 8
     layout = Layout.from_module(nn.Linear(side, side, bias=False))
     parameters = torch.zeros(layout.numel)
-    _, state = optimizer.without_clipping.update(layout)(parameters, torch.zeros_like(parameters), {})
+    try:
+        _, state = replace(optimizer, clip_norm=None).update(layout)(parameters, torch.zeros_like(parameters), {})
+    except RecipeError:  # a user's function may name the layers of its own model; most have the state of Adam
+        return bytes_of_parameter(Optimizer("adam"), local_steps)
     entries = sum(tensor.numel() for _, tensor in leaves(state) if tensor.numel() >= side) / layout.numel
     return parameters.element_size() * (2 + entries + (local_steps > 1))
