@@ -1,0 +1,1 @@
+"""The matrix of all programs against the general settings; `python -m tests.conformance.settings` prints it."""
