@@ -71,9 +71,7 @@ def build_fault_schedule(recipe: Recipe, size: int) -> FaultSchedule:
             f"program `{name}` uses point-to-point connections, which are not rebuilt when a worker leaves",
             'leave out the events of the kinds "crash", "join" and "cut"',
         )
-    optimizer = recipe.program.keywords.get("optimizer")
-    has_state = optimizer is not None and optimizer.without_clipping.plain is None
-    if plan.shards is not None and has_state and any(time > 0 for time, _ in schedule.sizes()):
+    if recipe._shards_optimizer_state(size) and any(time > 0 for time, _ in schedule.sizes()):
         raise RecipeError(
             f"each worker of `{name}` has the only copy of a part of the optimizer's state, so workers can't change",
             'leave out the events of the kinds "crash", "join" and "cut"; or name = "synchronous_sgd" in [program]',

@@ -17,7 +17,7 @@ from quorate.runs.run import resume
 from quorate.training import optimizer
 from quorate.training.call_mode import find_tensors
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shared_tensors")]
 
 WIDTH, LAYERS = 128, 12
 MODEL_BYTES = 4 * LAYERS * WIDTH * WIDTH

@@ -19,6 +19,10 @@ from quorate.runs.open_run import Log, OpenRun
 from quorate.runs.recipe.recipe import Recipe
 from quorate.training.prepared import PreparedTask
 
+_LOSES_STATE = (
+    "each worker has the only copy of a part of the optimizer's state, which is lost or misplaced if the workers"
+    ' change; use name = "synchronous_sgd" in [program]'
+)
 _NO_EARLY_STOPPING = (
     "[early_stopping] has no effect with --elastic, because the worker that keeps the best model may leave: the run"
     " trains on all data for all steps, and its result is the last model"
@@ -54,6 +58,8 @@ class Elastic(Engine):
 
     def prepare(self, recipe: Recipe, size: int, data: Path | None, log: Log) -> Prepared:
         """Prepare the run as the base engine does, but turn off early stopping with a warning."""
+        if recipe._shards_optimizer_state(size):
+            log(Problem(_LOSES_STATE))
         if recipe.early_stopping.metric is None:
             return super().prepare(recipe, size, data, log)
         log(Problem(_NO_EARLY_STOPPING))

@@ -21,6 +21,7 @@ from quorate.core.memory import is_large, stand_in_for_larger
 from quorate.core.prng import Rand
 from quorate.core.settings import EarlyStoppingSettings, PrivacySettings, TrainingSettings
 from quorate.core.trees import Tree, leaves
+from quorate.engines._aliasing_switch import ignore_aliasing_switch
 from quorate.engines.simulator.batching import Batching
 from quorate.runs.engines.simulator import simulate_recipe
 from quorate.runs.recipe.recipe import Recipe
@@ -173,7 +174,7 @@ def _simulate_copies(recipe: Recipe, size: int, side: int, parameters: int, sett
     """Simulate a few steps of the recipe with the stand-in model, and return the parameter copies that it held."""
     recipe, one = _shrink_recipe(recipe, size), 4 * _LAYERS * side**2
     allocations, held = Allocations(_counted_bytes), list[float]()
-    with _imitate_real_model(side, parameters), allocations:
+    with _imitate_real_model(side, parameters), ignore_aliasing_switch(), allocations:
         training = _prepare_stand_in(recipe, side, settings, lambda: held.append(allocations.held))
         states = (_simulate_rounds if recipe.plan(size).federated else _simulate_steps)(recipe, size, training)
     return Copies(max(held) / one, allocations.peak / one, **{name: each / one for name, each in states.items()})

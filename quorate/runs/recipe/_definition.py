@@ -482,6 +482,11 @@ class Recipe:
         )
         return find_unused(outline, self._changed_settings)
 
+    def _shards_optimizer_state(self, size: int) -> bool:
+        """Return whether each worker has the only copy of a part of the optimizer's state; plain SGD has no state."""
+        optimizer = self.program.keywords.get("optimizer")
+        return self.plan(size).shards is not None and optimizer is not None and optimizer.without_clipping.plain is None
+
     def require_training(self, what: str) -> None:
         """Refuse a program that only computes statistics.
 
