@@ -105,10 +105,15 @@ def check_optimizer_state(row):
     own = {"eps": 0.1, "weight_decay": 0.5} if _keeps_one_state(row) else {"weight_decay": 0.0}
     if row.plan.by_rows:
         own["weight_decay"] = 0.0  # rows that no batch touches are not stepped
-    updates = 1
-    if row.variant.get("program.staleness"):  # the server's optimizer steps for each worker's gradient
-        updates = row.plan.trainers
-    loop = PlainLoop(lambda model, lr: (torch.optim.AdamW(model.parameters(), lr, **own), None), repeats=updates)
+    updates = [1] * STEPS
+    if row.variant.get("program.staleness"):  # the server's optimizer steps for each present worker's gradient
+        remaining = row.plan.trainers - (row.setup == "leaving")
+        updates = [row.plan.trainers] + [remaining] * (STEPS - 1)
+        if row.step_weights is not None:
+            updates = (torch.tensor(updates) / row.step_weights).tolist()  # Adam undoes the workers' weights
+    loop = PlainLoop(
+        lambda model, lr: (torch.optim.AdamW(model.parameters(), lr, **own), None), factor=updates.__getitem__
+    )
     row.assert_equal({"optimizer": {"name": "adamw", "lr": LR, **own}}, loop)
 
 
@@ -291,11 +296,11 @@ _DETOUR = [1.0, 1.0, -1.0, -0.5, -0.25, -0.125, 2.0, 2.0, 2.0, 2.0]
 @means("early_stopping.mode=max", factors=[-each for each in _DETOUR[:6]], patience=0, mode="max")
 def check_early_stopping(row, factors, patience, mode="auto"):
     """The result is the best model of the same run without early stopping, up to where the patience ends."""
-    settings = {
-        row.length_key: len(factors),
-        "record.evaluate": 1,
-        "optimizer": {"name": f"{TASKS}:make_wandering_optimizer", "lr": LR, "factors": factors},
-    }
+    settings = {row.length_key: len(factors), "record.evaluate": 1}
+    if "rule" in row.accepted:  # its messages hold the factor of [learning_rate], which can't be negative
+        settings["optimizer"] = {"name": f"{TASKS}:make_wandering_optimizer", "lr": LR, "factors": factors}
+    else:
+        settings["learning_rate"] = {"name": f"{TASKS}:listed", "factors": factors}
     stopping = {"early_stopping": {"metric": "loss", "patience": patience, "mode": mode}}
     model = row.run(settings | stopping).model
     sign = -1 if mode == "max" else 1
