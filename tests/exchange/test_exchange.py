@@ -164,13 +164,14 @@ DECODED: list[int] = []
 
 @pytest.mark.parametrize("aggregator", [mean, largest])
 @pytest.mark.parametrize("size", [4, MAX_FULL_MESH + 1])
+@pytest.mark.usefixtures("shared_tensors")
 def test_simulated_workers_decode_a_message_once_for_all(aggregator, size):
     DECODED.clear()
     meet(Exchange(Counting(), aggregator), list(randn(size, 3)))
     assert list(range(size)) == DECODED
     DECODED.clear()
     meet(Exchange(Counting(), aggregator), list(randn(4, 3)), check_aliasing=True)
-    assert [*range(4)] * 4 == DECODED
+    assert list(range(4)) == DECODED
 
 
 @dataclass(frozen=True)

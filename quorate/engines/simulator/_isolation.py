@@ -8,6 +8,7 @@ from typing import Any
 from torch import Tensor
 
 from quorate.core.messages import Message
+from quorate.core.node import GatheredMessages
 from quorate.engines.simulator.aliasing_checks import AliasingChecker, _clones
 from quorate.engines.simulator.event_loop import Future
 
@@ -22,6 +23,9 @@ class Isolation(AliasingChecker):
 
     def track_received(self, rank: int, source: str, message: Message) -> Message:
         return _clones(message)
+
+    def _track_gathered(self, rank: int, gathered: GatheredMessages) -> list[Message]:
+        return [_clones(message) for message in gathered]
 
     def track_inputs(self, rank: int, future: Future[Any], given: Any) -> None:
         """Watch nothing."""

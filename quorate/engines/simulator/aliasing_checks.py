@@ -5,14 +5,16 @@ A correct program gives the same bits with and without the checks; a wrong one s
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
+from quorate.core.node import GatheredMessages
 from quorate.core.trees import Tree, map_tree
 from quorate.engines.simulator.event_loop import Future
 
@@ -20,11 +22,20 @@ _WATCHED = 256  # received tensors per rank that are checked for writes
 _READING = {"send": "sending", "all_gather": "sending", "compute": "computing with"}
 
 
+class _Watched(NamedTuple):
+    """A received tensor. Its `alias` shares the count of writes, and shows them after the rank has dropped it."""
+
+    tensor: weakref.ref[Tensor]
+    alias: Tensor
+    version: int
+    source: str
+
+
 class AliasingChecker:
     """Detects in-place writes to shared, in-flight or donated tensors, for all ranks of a simulation."""
 
     def __init__(self) -> None:
-        self._received: dict[int, deque[tuple[Tensor, int, str]]] = {}
+        self._received: dict[int, deque[_Watched]] = {}
         self._lent: dict[int, tuple[list[Tensor], list[int]]] = {}
 
     def copies(self, tree: Tree) -> Tree:
@@ -34,9 +45,17 @@ class AliasingChecker:
     def track_received(self, rank: int, source: str, message: Message) -> Message:
         """Return a rank's own copy of a received message, and watch that copy for writes."""
         own = _clones(message)
-        received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
-        received.extend((tensor, tensor._version, source) for tensor in own)
+        for tensor in own:
+            self._watch(rank, source, tensor)
         return own
+
+    def _track_gathered(self, rank: int, gathered: GatheredMessages) -> list[Message]:
+        """Return a rank's own, watched copies of the messages of an all-gather."""
+        return _OwnMessages(gathered, lambda message: self.track_received(rank, "all_gather", message))
+
+    def _watch(self, rank: int, source: str, tensor: Tensor) -> None:
+        received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
+        received.append(_Watched(weakref.ref(tensor), tensor.detach(), tensor._version, source))
 
     def track_inputs(self, rank: int, future: Future[Any], given: Any) -> None:
         """Start watching the tensors that a call reads, to detect writes before the call is complete."""
@@ -80,8 +99,7 @@ class AliasingChecker:
         result = _copy(result)
         if request.donate:
             _for_each(request.args, lambda tensor: self._poison(rank, tensor))
-            received = self._received.setdefault(rank, deque(maxlen=_WATCHED))
-            _for_each(result, lambda tensor: received.append((tensor, tensor._version, "a donated computation")))
+            _for_each(result, lambda tensor: self._watch(rank, "a donated computation", tensor))
         return result
 
     def check(self, rank: int) -> None:
@@ -90,12 +108,15 @@ class AliasingChecker:
         Raises:
             RunError: naming the rank, and the call that the tensor came from.
         """
-        for tensor, version, source in self._received.get(rank, ()):
-            if tensor._version != version:
+        received = self._received.get(rank, ())
+        for _, alias, version, source in received:
+            if alias._version != version:
                 raise RunError(
                     f"rank {rank} wrote to a tensor that it got from {source}, which other ranks may share",
                     "clone it first, or give it to `compute(..., donate=True)`",
                 )
+        # Tensors that the rank has dropped would cost memory, and time in each check.
+        self._received[rank] = deque((each for each in received if each.tensor() is not None), maxlen=_WATCHED)
 
     def _poison(self, rank: int, tensor: Tensor) -> None:
         """Overwrite a donated tensor with NaN, so that any later use shows, and stop watching it.
@@ -105,8 +126,38 @@ class AliasingChecker:
         tensor.fill_(float("nan") if tensor.is_floating_point() else 0)
         received = self._received.get(rank)
         if received is not None:
-            kept = [each for each in received if each[0] is not tensor]
+            kept = [each for each in received if each.tensor() is not tensor]
             self._received[rank] = deque(kept, maxlen=_WATCHED)
+
+
+class _OwnMessages(GatheredMessages):
+    """A rank's copies of gathered messages, made when it reads them.
+
+    As without the checks, one rank aggregates for all. Otherwise the time would grow with the square of the ranks, and
+    an aggregator would report its scores once for each.
+    """
+
+    def __init__(self, shared: GatheredMessages, copy: Callable[[Message], Message]) -> None:
+        super().__init__(shared)
+        self._shared = shared
+        self._copy = copy
+
+    def __getitem__(self, index: Any) -> Any:
+        if isinstance(index, slice):
+            return [self[each] for each in range(len(self))[index]]
+        if super().__getitem__(index) is self._shared[index]:
+            self[index] = self._copy(self._shared[index])
+        return super().__getitem__(index)
+
+    def __iter__(self) -> Iterator[Message]:
+        return (self[index] for index in range(len(self)))
+
+    def once(self, make: Callable[[], Any], *by: object) -> Any:
+        """Return this rank's copy of a result that all ranks share."""
+        result = self._shared.once(lambda: _copy(make()), *by)  # `make` may return a tensor of its own rank
+        if isinstance(result, Tensor):
+            return self._copy((result,))[0]
+        return _copy(result)
 
 
 def _clones(message: Message) -> Message:

@@ -168,12 +168,12 @@ class CollectiveScheduler:
                 own = self._checker.track_received(rank, "all_reduce", (total,))[0] if self._checker else total
                 self._loop.complete(future, own)
             return
-        gathered: list[Any] = GatheredMessages(collective.inputs)
+        gathered = GatheredMessages(collective.inputs)
         for rank, future in zip(self._ranks, futures, strict=True):
-            messages = gathered
+            messages: list[Any] = gathered
             if self._checker:
                 self._checker.check_inputs_unchanged(rank, future)
-                messages = [self._checker.track_received(rank, "all_gather", message) for message in gathered]
+                messages = self._checker._track_gathered(rank, gathered)
             self._loop.complete(future, messages)
 
     def _mismatch_error(

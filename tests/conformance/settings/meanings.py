@@ -6,13 +6,10 @@ import importlib
 import math
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Literal, get_args, get_origin
 from unittest.mock import patch
 
 import torch
-from safetensors.torch import save_file
 from torch.nn import functional
 
 from quorate.core import registry
@@ -153,10 +150,19 @@ def check_epochs(row):
 
 @means("task.weights")
 def check_initial_weights(row):
-    with TemporaryDirectory() as folder:
-        path = Path(folder) / "initial.safetensors"
-        save_file(tasks.build_model(row.kind, seed=1).state_dict(), path)
-        row.assert_equal({"task.weights": str(path)}, seed=1)
+    settings = {"task.weights": tasks.save_weights(row.kind, 1)}
+    if row.only_scores:
+        _check_score(row, settings)
+    else:
+        row.assert_equal(settings, seed=1)
+
+
+def _check_score(row: Row, settings: dict) -> None:
+    """An evaluation reports the accuracy of the given weights, not that of the task's own."""
+    (validation,) = row.run(settings | {"task.weights": tasks.save_weights(row.kind, 1)}).result["validations"]
+    x, y = tasks.make_rows(row.kind, validation["pooled"]["rows"], "distinct")
+    expected = (tasks.build_model(row.kind, seed=1)(x).argmax(1) == y).float().mean()
+    assert_close(torch.tensor(validation["pooled"]["measures"]["accuracy"]["value"]), expected, 1e-3)
 
 
 def _use_module(row: Row, feature: str) -> dict:
@@ -168,6 +174,9 @@ def _use_module(row: Row, feature: str) -> dict:
 
 @means("frozen parameters")
 def check_frozen(row):
+    if row.only_scores:
+        _check_score(row, {"task.feature": "frozen"})
+        return
     trained = row.assert_equal(_use_module(row, "frozen")).model
     assert torch.equal(next(trained.parameters()), next(tasks.build_model(row.kind).parameters()))
 

@@ -10,6 +10,7 @@ steps. Such a row's weights are measured once, by runs in which only one step ha
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from pathlib import Path
@@ -87,6 +88,11 @@ class Row:
         return {*registry.settings(program), *component_arguments(program).values()}
 
     @property
+    def only_scores(self) -> bool:
+        """Whether the program evaluates a given model."""
+        return get_traits(registry.find("program", self.program)).evaluates_model
+
+    @property
     def length_key(self) -> str:
         """The setting for the length of the run."""
         return "program.rounds" if "rounds" in self.accepted else "program.steps"
@@ -111,6 +117,9 @@ class Row:
             return tables | {
                 "task": {"name": "table", "file": str(Path(__file__).with_name("study.csv")), "target": "y"}
             }
+        if self.only_scores:
+            tables["program"]["split"] = "train"
+            tables["task"] |= {"count": 20 * BATCH, "rows": "distinct", "weights": tasks.save_weights(self.kind, 0)}
         components = {
             "optimizer": {"name": "sgd", "lr": LR},
             "period": {"name": "every", "tau": 2},
@@ -165,7 +174,7 @@ class Row:
         kept = {key: value for key, value in program.items() if settings.get(f"program.{key}", value) is not None}
         tables = self._program_tables | {"program": kept}
         settings = {name: value for name, value in settings.items() if value is not None}
-        if not self.plan.trains:  # its task is a table, which has none of the tiny task's arguments
+        if "file" in tables["task"]:  # a table has none of the tiny task's arguments
             own = {f"task.{key}" for key in registry.settings(tasks.task)}
             settings = {name: value for name, value in settings.items() if name not in own}
         notes = []
@@ -177,6 +186,8 @@ class Row:
                 result = simulate(build_recipe(tables, settings), self.workers, folder, log=notes.append, more=more)
             except QuorateError as error:
                 raise _confirm_refusal(tables, settings, error) from error
+            if self.only_scores and all(name.startswith("task.") for name in settings.keys() - self.variant.keys()):
+                return Outcome(nn.Identity(), json.loads((folder / "study.json").read_text()), [], notes, [])
             assert self.plan.trains, "a program without steps has accepted a setting of steps"
             model = self._load_model(folder, settings.get("task.feature", ""))
             return Outcome(model, result, metrics(folder), notes, list(tasks.PASSES))
@@ -298,6 +309,8 @@ def find_row(program: str, setup: str, variant: Tables) -> Row | None:
                 plan = row.plan
             except RecipeError:
                 continue
+            if setup == "leaving" and not plan.trains:  # it has no steps between which a site could leave
+                return None
             if plan.by_columns:
                 return Row(program, setup, variant, 2, "columns") if copies == 1 else None
             if plan.by_rows != (kind == "embeddings") or (plan.pipelined and workers < 2 * copies):

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import atexit
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
+from tempfile import TemporaryDirectory
 from typing import Literal
 
 import torch
+from safetensors.torch import save_file
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -63,6 +66,16 @@ def build_model(kind: str, feature: str = "", seed: int = 0) -> nn.Module:
     if feature == "watched":
         first[0].register_forward_hook(_watch)
     return model
+
+
+@cache
+def save_weights(kind: str, seed: int) -> str:
+    """Return the path of a temporary file with a model's weights."""
+    folder = TemporaryDirectory()
+    atexit.register(folder.cleanup)
+    path = f"{folder.name}/weights.safetensors"
+    save_file(build_model(kind, seed=seed).state_dict(), path)
+    return path
 
 
 def label(x: Tensor) -> Tensor:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import weakref
+
 import pytest
 import torch
 
@@ -205,3 +207,18 @@ def test_programs_give_the_same_bits_when_checked(program, settings, size, optim
         return train(program, training(size=size, unequal=True), **settings_of_run, **settings)[0]
 
     assert all(torch.equal(a, b) for a, b in zip(run(False), run(True), strict=True))
+
+
+def test_all_simulations_of_the_tests_are_checked():
+    with pytest.raises(RunError, match="wrote to a tensor"):
+        simulate(writes_to_the_received, 2)
+
+
+def test_a_dropped_tensor_is_freed():
+    async def program(node):
+        storage = weakref.ref((await node.all_reduce(torch.ones(3))).untyped_storage())
+        for _ in range(3):
+            await node.all_reduce(torch.ones(3))
+        return storage()
+
+    assert simulate(program, 2, check_aliasing=True) == [None, None]
