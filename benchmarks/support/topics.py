@@ -67,7 +67,7 @@ TOPICS = (
         (
             *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams", "pipeline_speed"),
             *("pipelines", "sharded_memory", "sharded_sites", "placement", "serving", "language_machines"),
-            *("corpus_memory", "gpu_steps"),
+            *("corpus_memory", "gpu_steps", "text_classifier"),
         ),
     ),
     Topic(
@@ -127,7 +127,7 @@ _TIMED = (
     *("slow_links.eight_machines", "slow_links.saving_cost"),
     *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
     *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
-    *("processes.loop_cost", "large_models.gpu_steps", "federations.host_costs"),
+    *("processes.loop_cost", "large_models.gpu_steps", "federations.host_costs", "large_models.text_classifier"),
     *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
     *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
     *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),
