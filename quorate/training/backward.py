@@ -12,6 +12,10 @@ from torch import Tensor, nn
 from quorate.core.layout import Layout
 from quorate.core.memory import release_freed_memory
 
+_LEAST_RELEASING = 1 << 28
+"""Bytes of gradients from which each backward pass releases the heap. That saves at most half of these bytes, but the
+system must then zero the pages of all activations again, which takes a narrow model a fifth of its time."""
+
 
 class Backward:
     """Runs backward passes by `loss.backward()`, so that hooks and activation checkpointing work as in a plain loop.
@@ -80,6 +84,7 @@ class Backward:
     def _add_gradients(self, loss: Tensor, sums: Mapping[str, Tensor]) -> list[Tensor]:
         """Run a backward pass that adds each parameter's gradient to `sums` as soon as it is ready; return the sums."""
         used, written, half = set[str](), 0, self._layout.numel // 2
+        releases = self._layout.numel * self._layout.dtype.itemsize >= _LEAST_RELEASING
 
         def move(name: str, parameter: Tensor) -> None:
             """Move a parameter's `grad` into its sum, and free it."""
@@ -88,7 +93,7 @@ class Backward:
             if gradient is not None:
                 if name not in self._begun and gradient.device.type == "cpu":
                     # In a plain loop, gradients reuse the memory of freed activations. The flat tensor can't.
-                    if written <= half < written + gradient.numel():
+                    if releases and written <= half < written + gradient.numel():
                         release_freed_memory()
                     written += gradient.numel()
                 (sums[name].add_ if name in self._begun else sums[name].copy_)(gradient.detach().to_dense())

@@ -26,8 +26,10 @@ from quorate.core.missing_gradients import set_marks
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
+from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
+from quorate.training._length_groups import divide_by_length, estimate_pass_cost
 from quorate.training._model_building import build_model as build_model
 from quorate.training._passes import Passes, PassResult, compute_loss
 from quorate.training._task_errors import TaskError as TaskError
@@ -599,10 +601,23 @@ class Gradient:
         count = max(self.settings.accumulate, batch.parts)
         if count > 1 and len(batch.indices) < count * MIN_SAMPLES:
             count = min(count, len(batch.indices) // self._smallest_batch)
-        if count <= 1:
+        parts = self._divide_texts(batch.indices.tensor_split(count) if count > 1 else [batch.indices])
+        if len(parts) == 1:
             return [(batch.indices, batch.stream)]
-        parts = batch.indices.tensor_split(count)
         return [(indices, (*batch.stream, "part", number)) for number, indices in enumerate(parts)]
+
+    def _divide_texts(self, parts: Sequence[Tensor]) -> Sequence[Tensor]:
+        """Divide micro-batches of texts by length; not on a GPU, where small passes take as long as large ones."""
+        data = self.data
+        if not isinstance(data, TokenRows) or data.device.type != "cpu":
+            return parts
+        if self.layout.buffers or self.objective.no_peek is not None:  # these depend on the whole batch
+            return parts
+        return [group for part in parts for group in divide_by_length(part, data.texts.lengths, self._pass_cost)]
+
+    @cached_property
+    def _pass_cost(self) -> float:
+        return estimate_pass_cost(self.objective.model)
 
     def expect(self, batch: Batch) -> None:
         """Prefetch the samples of a batch that will be needed soon."""

@@ -21,13 +21,13 @@ from torch import Tensor, nn
 from quorate.core._precision import use_precision
 from quorate.core._torch_internals import make_fake_mode, tree_map_only
 from quorate.core.errors import QuorateError
-from quorate.core.memory import is_large
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task
 from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.models.frozen_weights import FrozenWeight
 from quorate.training._trial_pass import isolate
 from quorate.training.allocations import Allocations
+from quorate.training.backward import _LEAST_RELEASING
 from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Objective, apply, describe_exception
 from quorate.training.metrics._by_length import CPU_TOKENS
@@ -80,7 +80,7 @@ def trace_gradient(task: Task, model: nn.Module, samples: int) -> PassMemory:
         def move(parameter: Tensor) -> None:  # into the flat gradient, as `Backward.add_into` does
             """Gradient hook: count a gradient as moved into the flat tensor, and free it."""
             nonlocal written
-            if is_large(size) and written <= size // 2 < written + parameter.nbytes:
+            if size >= _LEAST_RELEASING and written <= size // 2 < written + parameter.nbytes:
                 traced.release_heap()
             traced.add_mapped(0 if settings.accumulate > 1 else parameter.nbytes)
             parameter.grad, written = None, written + parameter.nbytes

@@ -51,7 +51,10 @@ def find_identical(data: Data) -> tuple[list[int], int]:
     These may be copies of one example, or different examples with equal values. Of samples that are read one by one,
     only some hundred are compared.
     """
-    if data.in_memory:
+    if data._is_ragged:
+        rows = (row for x, y in data.batches(_MOST_READ) for row in torch.column_stack([x, y]))
+        counts = Counter(hash(row.numpy().tobytes()) for row in rows)
+    elif data.in_memory:
         rows = (each.detach().cpu().reshape(len(data), -1).contiguous().view(torch.uint8) for each in (data.x, data.y))
         x, y = (each.numpy() for each in rows)
         counts = Counter(hash((a.tobytes(), b.tobytes())) for a, b in zip(x, y, strict=True))
