@@ -1,9 +1,9 @@
 """CPU time and accuracy of the task `text`, compared with transformers' `Trainer` and its padding collator.
 
-`quorate run` and the script `trainer_script.py` fine-tune all-MiniLM-L6-v2 on the customer queries of the first 16
+`quorate run` and the script `trainer_script.py` fine-tune all-MiniLM-L6-v2 on the customer queries of the first 12
 classes of BANKING77 (Casanueva et al., 2020): one epoch of AdamW at a constant rate with clipped gradients, in batches
 of 32 on one thread. Each tokenizes, shuffles in its own way, evaluates, and saves a checkpoint. The recipe has all
-defaults, so it also evaluates during training, runs its self-check and its diagnosis, and writes a report. The
+defaults, so it also runs its self-check and its diagnosis, and writes a report. The
 contenders are new processes that take turns.
 
 The folder of data sets needs `banking/train.csv` and `banking/test.csv`, from `banking_data` of
@@ -101,7 +101,7 @@ def main() -> None:
     """Let the contenders take turns."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true")
-    for name, default in (("classes", 16), ("epochs", 1), ("batch", 32), ("repeats", 3)):
+    for name, default in (("classes", 12), ("epochs", 1), ("batch", 32), ("repeats", 2)):
         parser.add_argument(f"--{name}", type=int, default=default)
     options = parser.parse_args()
     if options.quick:

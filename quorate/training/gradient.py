@@ -29,7 +29,6 @@ from quorate.tasks import Data, own_loss
 from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
-from quorate.training._length_groups import divide_by_length, estimate_pass_cost
 from quorate.training._model_building import build_model as build_model
 from quorate.training._passes import Passes, PassResult, compute_loss
 from quorate.training._task_errors import TaskError as TaskError
@@ -613,10 +612,14 @@ class Gradient:
             return parts
         if self.layout.buffers or self.objective.no_peek is not None:  # these depend on the whole batch
             return parts
+        from quorate.training._length_groups import divide_by_length  # which only texts need
+
         return [group for part in parts for group in divide_by_length(part, data.texts.lengths, self._pass_cost)]
 
     @cached_property
     def _pass_cost(self) -> float:
+        from quorate.training._length_groups import estimate_pass_cost
+
         return estimate_pass_cost(self.objective.model)
 
     def expect(self, batch: Batch) -> None:

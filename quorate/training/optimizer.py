@@ -386,15 +386,26 @@ class Update:
         norm = nn.utils.get_total_norm([gradients[name] for name in views])
         after = dict[str, Tree]()
         unclipped = Update(self.optimizer.without_clipping, self.layout)
-        for group in _group_views(views):
-            joined = torch.cat([gradients[name].reshape(-1) for name in group])
+        clip_norm = self.optimizer.clip_norm
+
+        def step(
+            group: Mapping[str, Tensor], given: Mapping[str, Tensor], before: Mapping[str, Tree]
+        ) -> dict[str, Tree]:
+            """Step a group with a clipped copy of its gradients, and return its new state."""
+            joined = torch.cat([given[name].reshape(-1) for name in group])
             holder = nn.Parameter(joined)  # torch clips only the gradients of parameters
             holder.grad = joined
-            nn.utils.clip_grads_with_norm_(holder, self.optimizer.clip_norm, norm)
+            nn.utils.clip_grads_with_norm_(holder, clip_norm, norm)
             pieces = joined.split([view.numel() for view in group.values()])
             clipped = {name: piece.view_as(group[name]) for name, piece in zip(group, pieces, strict=True)}
-            after |= unclipped._step(group, clipped, state, factors)
-            del joined, holder, pieces, clipped  # before the next group is copied
+            return unclipped._step(group, clipped, before, factors)
+
+        for group in _group_views(views):
+            name, view = next(iter(group.items()))
+            if view.is_cpu and view.numel() > _PIECE and state[name]:
+                after[name] = _step_large_tensor(step, view, gradients[name], state[name])
+            else:
+                after |= step(group, gradients, state)
         return after
 
     def _step_in_pieces(
@@ -492,6 +503,18 @@ class Update:
         """Clip the gradients in place by their global norm, if `clip_norm` is set."""
         if self.optimizer.clip_norm is not None:
             nn.utils.clip_grad_norm_(parameters, self.optimizer.clip_norm)
+
+
+def _step_large_tensor(step: Callable[..., dict[str, Tree]], view: Tensor, gradient: Tensor, state: Tree) -> Tree:
+    """Apply an elementwise step chunk by chunk, since each large temporary tensor would need fresh pages."""
+    vectors = {key: value.contiguous() for key, value in leaves(state) if value.shape == view.shape}
+    after: Tree = {}
+    for first in range(0, view.numel(), _PIECE):
+        place = slice(first, first + _PIECE)
+        before = {key: value.clone() for key, value in leaves(state) if key not in vectors}
+        before |= {key: value.view(-1)[place] for key, value in vectors.items()}
+        after = step({"": view.view(-1)[place]}, {"": gradient.reshape(-1)[place]}, {"": before})[""]
+    return {**after, **vectors}  # torch updates these in place
 
 
 def _piece_size(parameters: Tensor) -> int:
