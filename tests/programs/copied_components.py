@@ -9,6 +9,7 @@ import warnings
 from pathlib import Path
 
 import torch
+from safetensors.torch import save_file
 from torch import nn
 
 import quorate
@@ -28,6 +29,11 @@ TABLES = {
     "audited_local_sgd": {"workers": 3, "program": {"tau": 2}},
     "blind_vote": {"workers": 10},
     "coded_sgd": {"workers": 3, "code": {"name": "repetition", "s": 1}},
+    "evaluation": {
+        "task": {"name": f"{__name__}:task", "weights": "model.safetensors"},
+        "optimizer": None,
+        "diagnosis": None,
+    },
     "fed_buff": {"program": {"concurrency": 2, "buffer": 2}},
     "hierarchical_local_sgd": {"workers": 4, "sites": {"ranks": [[0, 1], [2, 3]]}, **PERIOD},
     "reactive_sgd": {"workers": 3},
@@ -66,6 +72,7 @@ def write_data(folder):
     """Write the files that the tasks in `TABLES` read, and return their folder."""
     write_task_files(folder)
     write_tables(folder)
+    save_file(task().model().state_dict(), folder / "model.safetensors")
     for name, rows in zip(("a.csv", "b.csv"), X.chunk(2), strict=True):
         (folder / name).write_text("x,y\n" + "".join(f"{row[0]:.3f},{row[0] + row[1]:.3f}\n" for row in rows))
     return folder
