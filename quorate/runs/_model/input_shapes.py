@@ -9,7 +9,7 @@ from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
 
 from quorate.core.devices import find_device
 from quorate.runs._model.loading import Final
@@ -36,7 +36,9 @@ def judge_shapes(final: Final) -> Literal["fixed", "varying", "unknown"]:
 
 def list_examples(final: Final) -> list[Any]:
     """Return inputs of two samples: first those to trace, and then some of other sizes that the model takes."""
-    x = next(iter(final.task.test.batches(2)))[0]
+    x, y = next(iter(final.task.test.batches(2)))
+    if isinstance(y, Tensor) and y.shape[:1] == (1,):  # samples of different sizes may come one by one
+        x = tree_map_only(Tensor, lambda each: torch.cat([each, each]), x)
     tensors = tree_leaves(x)
     if judge_shapes(final) == "fixed" or not all(isinstance(each, Tensor) for each in tensors):
         return [x]

@@ -86,3 +86,12 @@ def test_merged_adapters_give_the_losses_of_the_run(tmp_path):
     merged = transformers.AutoModelForCausalLM.from_pretrained(run.export(tmp_path / "out", standalone=True))
     tokens = torch.arange(10, 19)[None]
     torch.testing.assert_close(merged(tokens, labels=tokens).loss, run.model(tokens).mean())
+
+
+def test_card_of_adapters_holds_no_path(tmp_path):
+    write_table(tmp_path)
+    task = {"name": "language_model", "file": "t.csv", "column": "dose", "length": 8, "lora": {}}
+    task["model"] = str(tiny(tmp_path / "base", "llama"))
+    card = (train(tmp_path, task=task).export(tmp_path / "out") / "README.md").read_text()
+    assert "library_name: peft" in card
+    assert tmp_path.name not in card

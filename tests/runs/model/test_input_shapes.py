@@ -94,3 +94,13 @@ def test_tagger_predicts_a_class_for_each_token_at_every_length(tmp_path):
     for length in (2, 5, 9):
         x = torch.arange(length)[None]
         assert [each for (each,) in run.predict(x).values()] == run.model(x)[0].argmax(1).tolist()
+
+
+@pytest.mark.integration
+def test_export_takes_images_of_all_sizes(tmp_path):
+    model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.MaxPool2d(2), nn.AdaptiveAvgPool2d(1), nn.Flatten())
+    data = [(torch.rand(3, 8 + row, 20 - row), row % 2) for row in range(8)]
+    run = quorate.simulate(model, data, data, workers=1, steps=1, batch=1, out=tmp_path / "run")
+    exported = load_export(run.export(tmp_path / "m.pt2"), standalone=False)
+    for x, _ in data:
+        torch.testing.assert_close(exported(x[None]), run.model(x[None]))
