@@ -12,7 +12,7 @@ from quorate.statistics.regression.fit import build_statistics, fit_regression
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
 from quorate.statistics.regression.summary import summarize_fit
-from tests.disclosure.test_views import AT_ZERO, LIMITS, POISSON, make_site
+from tests.disclosure.poisson_site import AT_ZERO, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.statistics.regression.studies import column, simulate
 

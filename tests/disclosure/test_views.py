@@ -10,30 +10,20 @@ import quorate.statistics
 from quorate._disclosure.answers.support import Support
 from quorate._disclosure.people.identities import identify_records
 from quorate._disclosure.requests.content_rules import find_support, judge_support
-from quorate.core.prng import Rand
 from quorate.federated.statistics.messages import Reason
 from quorate.sites.site.rules import Rules
-from quorate.statistics import Disclosure, Site
+from quorate.statistics import Disclosure
 from quorate.statistics._base import Renamed
 from quorate.statistics._log_rank import LogRankSums
 from quorate.statistics.regression._proportional_hazards import TimeTrends
 from quorate.statistics.regression.design import RegressionSettings, build_design
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
-from quorate.tasks.records import Records, Schema, Variable
+from quorate.tasks.records import Variable
+from tests.disclosure.poisson_site import AT_ZERO, COUNTS, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe
 
-LIMITS = Disclosure(has_rules=True, min_sites=3, min_pair=3, max_leverage=0.95, own_min_cell=5)
-COUNTS = Schema((Variable("arm", ("a", "b")),), Variable("visits"), time=Variable("years"))
 DEATHS = replace(COUNTS, target=Variable("died", ("no", "yes")), event=1)
-POISSON = build_design(COUNTS, RegressionSettings(), 3)
-AT_ZERO = {"coefficients": np.zeros((1, 3)), "is_wanted": np.ones(1)}
-
-
-def make_site(size=100):
-    rows = np.arange(size)
-    records = Records((rows % 2.0)[:, None], np.ones(size), np.ones(size), rows.copy(), rows)
-    return Site(0, records, records.select(rows[:0]), Rand(0), LIMITS)
 
 
 def count_fewest(statistic, site, arguments=AT_ZERO):

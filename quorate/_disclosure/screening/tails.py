@@ -29,7 +29,7 @@ MAX_GAP = 0.2
 """The largest distance to the next person, as a share of the distance to the other end of the site's values."""
 
 _DISTANCES = np.sinh(np.linspace(0, 5, TAIL_POINTS - 1))  # from the center, in units of the scale
-_ROW_COUNTS = 1.15 ** np.arange(TAIL_POINTS - 1)
+_ROW_COUNTS = np.asarray(1.15 ** np.arange(TAIL_POINTS - 1), dtype=np.float64)
 _SCALES: dict[str, Callable[[Floats], Floats]] = {
     "log": np.log,
     "log2": np.log,
@@ -95,7 +95,7 @@ def _has_higher_moments(scope: Scope, predictor: int) -> bool:
 
 def _mark_reached(grid: Floats, values: Floats, gap: _Gap | None) -> Mask:
     """Return the points of a grid at which a site's values (n,) offer a neighbour to other sites."""
-    is_reached = grid <= values.max(initial=-np.inf)
+    is_reached: Mask = grid <= values.max(initial=-np.inf)
     if gap is None:
         return is_reached
     # A far person is nobody's neighbour. Otherwise, the number of failed tests would tell whether a filter keeps them.

@@ -21,7 +21,7 @@ from quorate.statistics.regression.plan import plan_regression
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks.records import Records, Variable
 from tests.sites.disclosure.federation import FILE, Federation
-from tests.statistics.screening.test_plan_tests import SCHEMA, screen_in_plan
+from tests.statistics.screening.planned_wards import SCHEMA, screen_in_plan
 from tests.statistics.screening.wards import ROWS, RULES, Wards
 
 
