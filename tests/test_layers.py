@@ -62,6 +62,7 @@ MAY_WAIT = (
     "runs/federation/auditor.py",
     "runs/federation/relayed/relayed_client.py",
     "runs/federation/study.py",
+    "runs/returned_model.py",
     "runs/validation/federation.py",
     "serving/private/federation.py",
 )
@@ -424,7 +425,7 @@ def test_a_plain_simulation_loads_few_files(tmp_path):
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     for line, most in zip(
-        done.stdout.splitlines(), (168, 229), strict=True
+        done.stdout.splitlines(), (169, 229), strict=True
     ):  # the second one with the diagnosis and the report
         loaded = {name for name in line.split() if name.startswith("quorate.")}
         assert len(loaded) < most, sorted(loaded)

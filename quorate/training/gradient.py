@@ -26,7 +26,6 @@ from quorate.core.missing_gradients import set_marks
 from quorate.core.prng import Rand
 from quorate.core.settings import TrainingSettings
 from quorate.tasks import Data, own_loss
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.finite import first_not_finite
 from quorate.tasks.data.samples import TARGETS
 from quorate.training._model_building import build_model as build_model
@@ -608,12 +607,14 @@ class Gradient:
     def _divide_texts(self, parts: Sequence[Tensor]) -> Sequence[Tensor]:
         """Divide micro-batches of texts by length; not on a GPU, where small passes take as long as large ones."""
         data = self.data
-        if not isinstance(data, TokenRows) or data.device.type != "cpu":
+        if not data._is_ragged or data.device.type != "cpu":
             return parts
         if self.layout.buffers or self.objective.no_peek is not None:  # these depend on the whole batch
             return parts
+        from quorate.tasks.data._token_rows import TokenRows
         from quorate.training._length_groups import divide_by_length  # which only texts need
 
+        assert isinstance(data, TokenRows)
         return [group for part in parts for group in divide_by_length(part, data.texts.lengths, self._pass_cost)]
 
     @cached_property

@@ -39,7 +39,6 @@ from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import restore, states
 from quorate.core.prng import Rand
 from quorate.tasks.data import CompactData, Data, to_device
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.data.rows import TARGETS as TARGETS
 from quorate.tasks.data.rows import (
     UnequalShapes,
@@ -428,7 +427,10 @@ def subset(data: Data, kept: Tensor) -> Data:
     if isinstance(data, Samples):
         part = Subset(data.dataset, kept.tolist())
         found: Data = Samples(part, data.collate, key, data.workers, weights, data.takes_lists)
-    elif isinstance(data, TokenRows):
+    elif data._is_ragged:
+        from quorate.tasks.data._token_rows import TokenRows  # which only texts need
+
+        assert isinstance(data, TokenRows)
         found = TokenRows(data.texts[kept], data.y[kept], data.width)
     elif isinstance(data, CompactData):
         found = CompactData(data.x[kept], data.y[kept], key, weights, data.weight)

@@ -17,7 +17,6 @@ from quorate.tasks.data import to_device
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls
-from quorate.training.metrics._by_length import run_by_length
 from quorate.training.metrics.joined_outputs import concatenate_outputs, on_cpu, output_bytes, output_shapes
 
 MOST_SAMPLES = 2_000
@@ -57,7 +56,12 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
 
     try:
         with use_precision(precision, device):
-            output = run_by_length(objective.model, forward, x, device)
+            if hasattr(objective.model, "_ignored_padding"):
+                from quorate.training.metrics._by_length import run_by_length  # which only texts need
+
+                output = run_by_length(objective.model, forward, x, device)
+            else:
+                output = forward(x)
         return on_cpu(output, HALF_DTYPES.get(precision))
     except QuorateError:
         raise
