@@ -42,6 +42,12 @@ def test_two_ramps_differ_in_min_cell_people_or_none(people, shown):
     assert (x[:, 1] != x[:, 2]).sum() == shown
 
 
+@pytest.mark.parametrize(("people", "shown"), [(4, 0), (5, 5)])
+def test_a_holiday_needs_min_cell_people(people, shown):
+    x = coarsen(Feature(name="a", kind="date", scale=300, holidays=("12-25",)), [*THURSDAYS, *[358] * people])
+    assert np.count_nonzero(x[:, 1]) == shown
+
+
 def test_a_tail_does_not_show_an_outlier():
     feature = Feature(name="a", kind="number", scale=20, reach=1024)
     assert np.array_equal(coarsen(feature, [*range(1, 50), 9000]), coarsen(feature, [*range(1, 50), 50]))

@@ -6,6 +6,7 @@ tabular deep learning", NeurIPS 2022. Exported models run this code, too, so it 
 
 from __future__ import annotations
 
+import datetime
 import math
 from typing import NamedTuple, Protocol
 
@@ -14,9 +15,12 @@ from torch import Tensor
 
 _RAMP_HEIGHT = 0.5  # below 1, so that weight decay prefers a straight line
 _WAVE_HEIGHT = 0.7
+_HOLIDAY_HEIGHT = 2.0  # since few steps see such a day
 _DAY = 1440  # minutes
 _YEAR = 525_949  # minutes, on average
-_DAYS_BEFORE_1970 = 719_162  # since Monday, 1 January of the year 1
+DAYS_BEFORE_1970 = 719_162  # since Monday, 1 January of the year 1
+MARCH_1 = datetime.date(1999, 3, 1)  # begins twelve months that end with a leap day
+WEEKDAYS = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 
 
 class Encoding(Protocol):
@@ -35,6 +39,8 @@ class Encoding(Protocol):
     @property
     def hours(self) -> int: ...
     @property
+    def holidays(self) -> tuple[str, ...]: ...
+    @property
     def weekday(self) -> bool: ...
 
 
@@ -44,15 +50,17 @@ class Places(NamedTuple):
     tail: slice
     ramps: slice
     waves: slice
+    holidays: slice
     weekdays: slice
 
 
 def locate_derived(feature: Encoding) -> Places:
     """Return where a number's derived inputs are. They follow its value and the indicator of missing values."""
     ramps = max(0, len(feature.knots) - 1)
+    waves = 2 * (feature.season + feature.hours)
     start = 1 + feature.missing
     places = []
-    for width in (int(feature.reach is not None), ramps, 2 * (feature.season + feature.hours), 7 * feature.weekday):
+    for width in (int(feature.reach is not None), ramps, waves, len(feature.holidays), 7 * feature.weekday):
         places.append(slice(start, start + width))
         start += width
     return Places(*places)
@@ -85,14 +93,14 @@ def compute_derived(feature: Encoding, values: Tensor, scaled: Tensor, is_missin
         widths = knots[1:] - starts
         at_center = (-starts / widths).clamp(0.0, 1.0)
         parts.append(_RAMP_HEIGHT * (((scaled - starts) / widths).clamp(0.0, 1.0) - at_center))
-    if feature.season or feature.hours or feature.weekday:
+    if feature.season or feature.hours or feature.holidays or feature.weekday:
         parts += _compute_calendar(feature, values.masked_fill(is_missing, 0.0))
     return torch.cat(parts).masked_fill(is_missing, 0.0)
 
 
 def _compute_calendar(feature: Encoding, days: Tensor) -> list[Tensor]:
-    """Return the inputs (k, n) of the season, of the time of day and of the weekday."""
-    minutes = ((days + _DAYS_BEFORE_1970) * _DAY + 0.5).long()
+    """Return the inputs (k, n) of the season, of the time of day, of holidays and of the weekday."""
+    minutes = ((days + DAYS_BEFORE_1970) * _DAY + 0.5).long()
     parts = []
     if feature.season:
         angles = _compute_angles(minutes, _YEAR, feature.season)
@@ -100,9 +108,40 @@ def _compute_calendar(feature: Encoding, days: Tensor) -> list[Tensor]:
     if feature.hours:  # all 0 at midnight, so that dates without a time leave their weights at 0
         angles = _compute_angles(minutes, _DAY, feature.hours)
         parts += [_WAVE_HEIGHT * angles.sin(), _WAVE_HEIGHT * (angles.cos() - 1)]
+    if feature.holidays:
+        parts.append(_HOLIDAY_HEIGHT * _match_holidays(feature.holidays, minutes // _DAY).float())
     if feature.weekday:
         parts.append((minutes % (7 * _DAY) // _DAY == torch.arange(7)[:, None]).float())
     return parts
+
+
+def parse_holiday(name: str) -> tuple[int, int]:
+    """Return a holiday's earliest day, counted from 1 March, and its weekday; -1 for a fixed date.
+
+    Raises:
+        ValueError: If the name has another form than "12-25" or "11-22 Thu".
+    """
+    day, _, weekday = name.partition(" ")
+    try:
+        start = (datetime.date.fromisoformat(f"2000-{day}") - MARCH_1).days % 366
+        return start, WEEKDAYS.index(weekday) if weekday else -1
+    except ValueError:
+        raise ValueError(f'`holidays` are written as "12-25" or "11-22 Thu"; got {name!r}') from None
+
+
+def count_days_since_march(days: Tensor) -> Tensor:
+    """Map days since the year 1 to days since the last 1 March, which no leap day shifts."""
+    day = (days + 306) % 146_097  # within a cycle of 400 years
+    year = (day - day // 1460 + day // 36_524 - day // 146_096) // 365
+    return day - (365 * year + year // 4 - year // 100)
+
+
+def _match_holidays(names: tuple[str, ...], days: Tensor) -> Tensor:
+    """Return a mask (holidays, n), given days since the year 1."""
+    holidays = torch.tensor([parse_holiday(name) for name in names])
+    weekdays = holidays[:, 1:]
+    after = count_days_since_march(days) - holidays[:, :1]
+    return ((weekdays < 0) & (after == 0)) | ((days % 7 == weekdays) & (after >= 0) & (after < 7))
 
 
 def _compute_angles(minutes: Tensor, period: int, harmonics: int) -> Tensor:

@@ -71,7 +71,7 @@ def add_derived(
 
 def drop_derived(feature: Feature) -> Feature:
     """Return a feature without derived inputs."""
-    plain = {"reach": None, "spread": 1.0, "knots": (), "season": 0, "hours": 0, "weekday": False}
+    plain = {"reach": None, "spread": 1.0, "knots": (), "season": 0, "hours": 0, "weekday": False, "holidays": ()}
     return feature.model_copy(update=plain)
 
 

@@ -21,7 +21,7 @@ from torch import Tensor
 from quorate.core import limits
 from quorate.core.errors import DataError, RecipeError
 from quorate.tasks.columns import ByName
-from quorate.tasks.columns._derived import compute_derived, count_derived, limit_smoothly
+from quorate.tasks.columns._derived import compute_derived, count_derived, limit_smoothly, parse_holiday
 from quorate.tasks.columns._order import restrict_order
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import setting_hint, suggest_values_setting, toml_key
@@ -41,6 +41,7 @@ LIMIT = 3.0
 """The bound on the absolute value of a softly clipped input."""
 _FAR = 1e6  # where the limit is reached
 _MOST_RAMPS = 32
+_MOST_HOLIDAYS = 24
 _MOST_HARMONICS = 4
 _BLOCK = 1 << 14  # rows whose inputs fit into a processor's cache
 HOLDS = {
@@ -71,6 +72,7 @@ class Feature(BaseModel):
         season: the number of harmonics of the year, for each of which a date has a sine and a cosine.
         hours: the number of harmonics of the day.
         weekday: whether a date has a one-hot input for each day of the week.
+        holidays: days with an input each, such as "12-25", or "11-22 Thu" for the first Thursday from 22 November on.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -90,12 +92,15 @@ class Feature(BaseModel):
     season: int = Field(default=0, ge=0, le=_MOST_HARMONICS)
     hours: int = Field(default=0, ge=0, le=_MOST_HARMONICS)
     weekday: bool = False
+    holidays: tuple[str, ...] = Field(default=(), max_length=_MOST_HOLIDAYS)
 
     @model_validator(mode="after")
     def _check_derived(self) -> Self:
         """Refuse derived inputs that can't be computed."""
-        if self.kind != "date" and (self.season or self.hours or self.weekday):
-            raise ValueError("`season`, `hours` and `weekday` are for dates")
+        if self.kind != "date" and (self.season or self.hours or self.weekday or self.holidays):
+            raise ValueError("`season`, `hours`, `weekday` and `holidays` are for dates")
+        for name in self.holidays:
+            parse_holiday(name)
         if self.kind == "category" and count_derived(self):
             raise ValueError("`reach` and `knots` are for numbers and dates")
         if self.knots:

@@ -14,6 +14,7 @@ from quorate.tasks import Data
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._derived_choice import Distribution, add_derived, drop_derived
+from quorate.tasks.columns._holidays import find_holidays
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
@@ -150,11 +151,20 @@ def load_table(
 def _fit_derived(features: Sequence[Feature], train: Part) -> Sequence[Feature]:
     """Return the features with the derived inputs that suit the training rows."""
 
+    def read(feature: Feature) -> np.ndarray:
+        return train.selection.columns[feature.name].values.to_numpy()[train.rows]
+
     def describe(feature: Feature) -> Distribution:
-        values = train.selection.columns[feature.name].values.to_numpy()[train.rows]
+        values = read(feature)
         return Distribution.from_values(values[~np.isnan(values)])
 
-    return *add_derived(features[:-1], describe, len(train.rows)), features[-1]
+    predictors = add_derived(features[:-1], describe, len(train.rows))
+    has_mean = len(features[-1].categories) <= 2
+    for place, feature in enumerate(predictors):
+        if feature.season and has_mean:
+            holidays = find_holidays(read(feature), train.y.double().numpy())
+            predictors[place] = feature.model_copy(update={"holidays": holidays})
+    return *predictors, features[-1]
 
 
 def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:

@@ -54,7 +54,7 @@ def test_baselines_need_pooled_rows_without_an_epsilon(tmp_path, more, engine, e
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("power", "steps", "warns"), [(1, 1, True), (0.1, 150, False)])
-def test_the_summary_warns_only_if_the_linear_model_wins(tmp_path, monkeypatch, power, steps, warns):
+def test_the_summary_warns_only_if_the_linear_model_wins(tmp_path, monkeypatch, reports, power, steps, warns):
     monkeypatch.delenv("QUORATE_EXPERIMENTS")
     trips = draw_trips()
     trips.with_columns(fare=trips["miles"] ** power).write_csv(tmp_path / "t.csv")
@@ -63,5 +63,4 @@ def test_the_summary_warns_only_if_the_linear_model_wins(tmp_path, monkeypatch, 
     summary = "\n".join(describe_briefly(result, run_folder.read(tmp_path / "run"), 1.0))
     assert "boosted trees: 0." in summary
     assert ("warning: a linear model beats" in summary) == warns
-    run_folder.write_report([tmp_path / "run"], tmp_path / "run" / "report.html")
     assert "320 of 320 training rows" in (tmp_path / "run" / "report.html").read_text()

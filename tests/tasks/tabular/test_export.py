@@ -7,7 +7,7 @@ import torch
 
 import quorate
 from quorate.runs.run import simulate
-from tests.tasks.tabular.tables import build_recipe, draw_trips
+from tests.tasks.tabular.tables import build_recipe, draw_trips, load
 
 
 @pytest.mark.integration
@@ -16,7 +16,10 @@ def test_onnx_predicts_from_raw_dates_and_skewed_numbers(tmp_path):
     trips[3, "start"] = None
     trips[4, "miles"] = None
     trips.write_csv(tmp_path / "t.csv")
-    recipe = build_recipe(tmp_path, {"program": {"name": "synchronous_sgd", "steps": 20}}, target="fare")
+    features = load(tmp_path, target="fare").settled["features"]
+    features[0]["holidays"] = [trips["start"][0][5:10], *(f"{month:02}-01 Mon" for month in range(1, 13))]
+    more = {"program": {"name": "synchronous_sgd", "steps": 20}}
+    recipe = build_recipe(tmp_path, more, target="fare", features=features)
     simulate(recipe, 1, tmp_path / "run", tmp_path)
     run = quorate.load(tmp_path / "run")
     with torch.no_grad():
