@@ -44,7 +44,7 @@ def test_two_ramps_differ_in_min_cell_people_or_none(people, shown):
 
 @pytest.mark.parametrize(("people", "shown"), [(4, 0), (5, 5)])
 def test_a_holiday_needs_min_cell_people(people, shown):
-    x = coarsen(Feature(name="a", kind="date", scale=300, holidays=("12-25",)), [*THURSDAYS, *[358] * people])
+    x = coarsen(Feature(name="a", kind="date", center=1, scale=300, holidays=("12-25",)), [*THURSDAYS, *[358] * people])
     assert np.count_nonzero(x[:, 1]) == shown
 
 

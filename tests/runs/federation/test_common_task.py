@@ -112,3 +112,15 @@ def test_a_site_that_returns_during_the_comparison_still_counts_as_having_left()
         compared = common_task.Compared(why="another scale", ends=ends)
         sites._reply(2, common_task.Question(own=own, comparison=1, compared=compared))
     assert sites._compared[2].ends
+
+
+@pytest.mark.integration
+def test_sites_that_offer_no_derived_inputs_get_the_features_of_0_5(tmp_path, identities, monkeypatch):
+    monkeypatch.setattr("quorate.tasks.tabular._derived_agreement.offer_derived", list)
+    for number in range(3):
+        write_table(tmp_path / f"s{number}", number)
+    text = table_recipe(tmp_path).to_toml().replace("rounds = 20", "rounds = 1")
+    _, _, log = federated(tmp_path, identities, parse(text, "federation", tmp_path))
+    age, *_ = read_run_recipe(tmp_path / "run").tables["task"]["features"]
+    assert set(age) == {"name", "kind", "center", "scale"}
+    assert any("a site runs version 0.5 or earlier" in line for line in log)
