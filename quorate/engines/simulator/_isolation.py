@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
-
-from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.node import GatheredMessages
@@ -15,11 +12,6 @@ from quorate.engines.simulator.event_loop import Future
 
 class Isolation(AliasingChecker):
     """Copies states and messages where the checker does, but allows writes to the copies."""
-
-    def copies(self, tree: Any) -> Any:
-        if isinstance(tree, Mapping):
-            return {name: self.copies(value) for name, value in tree.items()}
-        return tree.clone() if isinstance(tree, Tensor) else tree
 
     def track_received(self, rank: int, source: str, message: Message) -> Message:
         return _clones(message)

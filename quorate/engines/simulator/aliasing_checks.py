@@ -15,7 +15,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.node import GatheredMessages
-from quorate.core.trees import Tree, map_tree
+from quorate.core.trees import map_tree
 from quorate.engines.simulator.event_loop import Future
 
 _WATCHED = 256  # received tensors per rank that are checked for writes
@@ -38,9 +38,11 @@ class AliasingChecker:
         self._received: dict[int, deque[_Watched]] = {}
         self._lent: dict[int, tuple[list[Tensor], list[int]]] = {}
 
-    def copies(self, tree: Tree) -> Tree:
-        """Return copies of all tensors."""
-        return map_tree(Tensor.clone, tree)
+    def copies(self, tree: Any) -> Any:
+        """Return a state with copies of all tensors."""
+        if isinstance(tree, Mapping):
+            return {name: self.copies(value) for name, value in tree.items()}
+        return tree.clone() if isinstance(tree, Tensor) else tree
 
     def track_received(self, rank: int, source: str, message: Message) -> Message:
         """Return a rank's own copy of a received message, and watch that copy for writes."""

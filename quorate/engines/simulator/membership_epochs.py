@@ -19,9 +19,8 @@ from quorate.core.cluster import Cluster
 from quorate.core.errors import RunError
 from quorate.core.prng import Rand
 from quorate.core.state_names import copy_codec_state, new_worker_state
-from quorate.core.trees import Tree, branch, leaf, leaves, map_tree
+from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.engines import Recorder
-from quorate.engines._aliasing_switch import always_checks_aliasing
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.batching import Batching
 from quorate.engines.simulator.failures import Epoch, EpochEnded, FaultInjector
@@ -122,8 +121,7 @@ class ElasticSimulator:
         while True:
             epoch = self.epoch
             self._data.divide(epoch.step, epoch.position, len(epoch.members))
-            copying = self._check_aliasing or self._isolates or always_checks_aliasing()
-            commits = _Commits(epoch, self._recorder, self._data, copying=copying)
+            commits = _Commits(epoch, self._recorder, self._data)
             starts = [epoch.committed[each].clock if epoch.committed else epoch.begin for each in epoch.members]
             simulator = Simulator(
                 len(epoch.members),
@@ -219,9 +217,9 @@ class _Commits:
 
     faults: FaultInjector
 
-    def __init__(self, epoch: EpochState, recorder: EpochRecorder, data: ShardedData, copying: bool) -> None:
+    def __init__(self, epoch: EpochState, recorder: EpochRecorder, data: ShardedData) -> None:
         """Begin a membership epoch in the recorder, and track each machine's last commit and its time."""
-        self._epoch, self._epochs, self._data, self._copying = epoch, recorder, data, copying
+        self._epoch, self._epochs, self._data = epoch, recorder, data
         self._recorder = recorder.begin_epoch(epoch)
         self._last_step_at, self._at_last_step = epoch.last_step_at, set[int]()
         self.last = dict(epoch.committed)
@@ -277,8 +275,6 @@ class _Commits:
         epoch = self._epoch
         machine = epoch.members[rank]
         own = copy_codec_state(own)
-        if self._copying:
-            shared, own = map_tree(Tensor.clone, shared), map_tree(Tensor.clone, own)
         self.last[machine], self.ended[machine] = CommittedState(step, now, loss, shared, own), now
         if machine == epoch.members[0] and not isnan(self._last_step_at):
             self._epochs.first_step(epoch, now - self._last_step_at, step)

@@ -340,6 +340,9 @@ class SimulatedNode:
         now = self.now()
         if self.environment.checker:
             self.environment.checker.check(self.rank)
+            # The recorder keeps the state until the slowest rank has done this step; this rank may donate it earlier.
+            shared = self.environment.checker.copies(shared)
+            own = self.environment.checker.copies(own)
         elif self.step == 0:
             track_origins(False)  # a forgotten await shows in the first step
         self.step = step

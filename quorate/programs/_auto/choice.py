@@ -314,6 +314,8 @@ class Chooser:
             return timings
         # Real exchanges can beat the measured rate: they begin in the backward pass, or use shared memory in place.
         seconds = min(await gather_scalar(node, training, self.node.exchange_seconds))
+        if seconds == 0:  # a single simulated worker
+            return timings
         rate = exchange.message_bytes(training.initial()) / seconds
         return replace(timings, rate=max(timings.rate, rate))
 
