@@ -14,7 +14,6 @@ from torch import Tensor
 
 from quorate.core._run_facts import is_simulated
 from quorate.core.files import quote_path
-from quorate.runs.diagnosis._table_baselines import compare_with_baselines
 from quorate.runs.diagnosis.evidence import AT_CHANCE, BASELINES, INITIAL, LABELS, POOR
 from quorate.runs.diagnosis.evidence import Evidence as Evidence
 
@@ -91,7 +90,10 @@ def diagnose(
     finally:
         if evidence.tested is not None and isinstance(evidence.parameters, Tensor):
             evidence.tested.training.gradient.adopt(evidence.parameters[:])
-    if confirm is not None or os.environ.get(SWITCH) != "0":
+    is_enabled = confirm is not None or os.environ.get(SWITCH) != "0"
+    if is_enabled and evidence.tested is not None and evidence.recipe.task_properties.reads_table:
+        from quorate.runs.diagnosis._table_baselines import compare_with_baselines
+
         compared = compare_with_baselines(evidence)
         if compared is not None:
             found["table_baselines"] = compared

@@ -17,7 +17,6 @@ from quorate.runs import workloads
 from quorate.runs.memory import estimates
 from quorate.runs.memory.estimates import Estimate, MemoryForecast
 from quorate.runs.recipe.recipe import Recipe
-from quorate.tasks.data._token_rows import TokenRows
 from quorate.training.call_mode import find_tensors
 from quorate.training.metrics.evaluation import MOST_SAMPLES
 from quorate.training.model_size import count_weights
@@ -222,7 +221,10 @@ def _count_positions(training: Training) -> int:
     data = training.task.train
     if not len(data):
         return 1
-    if isinstance(data, TokenRows):
+    if data._is_ragged:
+        from quorate.tasks.data._token_rows import TokenRows  # which only texts need
+
+        assert isinstance(data, TokenRows)
         return data.width
     x: Any = data.x[:1] if data.in_memory else data.take(torch.arange(1), training.rand, ("trial",))[0]
 
