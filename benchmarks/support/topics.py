@@ -38,7 +38,7 @@ TOPICS = (
         "accuracy.md",
         "Synchronous training equals a plain loop up to rounding. Sparse codecs and long averaging periods cost"
         " accuracy in short runs.",
-        ("papers", "accuracy", "periods", "easgd", "batch_norm", "convex", "comparisons"),
+        ("papers", "accuracy", "default_tables", "periods", "easgd", "batch_norm", "convex", "comparisons"),
     ),
     Topic(
         "Diagnosis",

@@ -45,7 +45,7 @@ def _may_fit(evidence: Evidence) -> bool:
     """Return whether a table's rows are in one place, and no epsilon is claimed, which would not cover the scores."""
     recipe = evidence.recipe
     plan = recipe.plan(evidence.size)
-    if not recipe.task_properties.reads_table or not plan.trains:
+    if not plan.trains:
         return False
     if recipe.privacy.noise_multiplier or recipe.privacy.example_noise_multiplier:
         return False
