@@ -2,6 +2,7 @@ import json
 import tomllib
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from examples.files.letters import write
 from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
 from quorate.runs.federation.agreement import fingerprints
+from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
 from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.text import hash_words, text
@@ -133,3 +135,10 @@ def test_fine_tuning_equals_a_loop_with_the_tokenizers_padding(tmp_path, monkeyp
     assert run.loss == pytest.approx(compute_loss(torch.arange(25)).item(), rel=1e-5)
     assert "fine-tuned without dropout" in training.task.notes[-1]
     assert "train()" not in str(training.task.notes)
+
+
+@pytest.mark.parametrize(("version", "width"), [("", 121), ("0.5.0", 121), ("0.6.0", 3)])
+def test_a_proof_is_verified_with_the_padding_of_its_version(tmp_path, version, width):
+    recipe = resolve(make_recipe(tmp_path), "recipe", tmp_path)
+    procedure = RecipeProcedure(recipe, 1, tmp_path).choose_padding(SimpleNamespace(quorate=version))
+    assert procedure.data.take(torch.arange(2), recipe.rand)[0].shape == (2, width)
