@@ -17,7 +17,7 @@ from tests.tiny import randn
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "compression.md").read_text()
-DETAILS = (DOCS / "details" / "compression.md").read_text()
+DETAILS = (DOCS / "details" / "codecs.md").read_text()
 ROWS = {
     cells[0].strip("`"): cells
     for cells in (

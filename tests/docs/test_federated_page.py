@@ -1,4 +1,4 @@
-"""The script in `docs/federated.md`, and the table of algorithms in `docs/details/federated.md`."""
+"""The script in `docs/federated.md`, and the table of algorithms in `docs/details/federation-rounds.md`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.tiny import training
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "federated.md").read_text()
-DETAILS = (DOCS / "details" / "federated.md").read_text()
+DETAILS = (DOCS / "details" / "federation-rounds.md").read_text()
 SECTION = DETAILS.split("\n## Which algorithm?\n")[1].split("\n## ")[0]
 ROWS = {
     cells[0].strip("`"): cells

@@ -14,7 +14,8 @@ def test_no_guide_has_more_than_1500_words():
     assert [path.name for path in guides if len(path.read_text().split()) > 1500] == []
 
 
-def test_each_page_of_details_is_linked_from_its_guide_and_the_index():
+def test_each_page_of_details_is_linked_from_a_guide_and_the_index():
+    guides = "".join(path.read_text() for path in DOCS.glob("*.md") if path.name != "details.md")
     for path in DOCS.glob("details/*.md"):
-        assert f"](details/{path.name}" in (DOCS / path.name).read_text()
+        assert f"](details/{path.name}" in guides
         assert f"](details/{path.name})" in (DOCS / "details.md").read_text()

@@ -14,7 +14,7 @@ from quorate.runs.recipe.schema import PARTS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "recipes.md").read_text()
-DETAILS = (ROOT / "docs" / "details" / "recipes.md").read_text()
+DETAILS = (ROOT / "docs" / "details" / "run-behaviour.md").read_text()
 EXAMPLES = [text for text in re.findall(r"```toml\n(.*?)```", PAGE + DETAILS, re.DOTALL) if "[[node]]" not in text]
 BASE = {"program": {"name": "synchronous_sgd", "steps": 1}, "optimizer": {"name": "sgd", "lr": 0.1}}
 

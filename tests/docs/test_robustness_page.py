@@ -14,7 +14,7 @@ from quorate.runs.recipe.recipe import parse
 from tests.commands import call
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "robustness.md").read_text() + (DOCS / "details" / "robustness.md").read_text()
+PAGE = (DOCS / "robustness.md").read_text() + (DOCS / "details" / "attacks.md").read_text()
 WHOLE, *PARTS = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 
 

@@ -57,7 +57,9 @@ def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path):
     assert "quorate/sites/site/site.py" in build_wheel(tmp_path)
 
 
-@pytest.mark.parametrize("file", ["docs/sites.md", "docs/details/sites.md", "examples/federation/Containerfile"])
+@pytest.mark.parametrize(
+    "file", ["docs/sites.md", "docs/details/site-operation.md", "examples/federation/Containerfile"]
+)
 def test_a_site_is_installed_with_differential_privacy(file):
     extras = re.findall(r"\[(federation[\w,-]*)\]'", (ROOT / file).read_text())
     assert set(extras) == {"federation,differential-privacy"}
