@@ -11,7 +11,7 @@ import os
 import re
 import tempfile
 import warnings
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -30,7 +30,9 @@ from quorate.core.registry import short
 from quorate.runs import run_folder
 from quorate.runs._model.card import TITLE, format_card
 from quorate.runs._model.input_shapes import (
+    fix_sizes,
     free_dimensions,
+    is_wrong_at_other_sizes,
     list_examples,
     list_traced_shapes,
     split_arguments,
@@ -67,9 +69,7 @@ def _write_form(final: Final, form: str, where: Path, standalone: bool) -> list[
         return [*final.notes, *_write_standalone(final, where, form == "onnx")]
     notes = _write_program(final, where, form == "onnx")
     if hasattr(final.module, "_compute_logits"):
-        notes.append(
-            "this form returns the loss of each token, for one length; --standalone returns logits for any length"
-        )
+        notes.append("this form returns the loss of each token; --standalone returns logits")
     elif final.preprocessing is not None:
         notes.append("this form takes encoded inputs; --standalone has named inputs, predictions and a model card")
     return notes
@@ -169,11 +169,11 @@ def _write_standalone(final: Final, where: Path, is_onnx: bool) -> list[str]:
         outputs = [f"output/{name}" if name in module.example else name for name in outputs]
     shapes = {"inputs": module.list_dynamic_shapes()}
     if is_onnx:
-        program = _convert_to_onnx(module, (), {"inputs": module.example}, shapes)
+        program = _convert_and_verify(final, module, (), {"inputs": module.example}, shapes)
         traced = program.exported_program
     else:
-        traced = _trace(module, (module.example,), {}, shapes)
-    notes = warn_of_frozen_sizes(final, traced)
+        traced = _convert(_trace, module, (module.example,), {}, shapes)
+    notes = [] if module.longest else warn_of_frozen_sizes(final, traced)  # torch refuses to fix a text's length
     inputs = {
         name: _describe_input(each, shape)
         for (name, each), shape in zip(module.example.items(), list_traced_shapes(traced), strict=True)
@@ -214,12 +214,23 @@ def to_torch_export(final: Final, where: Path) -> Path:
 def _write_program(final: Final, where: Path, is_onnx: bool) -> list[str]:
     """Write the bare module as a program, and return warnings."""
     if is_onnx:
-        program = _convert_to_onnx(*_prepare_for_export(final))
+        program = _convert_and_verify(final, *_prepare_for_export(final))
         _save_onnx(program, where)
         return warn_of_frozen_sizes(final, program.exported_program)
-    traced = _trace(*_prepare_for_export(final))
+    traced = _convert(_trace, *_prepare_for_export(final))
     _write_export_file(where, _serialize(traced))
     return warn_of_frozen_sizes(final, traced)
+
+
+def _convert(exporter: Callable[..., Any], module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
+    """Return an exporter's program; for one size if a layer can't be exported for all, which the caller warns of."""
+    try:
+        return exporter(module, args, kwargs, shapes)
+    except RunError:
+        fixed = fix_sizes(shapes)
+        if fixed == shapes:
+            raise
+    return exporter(module, args, kwargs, fixed)
 
 
 def _trace(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> torch.export.ExportedProgram:
@@ -248,6 +259,15 @@ def to_onnx(final: Final, where: Path) -> Path:
     for note in _write_program(final, where, is_onnx=True):
         warnings.warn(QuorateWarning(note), stacklevel=2)
     return where
+
+
+def _convert_and_verify(final: Final, module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:
+    """Return an ONNX program; for one size if its outputs would be wrong for others."""
+    program = _convert(_convert_to_onnx, module, args, kwargs, shapes)
+    fixed = fix_sizes(shapes)
+    if fixed != shapes and is_wrong_at_other_sizes(final, module, program.exported_program):
+        return _convert_to_onnx(module, args, kwargs, fixed)
+    return program
 
 
 def _convert_to_onnx(module: nn.Module, args: Any, kwargs: Any, shapes: Any) -> Any:

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
+from itertools import islice
 from typing import Any, Literal
 from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map_only, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_map_only, tree_unflatten
 
 from quorate.core.devices import find_device
 from quorate.runs._model.loading import Final
 from quorate.tasks import Data, logits
 from quorate.tasks.data import to_device
 
-_LONGER = 3  # torch takes the sizes 0 and 1 for constants, and may take 2 for the batch size
+_TOLERANCE = 1e-3  # of an export's outputs, both relative and absolute
+_SHORTEST_PACKED = 3  # tokens, of which the last is only a target
+_Shapes = Sequence[Sequence[int]]  # of one sample, for each input
 _class_dimensions = WeakKeyDictionary[nn.Module, int | None]()
 
 
@@ -40,20 +44,49 @@ def list_examples(final: Final) -> list[Any]:
     if isinstance(y, Tensor) and y.shape[:1] == (1,):  # samples of different sizes may come one by one
         x = tree_map_only(Tensor, lambda each: torch.cat([each, each]), x)
     tensors = tree_leaves(x)
+    if hasattr(final.module, "_compute_logits"):
+        return [x, x[:, :-1]] if x.shape[1] > _SHORTEST_PACKED else [x]
     if judge_shapes(final) == "fixed" or not all(isinstance(each, Tensor) for each in tensors):
         return [x]
     inputs = () if final.task._signature is None else final.task._signature.inputs
-    others = list(zip(*(each.extremes for each in inputs), strict=True))
-    if not others and all(each.dim() <= 3 for each in tensors):  # perhaps sequences, of which few have another length
-        for change in (-1, _LONGER):
-            others.append(tuple([size + change for size in each.shape[1:2]] for each in tensors))
-    examples = [x]
-    for shapes in others:
+    extremes = zip(*(each.extremes for each in inputs), strict=True)
+    examples = [x, *_resize_where_possible(final, x, extremes)]
+    examples.sort(key=lambda each: -sum(tensor.numel() for tensor in tree_leaves(each)))
+    if len(examples) == 1:
+        # Few samples were compared, so the model decides. Made-up sizes come last: a trace may fix its own size.
+        for candidates in _propose_shapes([each.shape[1:] for each in tensors]):
+            examples.extend(islice(_resize_where_possible(final, x, candidates), 1))
+    return examples
+
+
+def _propose_shapes(shapes: _Shapes) -> Iterator[list[_Shapes]]:
+    """Yield other shapes of a sample's inputs, for each group of dimensions that may vary together."""
+    sizes = {(place, axis): size for place, shape in enumerate(shapes) for axis, size in enumerate(shape)}
+    groups = set[tuple[tuple[int, int], ...]]()
+    for (_, axis), size in sizes.items():
+        equal = tuple(each for each in sizes if sizes[each] == size)
+        groups.add(equal)  # as the sides of a square
+        groups.add(tuple(each for each in equal if each[1] == axis))  # as tokens and their mask
+    for group in sorted(groups):
+        size = sizes[group[0]]
+        candidates = list[_Shapes]()
+        for other in (size + 1, size + 2, size - 1, size // 2, 2 * size):
+            if other < 2:  # a model may take the size 1 only by broadcasting
+                continue
+            changed = [list(each) for each in shapes]
+            for place, axis in group:
+                changed[place][axis] = other
+            candidates.append(changed)
+        yield candidates
+
+
+def _resize_where_possible(final: Final, x: Any, candidates: Iterable[_Shapes]) -> Iterator[Any]:
+    """Yield the inputs in each of the shapes that the model takes."""
+    for shapes in candidates:
         with suppress(Exception):  # the model takes no such inputs
             resized = _resize(x, shapes)
             _compute_shape(final, resized)
-            examples.append(resized)
-    return sorted(examples, key=lambda each: -sum(tensor.numel() for tensor in tree_leaves(each)))
+            yield resized
 
 
 @torch.no_grad()
@@ -76,7 +109,7 @@ def find_class_dimension(final: Final, y: Tensor) -> int | None:
     return _class_dimensions[final.module]
 
 
-def _resize(x: Any, shapes: Sequence[Sequence[int]]) -> Any:
+def _resize(x: Any, shapes: _Shapes) -> Any:
     """Return inputs that are cut or repeated to the shapes of another sample, so that their values stay valid."""
     tensors, structure = tree_flatten(x)
     resized = []
@@ -100,6 +133,11 @@ def free_dimensions(example: Tensor, may_vary: bool) -> dict[int, Any]:
     return {0: torch.export.Dim.DYNAMIC} | dict.fromkeys(others, torch.export.Dim.AUTO)
 
 
+def fix_sizes(shapes: Any) -> Any:
+    """Return `dynamic_shapes` in which only the dimensions that must vary are free."""
+    return tree_map(lambda each: torch.export.Dim.STATIC if each is torch.export.Dim.AUTO else each, shapes)
+
+
 def list_traced_shapes(program: torch.export.ExportedProgram) -> list[list[int | None]]:
     """Return the shape of a sample for each input of a program, with None for a size that may vary."""
     names = program.graph_signature.user_inputs
@@ -108,23 +146,57 @@ def list_traced_shapes(program: torch.export.ExportedProgram) -> list[list[int |
     return [[int(str(size)) if str(size).isdigit() else None for size in each] for each in shapes]
 
 
-def warn_of_frozen_sizes(final: Final, program: torch.export.ExportedProgram) -> list[str]:
-    """Return a warning if a program refuses sizes that the training took."""
-    if judge_shapes(final) != "varying":
-        return []
+def _make_probes(final: Final) -> Iterator[Any]:
+    """Yield inputs that the model takes, in other sizes than the traced one."""
+    x, *others = list_examples(final)
+    yield from others
+    if others and judge_shapes(final) != "fixed":
+        for candidates in _propose_shapes([each.shape[1:] for each in tree_leaves(x)]):
+            yield from _resize_where_possible(final, x, candidates)
+
+
+@torch.no_grad()
+def _call_like(program: torch.export.ExportedProgram, module: nn.Module, x: Any) -> list[Tensor]:
+    """Call a module with the structure of a program's arguments, and return its floating-point outputs."""
+    args, kwargs = tree_unflatten(tree_leaves(x), program.call_spec.in_spec)
+    return [each for each in tree_leaves(module(*args, **kwargs)) if each.is_floating_point()]
+
+
+def is_wrong_at_other_sizes(final: Final, module: nn.Module, program: torch.export.ExportedProgram) -> bool:
+    """Return whether a program takes some size for which it has other outputs than its module.
+
+    The ONNX exporter decomposes layers such as adaptive pooling for the traced size, and keeps no guard.
+    """
     traced = program.module()
-    for x in list_examples(final)[1:]:
+
+    def differs(x: Any) -> bool:
+        try:
+            pairs = zip(_call_like(program, traced, x), _call_like(program, module, x), strict=True)
+        except Exception:  # a refusal is not silent, and gets a warning
+            return False
+        return any(
+            found.shape != expected.shape or not found.allclose(expected, _TOLERANCE, _TOLERANCE, equal_nan=True)
+            for found, expected in pairs
+        )
+
+    if differs(list_examples(final)[0]):  # the model is random
+        return False
+    return any(map(differs, _make_probes(final)))
+
+
+def warn_of_frozen_sizes(final: Final, program: torch.export.ExportedProgram) -> list[str]:
+    """Return a warning if a program refuses sizes that the training took, or may have taken."""
+    traced = cache(program.module)
+    for x in _make_probes(final):
         tensors = tree_leaves(x)
         if len(tensors) != program.call_spec.in_spec.num_leaves:  # the export has inputs of its own
             return []
-        args, kwargs = tree_unflatten(tensors, program.call_spec.in_spec)
         try:
-            with torch.no_grad():
-                traced(*args, **kwargs)
+            _call_like(program, traced(), x)
         except Exception:  # torch has no common type for a violated guard
             refused = ", ".join(str(list(each.shape[1:])) for each in tensors)
             return [
-                f"warning: this file may not take samples of shape {refused}, as the training did: the model or a layer"
+                f"warning: this file may not take samples of shape {refused}, as the model does: the model or a layer"
                 " branches or loops on a size. Rewrite that with tensor operations, or use --format safetensors"
             ]
     return []

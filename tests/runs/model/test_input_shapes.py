@@ -80,6 +80,50 @@ def test_export_warns_if_a_loop_fixes_the_length(tmp_path, capsys):
     assert "may not take samples of shape" in "".join(capsys.readouterr())
 
 
+@pytest.mark.integration
+def test_a_loop_keeps_the_only_known_length_and_warns(tmp_path, capsys):
+    run = train_script(tmp_path, "loop", length="4")
+    x = torch.arange(8).reshape(2, 4)
+    torch.testing.assert_close(load_export(run.export(tmp_path / "m.pt2"), False)(x), run.model(x))
+    assert "as the model does" in "".join(capsys.readouterr())
+
+
+def train_on_one_size(folder, pooled):
+    model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.AdaptiveAvgPool2d(pooled), nn.Flatten())
+    rows = [(torch.rand(3, 8, 8), row % 2) for row in range(8)]
+    data = DataLoader(rows, collate_fn=lambda batch: torch.utils.data.default_collate(batch))
+    return quorate.simulate(model, data, data, workers=1, steps=1, batch=1, out=folder / "run")
+
+
+@pytest.mark.integration
+def test_export_takes_an_image_size_that_no_compared_sample_has(tmp_path):
+    run = train_on_one_size(tmp_path, 1)
+    x = torch.rand(1, 3, 13, 21)
+    torch.testing.assert_close(load_export(run.export(tmp_path / "m.pt2"), False)(x), run.model(x))
+
+
+@pytest.mark.integration
+def test_a_layer_that_onnx_has_for_one_size_is_exported_with_a_warning(tmp_path, capsys):
+    run = train_on_one_size(tmp_path, 3)
+    x = torch.rand(3, 3, 8, 8)
+    session = onnxruntime.InferenceSession(run.export(tmp_path / "m.onnx"))
+    assert session.get_inputs()[0].shape[1:] == [3, 8, 8]
+    (found,) = session.run(None, {"input": x.numpy()})
+    torch.testing.assert_close(torch.from_numpy(found), run.model(x))
+    assert "may not take" in "".join(capsys.readouterr())
+
+
+@pytest.mark.integration
+def test_a_language_model_returns_losses_for_every_length(tmp_path):
+    (tmp_path / "t.txt").write_text("".join(f"this is line {row}\n\n" for row in range(200)))
+    task = {"name": "language_model", "file": "t.txt", "length": 16, "layers": 1, "width": 8, "heads": 2}
+    run = train(tmp_path, task=task)
+    program = torch.export.load(run.export(tmp_path / "m.pt2"))
+    for length in (3, 9, 17):
+        x = torch.arange(length, dtype=program.example_inputs[0][0].dtype)[None]
+        torch.testing.assert_close(program.module()(x), run.model(x))
+
+
 def test_tagger_predicts_a_class_for_each_token_at_every_length(tmp_path):
     def pad(rows):
         x = nn.utils.rnn.pad_sequence(rows, batch_first=True)
