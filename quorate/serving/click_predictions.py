@@ -16,8 +16,7 @@ from quorate.core.files import quote_path, write_atomically
 from quorate.runs import final_model
 from quorate.runs.report.table_file import as_text_column
 from quorate.tasks.clicks import log_loss
-from quorate.tasks.streaming._prediction import StreamReader
-from quorate.tasks.streaming.columns import KEY
+from quorate.tasks.streaming._prediction import StreamReader, name_keys
 from quorate.tasks.streaming.parsing import Samples
 
 _BINS, _LARGEST_LOG_ODDS = 1 << 18, 16.0  # of the histogram from which the AUC is computed
@@ -83,7 +82,7 @@ class ClickModel:
         return iter([Samples(test.x.numpy(), test.y.numpy(), None)])
 
     def predict(self, blocks: Iterable[Samples], measures: RunningMeasures) -> Iterator[str]:
-        """Yield CSV in pieces: the probability of a click for each row, after its `id` if the rows have one.
+        """Yield CSV in pieces: the probability of a click for each row, after its key if the rows have one.
 
         Raises:
             DataError: If there are no rows.
@@ -92,7 +91,7 @@ class ClickModel:
             if not len(x):
                 continue
             log_odds = self._final.module(torch.from_numpy(x))
-            columns = {} if keys is None else {KEY: as_text_column(keys)}
+            columns = {} if keys is None else {name_keys(keys): as_text_column(keys)}
             frame = pl.DataFrame(columns | {"probability": pl.Series(log_odds.sigmoid().numpy())})
             yield frame.write_csv(include_header=not measures.rows)
             measures.add(log_odds, None if y is None else torch.from_numpy(y))

@@ -8,6 +8,7 @@ Source: Rendle, "Factorization machines", ICDM 2010, equation 1 and lemma 3.1; t
 from __future__ import annotations
 
 import math
+from bisect import bisect
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -23,12 +24,14 @@ from quorate.tasks._preprocessing import Preprocessing
 from quorate.tasks.data._stored import make_placeholders
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.readers import LIMIT, find
-from quorate.tasks.readers.click_logs import read_criteo, read_one_hot
+from quorate.tasks.readers.click_logs import HEADER, read_criteo, read_one_hot
 from quorate.tasks.readers.hashing import require_bits
 from quorate.tasks.readers.linear_rows import require_l2
 from quorate.tasks.readers.lines import read_lines
+from quorate.tasks.readers.tables import read_table
 
 Model = Literal["logistic_regression", "factorisation_machine"]
+_CSV = (".csv", ".csv.gz")
 TEST_SHARE = 0.2  # share of the rows, the last ones, if there is no test file
 INITIAL_STD = 0.01  # of the factors
 MAX_DENSE_BITS = 22  # of a dense table, which is held and sent whole
@@ -127,11 +130,10 @@ class _LogReader(Preprocessing):
 
     def __call__(self, path: Path) -> NewRows:
         rows = read_rows(path.parent, path.name, self.bits)
-        _refuse_blank_rows(path)
         x = rows.x
         if self.adds_bias:
             x = torch.cat([x, torch.full((len(x), 1), 2**self.bits)], dim=1)
-        return self.describe_outputs(NewRows(x, rows.y))
+        return self.describe_outputs(_align_with_lines(NewRows(x, rows.y), path))
 
     def describe_inputs(self) -> list[str]:
         return [f"The features of a click log, hashed to {self.bits} bits."]
@@ -140,19 +142,27 @@ class _LogReader(Preprocessing):
         return rows._replace(logits=True)
 
 
-def _refuse_blank_rows(path: Path) -> None:
-    """Raise if a row of empty cells stands before others, whose predictions would then be shifted."""
-    blank = None
-    is_below_header = False
+def _align_with_lines(rows: NewRows, path: Path) -> NewRows:
+    """Add line numbers if the reader has skipped lines among the rows. A row of empty cells gets no prediction."""
+    from quorate.tasks.columns._new_rows import LINE  # whose package needs polars
+
+    filled = []
+    blank = []
     for number, text in read_lines(path):
         if text.strip(',;\t| "'):
-            if blank is not None:
-                raise DataError(
-                    f"`{path}`: line {blank} has only empty cells", "give it an id and a label, or delete it"
-                )
-            is_below_header = is_below_header or "label" in text.lower()
-        elif is_below_header and text.strip(" "):
-            blank = number
+            filled.append(number)
+        elif text.strip(" "):
+            blank.append(number)
+    lines = filled
+    if path.name.endswith(_CSV):
+        lines = [number for number, _ in read_table(path, HEADER, header=",".join(HEADER))]
+    header = max((each for each in filled if each < lines[0]), default=0)
+    blank = [each for each in blank if each > header]
+    if not blank and lines[-1] == header + len(lines):
+        return rows
+    unread = [(bisect(lines, number) + count, str(number)) for count, number in enumerate(blank)]
+    notes = [f"{len(blank):,} rows have no values, so their predictions are empty"] if blank else []
+    return rows._replace(key=LINE, keys=list(map(str, lines)), unread=unread, notes=notes)
 
 
 def require_factors(factors: int) -> None:
@@ -217,7 +227,7 @@ def read_rows(data: Path | None, file: str, bits: int) -> Data:
     """
     require_bits(bits)
     path = find(data, file)
-    read = read_criteo if path.name.endswith((".csv", ".csv.gz")) else read_one_hot
+    read = read_criteo if path.name.endswith(_CSV) else read_one_hot
     return Data(*read(path, bits))
 
 

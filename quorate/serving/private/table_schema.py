@@ -22,6 +22,7 @@ from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import read_site_file
 from quorate.tasks.columns.tables import SITE, Rows, read_columns
 from quorate.tasks.data.new_rows import NewRows
+from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.tabular.prediction import TableReader, encode_new_rows
 
@@ -37,6 +38,8 @@ class TableSchema(BaseModel):
         sheet: The sheet of a workbook; "": the largest visible one.
         encoding: The encoding of a text file; "": it is detected.
         old_reading: Whether the model was trained on a table as version 0.3 read it.
+        since_0_6: Whether its training began with version 0.6 or later. Earlier clients, which would read some amounts
+            in another way, refuse this key.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -46,6 +49,7 @@ class TableSchema(BaseModel):
     sheet: str = Field(default="", max_length=1000)
     encoding: str = Field(default="", pattern=r"^[\w .-]{0,40}$")
     old_reading: bool = False
+    since_0_6: bool = False
 
     @field_validator("features")
     @classmethod
@@ -75,6 +79,7 @@ def describe_table(task: Task) -> bytes:
         sheet=source.sheet,
         encoding=source.encoding,
         old_reading=source.old_reading,
+        since_0_6=not source._before_0_6,
     )
     return schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
 
@@ -110,7 +115,7 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
         files = pl.zeros(len(next(iter(columns.values())).values), pl.Int64, eager=True)
         return Rows(columns, files, [f"{path.name}: {note}" for note in table.notes])
 
-    with use_old_reading(schema.old_reading):
+    with use_old_reading(schema.old_reading), use_split_options(SplitOptions(before_0_6=not schema.since_0_6)):
         return encode_new_rows(read, schema.features)
 
 

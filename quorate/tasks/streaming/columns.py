@@ -86,7 +86,7 @@ def split_line(line: str, separator: str) -> list[str]:
     return [cell.strip(" \r") for cell in cells]
 
 
-def read_layout(path: Path, schema: Schema) -> Layout:
+def read_layout(path: Path, schema: Schema, *, _keeps_blank_rows: bool = False) -> Layout:
     """Find the separator and the header of a file, which is the first line that names the label or all features.
 
     Raises:
@@ -97,11 +97,14 @@ def read_layout(path: Path, schema: Schema) -> Layout:
         while start.count(b"\n") < _SAMPLE and (block := next(blocks, b"")):
             start += block
     lines, offset = list[tuple[int, int, int, str]](), 0  # number, offset, length in bytes, text
+    top = (1, 3 * start.startswith(b"\xef\xbb\xbf"))  # the number and offset of the first line that may be a row
     for number, raw in enumerate(start.split(b"\n", _SAMPLE)[:-1], 1):
         text, mark = raw.decode("utf-8-sig", "replace"), 3 * raw.startswith(b"\xef\xbb\xbf")
         if text.strip(f'{SEPARATORS} \r"') and not re.fullmatch(r'"?sep=.?"?[,;\t|]*\r?', text):
             lines.append((number, offset + mark, len(raw) + 1 - mark, text))
         offset += len(raw) + 1
+        if not lines and "sep=" in text:
+            top = (number + 1, offset)
     if not lines:
         raise DataError(f"`{path}` has no rows", "give a file with one row per line")
     separator = max(SEPARATORS, key=lambda each: _rate_separator([text for *_, text in lines], each))
@@ -120,6 +123,8 @@ def read_layout(path: Path, schema: Schema) -> Layout:
         columns = (*columns, "")
     unlabelled = tuple(name for name in columns if normalize_name(name) not in labels)
     if len(unlabelled) < len(columns) and width in (len(columns), len(unlabelled)):
+        if _keeps_blank_rows and not titles:
+            number, offset = top
         return Layout(path, separator, columns if width == len(columns) else unlabelled, offset, number, titles)
     wanted = f"`{schema.label}`" if schema.label else "`label` or `click`"
     raise DataError(

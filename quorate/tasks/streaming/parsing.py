@@ -70,11 +70,7 @@ class BlockParser:
         Raises:
             DataError: With the file and the line of a row that is not valid.
         """
-        is_row = find_rows(block, self.layout.separator)
-        is_filled = is_row
-        if self._for_prediction and not is_row.all():  # a row of empty cells gets a prediction, too
-            separator = self.layout.separator.encode()
-            is_row = is_row | np.array([separator in each for each in block.split(b"\n")[: len(is_row)]])
+        is_filled, is_row = self._mark_rows(block)
         lines = line + np.flatnonzero(is_row)
         x = np.empty((len(lines), len(self._seeds) + 1), np.int64)
         if not len(lines):
@@ -103,6 +99,15 @@ class BlockParser:
         hashes &= np.uint64((1 << self._bits) - 1)
         x[:, :-1], x[:, -1] = hashes.view(np.int64).T, 1 << self._bits
         return Samples(x, y, None if self._key is None else cells[self._key].str.strip_chars(" "))
+
+    def _mark_rows(self, block: bytes) -> tuple[NDArray[np.bool_], NDArray[np.bool_]]:
+        """Return masks of a block's lines that have values, and of those that become samples."""
+        is_filled = find_rows(block, self.layout.separator)
+        if not self._for_prediction or is_filled.all():
+            return is_filled, is_filled
+        separator = self.layout.separator.encode()  # a row of empty cells gets a prediction, too
+        has_cells = np.array([separator in each for each in block.split(b"\n")[: len(is_filled)]])
+        return is_filled, is_filled | has_cells
 
     def _split_with_polars(self, block: bytes, rows: int) -> list[pl.Series] | None:
         """Split a block into columns with polars.
