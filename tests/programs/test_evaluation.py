@@ -5,11 +5,15 @@ import torch
 from safetensors.torch import load_file, save_file
 from sklearn.metrics import brier_score_loss, roc_auc_score
 
+import quorate
 from quorate.core.errors import RecipeError, RunError
 from quorate.federated import Request
 from quorate.federated.client import ClientTask, make_client
+from quorate.federated.statistics.attempts import Attempts
+from quorate.federated.statistics.rounds import StatisticsRounds
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import parse
+from tests.engines.federation_lab import create_identities
 from tests.runs.federation.given_model import SECURE, format_recipe, run_real, run_simulated, write_model
 
 PROGRAM = 'name = "evaluation"'
@@ -81,3 +85,47 @@ def test_a_task_that_splits_its_texts_holds_out_none(tmp_path):
     table = 'name = "text", file = "a.csv", column = "text", target = "y", weights = "run"'
     task = parse(f"task = {{{table}}}\nprogram = {{{PROGRAM}}}", "given", tmp_path).task(tmp_path)
     assert (len(task.train), len(task.test)) == (20, 0)
+
+
+def stop_after(patch, moment):
+    """Let a run fail after its first sum, or after its commit."""
+    run = Attempts.run
+    commit = StatisticsRounds.commit
+
+    async def run_and_stop(*arguments):
+        await run(*arguments)
+        raise RunError("power cut")
+
+    def commit_and_stop(*arguments):
+        commit(*arguments)
+        raise RunError("power cut")
+
+    if moment == "sum":
+        patch.setattr(Attempts, "run", run_and_stop)
+    else:
+        patch.setattr(StatisticsRounds, "commit", commit_and_stop)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("moment", ["sum", "commit"])
+@pytest.mark.parametrize("task", ['loss = "cross_entropy"', 'loss = "own_loss", metrics = []'], ids=["usual", "own"])
+def test_a_stopped_evaluation_is_resumed(tmp_path, monkeypatch, moment, task):
+    model, x, y = write_model(tmp_path)
+    text = format_recipe(PROGRAM, task, SECURE)
+    identities = create_identities(tmp_path, 3)
+    with monkeypatch.context() as patch:
+        stop_after(patch, moment)
+        with pytest.raises(RunError, match="power cut"):
+            run_simulated(tmp_path, text)
+        with pytest.raises(RunError, match="power cut"):
+            run_real(tmp_path, text, identities)
+    save_file(model.state_dict() | {"shift": torch.ones(4)}, tmp_path / "start.safetensors")
+    with pytest.raises(RunError, match="has changed since"):
+        run_real(tmp_path, text, identities)
+    write_model(tmp_path)
+    output = model(x).detach()
+    expected = {"loss": float((output[:, 0] - y).abs().mean()), "brier": brier_score_loss(y, output.softmax(1)[:, 1])}
+    name = "loss" if "own" in task else "brier"
+    for where in (quorate.resume(tmp_path / "simulated").folder, run_real(tmp_path, text, identities)):
+        found = run_folder.read(where)["evaluation"]["measures"][name]["value"]
+        assert found == pytest.approx(expected[name], abs=1e-6)

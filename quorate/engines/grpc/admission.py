@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from quorate.engines.grpc._table_reading import find_reading_problem
 from quorate.engines.grpc.protocol import (
+    _UNTRAINED,
     BASE_PREPROCESSOR,
     BASE_REVISION,
     BASE_WEIGHTS,
@@ -24,7 +25,8 @@ from quorate.engines.grpc.protocol import (
 )
 
 UNCHECKED_BASE = (
-    "it sends no digest of its base model, like all versions before 0.4: make sure that it has the same weights"
+    "it sends no digest of its base model, like all versions before 0.4 (for `weights`, before 0.6):"
+    " make sure that it has the same weights"
 )
 _OLD_IMAGES = (
     "; version 0.3 ignores a model's image processor, and prepares tables in another way: install the same version"
@@ -100,6 +102,11 @@ def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, fl
         return f"its base model has other weights than the server's: {hint}"
     if BASE_PREPROCESSOR in differ:
         return f"its base model has another tokenizer, chat template or image processor than the server's: {hint}"
+    if _UNTRAINED in differ:
+        return (
+            "its own file at `weights` of [task] differs from the server's in tensors that training doesn't send:"
+            " replace it with the server's file, which `join` downloads in a program with rounds if there is none"
+        )
     if FROZEN in differ:
         return (
             "the frozen parameters of its model differ from the server's, and are never sent: let the task load the"
@@ -110,7 +117,7 @@ def base_model_problem(facts: Mapping[str, float], fingerprints: Mapping[str, fl
 
 def is_base_unchecked(facts: Mapping[str, float], fingerprints: Mapping[str, float]) -> bool:
     """Return whether the server has a base model, but the client's facts contain no digest to compare it with."""
-    return any(key in fingerprints and key not in facts for key in (BASE_WEIGHTS, FROZEN))
+    return any(key in fingerprints and key not in facts for key in (BASE_WEIGHTS, FROZEN, _UNTRAINED))
 
 
 def _is_minimum(name: str) -> bool:

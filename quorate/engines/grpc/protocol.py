@@ -47,6 +47,8 @@ BASE_WEIGHTS, BASE_PREPROCESSOR = f"{COLUMNS} of base weights", f"{COLUMNS} of b
 """Facts in `Hello` that are fingerprints of the pretrained model's weights, and of its tokenizer or image processor."""
 FROZEN = f"{COLUMNS} of frozen parameters"
 """The fact in `Hello` that is a fingerprint of the frozen parameters of a model that the task's own code builds."""
+_UNTRAINED = f"{COLUMNS} of untrained weights"
+"""The fact in `Hello` that is a fingerprint of the tensors in the task's `weights` that training leaves unchanged."""
 BASE_REVISION = "base revision "
 """Prefix of a server fingerprint whose name ends with the base model's NAME@REVISION, for use in refusal messages."""
 PROTECTED_BUFFERS = "protected buffers"

@@ -77,7 +77,7 @@ async def receive_weights(
         return recipe
     expected = read_pinned_digest(recipe.tables["task"][WEIGHTS])
     if expected is None and own.is_file() and not recipe._evaluates_model:
-        log(f"the layers and buffers that rounds don't carry are those of this client's own {own}")
+        log(f"this client loads its own {own}, whose frozen parameters and constant buffers must be the server's")
         return recipe
     log("this client asks the server for the model's weights")
     began = time.monotonic()

@@ -15,12 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from safetensors import safe_open
 from torch import Tensor
 
+from quorate.core._pinned_weights import find_tensor_file
 from quorate.core.errors import RecipeError
 from quorate.core.version import VERSION
 from quorate.engines.grpc.data_comparison import Compare
 from quorate.engines.grpc.protocol import (
+    _UNTRAINED,
     BASE_PREPROCESSOR,
     BASE_REVISION,
     BASE_WEIGHTS,
@@ -43,7 +46,9 @@ from quorate.tasks.data import SKIP
 from quorate.tasks.data._test_share import TEST_SHARE, fill_test_share
 from quorate.tasks.data.description import Description, describe, differences
 from quorate.tasks.data_gate import list_pretrained_models
+from quorate.tasks.models.digests import digest_tensor
 from quorate.tasks.models.identity import BaseIdentity
+from quorate.training.training import Training
 
 _IGNORED = ("availability",)  # tables of a recipe that may differ between server and clients
 _OWN = (SKIP,)  # settings of a task that depend on the data alone
@@ -178,6 +183,34 @@ def base_model_fingerprints(base: BaseIdentity | None, *, of_server: bool = Fals
     digests = {BASE_WEIGHTS: base.weights, BASE_PREPROCESSOR: base.preprocessor, FROZEN: base.frozen}
     found = {name: _numeric_hash(digest) for name, digest in digests.items() if digest}
     return found | ({f"{BASE_REVISION}{base.name}@{base.revision}": 0.0} if of_server and base.revision else {})
+
+
+def _identify_untrained_weights(training: Training, *, whole: bool = False) -> dict[str, float]:
+    """Return a numeric hash of the tensors in `weights` that training never changes; {} without `weights`.
+
+    Trained tensors may differ: rounds replace them, unless they are a client's personal layers.
+
+    Args:
+        whole: Whether they count, too, since replicas exchange only updates and would stay apart.
+    """
+    if training.task.weights is None:
+        return {}
+    model = training.gradient.objective.model
+    tensors = dict[str, Tensor](model.named_parameters(remove_duplicate=False))
+    tensors.update(model.named_buffers(remove_duplicate=False))
+    places = {name.removeprefix("model.") for name, _, _ in training.layout.places}
+    trained = {id(each) for name, each in tensors.items() if name in places}  # tied weights have several names
+    ignored = {name for name, each in tensors.items() if id(each) in trained or name.endswith("num_batches_tracked")}
+    if whole:
+        ignored.clear()
+    with safe_open(find_tensor_file(training.task.weights), "pt") as file:
+        digests = {name: digest_tensor(file.get_tensor(name)) for name in set(file.keys()) - ignored}
+    return {_UNTRAINED: _numeric_hash(digests)}
+
+
+def _expect_untrained_weights(training: Training, *, whole: bool = False) -> dict[str, float]:
+    """Return `_identify_untrained_weights` for a server. The clients of an earlier run go on as they began."""
+    return {} if training.task.rules.before_0_6 else _identify_untrained_weights(training, whole=whole)
 
 
 def describe_test_data(task: Task, recipe: Recipe) -> Description | None:

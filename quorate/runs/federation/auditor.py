@@ -26,6 +26,7 @@ from quorate.federated.client import make_client
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation._server_weights import receive_weights
 from quorate.runs.federation.agreement import (
+    _identify_untrained_weights,
     base_model_fingerprints,
     buffer_protection_facts,
     configuration_hashes,
@@ -191,6 +192,7 @@ def _load_runtime(recipe: Recipe, key: Unsealer, clients: Sequence[AuditedClient
         return forgery is None
 
     facts = fingerprints(recipe) | buffer_protection_facts(function) | base_model_fingerprints(training.base_model)
+    facts |= _identify_untrained_weights(training)
     return AuditorRuntime(
         Hello(protocol=PROTOCOL, configuration=configuration_hashes(recipe), facts=trim_facts(facts)),
         AuditorHello(

@@ -39,6 +39,7 @@ from quorate.runs.federation._run_rules import ask_for_other_rules, describe_rea
 from quorate.runs.federation._server_weights import identify_evaluated_weights, receive_weights
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
+    _identify_untrained_weights,
     base_model_fingerprints,
     buffer_protection_facts,
     column_fingerprints,
@@ -333,6 +334,7 @@ async def run_with_task(
         known
         | buffer_protection_facts(clients)
         | base_model_fingerprints(training.base_model)
+        | _identify_untrained_weights(training)
         | {STATISTICS: WITH_VIEWS}
     )
     problem = _too_few_samples_error(samples, recipe) or _non_finite_sample_error(training, shard)

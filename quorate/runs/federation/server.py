@@ -45,6 +45,7 @@ from quorate.runs.federation._server_weights import (
 from quorate.runs.federation._withheld_measures import align_comparison
 from quorate.runs.federation.agreement import (
     WAITING,
+    _expect_untrained_weights,
     base_model_fingerprints,
     buffer_protection_facts,
     column_fingerprints,
@@ -373,6 +374,7 @@ async def _serve(
                 | identify_evaluated_weights(recipe)
             )
             agreed |= base_model_fingerprints(clients.training.base_model, of_server=True) | describe_library(recipe)
+            agreed |= _expect_untrained_weights(clients.training)
             data = describe_test_data(run.training.task, recipe)
             rules = SessionRules(
                 store.run,

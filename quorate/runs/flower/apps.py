@@ -36,7 +36,12 @@ from quorate.runs import run_folder
 from quorate.runs._finishing import FINISHING
 from quorate.runs._preparation import RemoteClient, RemoteServer, prepare_party
 from quorate.runs.federation._run_rules import describe_expected_reading, describe_reading
-from quorate.runs.federation.agreement import base_model_fingerprints, require_common_scale
+from quorate.runs.federation.agreement import (
+    _expect_untrained_weights,
+    _identify_untrained_weights,
+    base_model_fingerprints,
+    require_common_scale,
+)
 from quorate.runs.federation.client import load_client_secrets
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.encryption_handshake import add_library
@@ -161,7 +166,7 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
             return replace(clients, uplink=charged)(ClientTask(number, memory, request, shard))
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
-    facts |= describe_reading(recipe)
+    facts |= describe_reading(recipe) | _identify_untrained_weights(training)
     runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
@@ -239,7 +244,7 @@ def _serve(run: OpenRun, grid: Any, poll: float) -> dict[str, Any]:
         with open_round_records(run, exchange, trace, resumed, settings=settings) as rounds:
             clients, records = rounds.clients, rounds.records
             expected = base_model_fingerprints(clients.training.base_model, of_server=True)
-            expected |= describe_expected_reading(recipe)
+            expected |= describe_expected_reading(recipe) | _expect_untrained_weights(clients.training)
             server = FlowerServer(
                 grid,
                 store,

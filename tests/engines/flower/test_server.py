@@ -271,3 +271,12 @@ def test_a_node_that_reads_tables_like_version_0_3_is_rejected(tmp_path, monkeyp
     apps.serve(tmp_path / "run", chosen, grid, tmp_path, said.append, poll=0.01)
     assert any(each.startswith("node 7 is rejected: it reads cells such as `None`") for each in said)
     assert "node 100 is client 0" in said
+
+
+@pytest.mark.parametrize("secure", ["false", "true"])
+def test_early_stopping_scores_the_last_model(tmp_path, secure):
+    more = f'[early_stopping]\nmetric = "loss"\nvalidation = 0.2\n[privacy]\nsecure_aggregation = {secure}\n[optimizer]'
+    chosen = recipe(**CALM, rounds="rounds = 1", **{"[optimizer]": more})
+    result = served(tmp_path / "run", Grid(chosen, tmp_path / "homes"), chosen)
+    assert "last_clients_loss" in (tmp_path / "run" / "metrics.jsonl").read_text()
+    assert result["parameters_sha256"] == simulated(tmp_path / "simulated", chosen)

@@ -62,14 +62,16 @@ def run_simulated(folder, text):
     return folder / "simulated"
 
 
-def run_real(folder, text):
+def run_real(folder, text, identities=None):
     """Run a federation whose clients have the script, but not the weights."""
     site = folder / "site"
     site.mkdir(exist_ok=True)
     (site / "net.py").write_text(SCRIPT)
 
+    identities = identities or create_identities(folder, 3)
+
     async def main():
-        async with lab(folder, parse(text, "given", folder), create_identities(folder, 3)) as it:
+        async with lab(folder, parse(text, "given", folder), identities) as it:
             recipe = parse(text, "given", site)
             clients = [
                 run_client(it.identity(each), recipe, folder / f"h{each}", part=(each, 3), give_up=30)

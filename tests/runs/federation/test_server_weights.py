@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 import torch
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 import quorate
 from quorate.core.errors import Forbidden, RunError
@@ -12,9 +12,10 @@ from quorate.core.files import file_sha256
 from quorate.engines.grpc._weights import download
 from quorate.runs import run_folder
 from quorate.runs.federation._server_weights import receive_weights
+from quorate.runs.federation.agreement import _identify_untrained_weights
 from quorate.runs.recipe.recipe import parse
 from tests.engines.federation_lab import create_identities, lab
-from tests.runs.federation.given_model import SECURE, format_recipe, run_real, run_simulated, write_model
+from tests.runs.federation.given_model import SCRIPT, SECURE, format_recipe, run_real, run_simulated, write_model
 
 pytestmark = pytest.mark.integration
 TRAINING = format_recipe('name = "federated", rounds = 1', more='optimizer = {name = "sgd", lr = 0.1}\n')
@@ -69,3 +70,29 @@ def test_a_server_without_weights_is_named_as_the_cause(tmp_path):
 
     with pytest.raises(RunError, match="the server sends none"):
         asyncio.run(main())
+
+
+def write_own_weights(folder, names):
+    state = write_model(folder)[0].state_dict()
+    (folder / "site").mkdir()
+    save_file(state | {name: state[name] + 1 for name in names}, folder / "site" / "start.safetensors")
+
+
+@pytest.mark.parametrize("name", ["shift", "layers.0.bias"])
+def test_own_weights_that_make_another_model_are_refused(tmp_path, name):
+    write_own_weights(tmp_path, [name])
+    with pytest.raises(RunError, match="its own file at `weights`"):
+        run_real(tmp_path, TRAINING)
+
+
+def test_own_weights_may_differ_in_what_is_trained(tmp_path):
+    write_own_weights(tmp_path, ["layers.2.bias", "layers.1.running_mean", "layers.1.num_batches_tracked"])
+    expected = load_file(run_simulated(tmp_path, TRAINING) / "parameters.safetensors")
+    torch.testing.assert_close(load_file(run_real(tmp_path, TRAINING) / "parameters.safetensors"), expected)
+
+
+def test_replicas_need_the_same_trained_weights_too(tmp_path):
+    write_own_weights(tmp_path, ["layers.2.bias"])
+    (tmp_path / "site" / "net.py").write_text(SCRIPT)
+    first, second = (parse(TRAINING, "given", each).training(3, None) for each in (tmp_path, tmp_path / "site"))
+    assert _identify_untrained_weights(first, whole=True) != _identify_untrained_weights(second, whole=True)

@@ -33,6 +33,7 @@ from quorate.runs.federation import client, common_task
 from quorate.runs.federation import server as real_server
 from quorate.runs.federation.regression_results import record_regression
 from quorate.runs.open_run import OpenRun, build_program
+from quorate.runs.privacy_ledger import with_budget
 from quorate.runs.validation.federation import FederatedFolds
 from quorate.sites.queue.recipes import load_queued_recipe, min_clients_to_start, with_cohort
 from quorate.sites.site import work
@@ -215,7 +216,8 @@ class _Server:
         server = await self._gather(recipe, common_task.make_settled_answer(recipe), RoundLog(where))
         if clients.trains:
             self._transcript.rounds = server.rounds
-        result = await build_program(recipe, recipe.workers, training, recipe.exchange)(server)
+        with with_budget(recipe.exchange, recipe, where) as exchange:
+            result = await build_program(recipe, recipe.workers, training, exchange)(server)
         if clients.trains:
             await self._evaluate(server, run, clients, result)
         else:

@@ -1,10 +1,14 @@
 """A model that the server has chosen waits for the operator, who approves it by its digest."""
 
 import pytest
+import torch
+from safetensors.torch import save_file
 
 from quorate.core._pinned_weights import read_pinned_digest
 from quorate.core.files import file_sha256
+from quorate.runs.recipe.recipe import parse
 from quorate.sites.queue.entries import Queue, read_recipe
+from quorate.sites.site import work
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.violations import find_text_violations
 from tests.sites.disclosure.federation import Federation
@@ -64,3 +68,33 @@ def test_a_queue_keeps_the_submitted_weights(tmp_path):
     copy = tmp_path / "queue" / weights / "parameters.safetensors"
     assert copy.read_bytes() == b"submitted"
     assert read_pinned_digest(weights) == file_sha256(copy)
+
+
+@pytest.mark.integration
+def test_approved_weights_are_trained_within_the_privacy_budget(tmp_path, monkeypatch):
+    table = "age,stay\n" + "".join(f"{row / 100},{row % 17 / 10}\n" for row in range(100))
+    federation = Federation(tmp_path, [table] * 3, epsilon_total=5.0)
+    noise = "example_clip_norm = 1.0, example_noise_multiplier = 3.0, max_epsilon = 2.0"
+    text = (TRAINING + TASK + FEATURES).replace("true", f"true, {noise}")
+    with torch.random.fork_rng():
+        model = parse(text.replace("weights =", "#"), "start", tmp_path).task(federation.places[0].data).model()
+    save_file(model.state_dict(), tmp_path / "model.safetensors")
+    outcome = federation.run(text)
+    assert outcome.state == "asked", outcome.why
+    decide = work.decide
+
+    def decide_and_approve(place, id, rules):
+        decide(place, id, rules)
+        if place.site.load(id).state == "asked":
+            place.site.decide(id, refuse=False, who="operator")
+            decide(place, id, rules)
+
+    async def download(*arguments):
+        return tmp_path / "model.safetensors"
+
+    monkeypatch.setattr(work, "decide", decide_and_approve)
+    monkeypatch.setattr("quorate.runs.federation._server_weights.download", download)
+    outcome = federation.run(text)
+    assert outcome.state == "finished", outcome.why
+    assert 0 < federation.places[0].site.spent_epsilon().total < 5
+    assert "epsilon_total" in federation.run(text.replace("= 2.0", "= 6.0")).why

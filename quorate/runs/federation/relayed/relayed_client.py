@@ -30,6 +30,7 @@ from quorate.runs.devices import require_mps_support
 from quorate.runs.federation._run_rules import describe_reading
 from quorate.runs.federation.agreement import (
     NOT_COMPARED,
+    _identify_untrained_weights,
     base_model_fingerprints,
     column_fingerprints,
     configuration_hashes,
@@ -129,6 +130,7 @@ async def run_rank(
     training = training_of_rank(recipe, task, [len(shard)] * recipe.plan(recipe.workers).trainers, 0, shard)
     prepare_party(recipe, training, RemoteClient(shard), log)
     base = training.base_model
+    known = known | _identify_untrained_weights(training, whole=recipe.plan(recipe.workers).collective)
     del training  # it is built again once the sizes of all shards are known
     known = known | base_model_fingerprints(base) | describe_reading(recipe)
     work = partial(_run_rank_program, recipe, replace(task, base_model=base), shard, home, data, log, device, threads)

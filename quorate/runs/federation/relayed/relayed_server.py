@@ -30,6 +30,7 @@ from quorate.runs import run_folder
 from quorate.runs._preparation import RemoteServer, prepare_party
 from quorate.runs.federation._run_rules import describe_expected_reading
 from quorate.runs.federation.agreement import (
+    _expect_untrained_weights,
     base_model_fingerprints,
     column_fingerprints,
     configuration_hashes,
@@ -166,6 +167,7 @@ async def run_server(
             fingerprints(recipe)
             | column_fingerprints(task)
             | base_model_fingerprints(training.base_model, of_server=True)
+            | _expect_untrained_weights(training, whole=recipe.plan(recipe.workers).collective)
         )
         if not recipe.rules.before_0_5:  # the clients of an earlier run take its rules from their own folders
             agreed |= describe_expected_reading(recipe)
