@@ -19,7 +19,7 @@ NAVIGATION = {
     ],
     "Concepts": ["concepts", "trust", "glossary"],
     "Guides: data and models": ["notebooks", "tables", "models", "clicks", "language-models", "language-serving"],
-    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "fleets", "tools"],
+    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "tools"],
     "Guides: methods": ["recipes", "choosing", "comparing"],
     "Guides: slow or small machines": ["machines", "compression", "parallel", "edge-serving"],
     "Guides: federations": ["federated", "client-code", "vertical", "sites", "studies", "formulas", "survival"],

@@ -165,7 +165,9 @@ async def streaming_sgd(
         offload: keep the average in host memory, not on the GPU.
         interval: steps between two rounds.
         scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
-            sends less than twice its message, where it otherwise sends it to all others.
+            sends less than twice its message, where it otherwise sends it to all others. That pays from three
+            workers on. A round costs about 300 more bytes for each other worker. Real workers open TCP connections
+            of their own for it, at the addresses that gloo uses.
         adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
             round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
 

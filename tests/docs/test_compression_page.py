@@ -17,12 +17,9 @@ from tests.tiny import randn
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "compression.md").read_text()
-DETAILS = (DOCS / "details" / "codecs.md").read_text()
 ROWS = {
     cells[0].strip("`"): cells
-    for cells in (
-        [cell.strip() for cell in row.split("|")[1:-1]] for row in DETAILS.splitlines() if row.startswith("| `")
-    )
+    for cells in ([cell.strip() for cell in row.split("|")[1:-1]] for row in PAGE.splitlines() if row.startswith("| `"))
     if len(cells) == 5
 }
 REFERENCE = (DOCS / "reference" / "recipes" / "codec.md").read_text()

@@ -48,7 +48,7 @@ _OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
 class Settings(BaseModel):
-    """The arguments of `quorate.distributed` in a federation; `docs/rented-machines.md` describes them."""
+    """The arguments of `quorate.distributed` in a federation; `docs/details/loop-server.md` describes them."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
