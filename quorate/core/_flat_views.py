@@ -1,4 +1,7 @@
-"""Reads and writes slices of a flat vector (d,), whether it is one tensor or a view of a model's own tensors."""
+"""Reads and writes slices of a flat vector (d,), whether it is one tensor or a view of a model's own tensors.
+
+Moving a user's parameters into one flat tensor would be simpler, but would change their dtypes and storage.
+"""
 
 from __future__ import annotations
 

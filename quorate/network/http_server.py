@@ -1,4 +1,8 @@
-"""HTTP servers with a thread for each connection, and limits on connections. See `http_handler` for requests."""
+"""HTTP servers with a thread for each connection, and limits on connections. See `http_handler` for requests.
+
+They build on the standard library. cheroot 11.1 fails our tests of slow senders, connections per address and unfinished
+TLS handshakes. aiohttp 3.14 can't limit connections per address.
+"""
 
 from __future__ import annotations
 

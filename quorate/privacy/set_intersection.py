@@ -16,6 +16,8 @@ not collude with rank 0. A party that enters invented keys finds out which of th
 P-256 has a prime order, and each received point is verified to be on it. An x-coordinate of Curve25519 may instead
 belong to its twist, which no multiplication by an exponent changes: every encrypted key would reveal a bit of its hash.
 
+The library `openmined-psi` is not used, because it supports only two parties, and tells only one of them the result.
+
 Sources: Meadows, "A more efficient cryptographic matchmaking protocol for use in the absence of a continuously
 available third party", IEEE Symposium on Security and Privacy 1986; Agrawal, Evfimievski and Srikant, "Information
 sharing across private databases", SIGMOD 2003, section 3; for several parties, Vaidya and Clifton, "Secure set

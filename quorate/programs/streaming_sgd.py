@@ -11,6 +11,10 @@ Nesterov's momentum. That damps the oscillation which Adam's momentum causes in 
 The mean of many workers' changes has little noise, and so allows a higher learning rate. `adaptive_rate` raises it as
 far as their changes differ, and lowers it again when they agree or explode, as they do when a model oscillates.
 
+A worker keeps one copy of the model, the last average. Its parameters less that copy are its unsent progress, so an
+exchange in transit can be dropped or sent again. This is no mode of `diloco`, whose default merge discards progress, or
+of `local_sgd`, whose stored state has three copies.
+
 Sources: fragments and few bits from Douillard et al., "Streaming DiLoCo with overlapping communication", arXiv
 2501.18512, 2025; the merge from Shen, Xu, Liu, Chen and Cheng, "Faster distributed deep net training: computation and
 communication decoupled stochastic gradient descent", IJCAI 2019, algorithm 1; the rate after

@@ -2,6 +2,8 @@
 
 The program is simulated for a few steps, and again for a few whole synchronisation periods more; each further step is
 assumed to cost the mean of the additional ones. One-time costs count once.
+
+A formula would be quicker, but would miss unequal machines and links.
 """
 
 from __future__ import annotations

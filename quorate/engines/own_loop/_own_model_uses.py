@@ -1,4 +1,7 @@
-"""Tells a script once that it validates or saves one worker's model, and not the workers' common one."""
+"""Tells a script once that it validates or saves one worker's model, and not the workers' common one.
+
+Loading the common model unasked would overwrite weights that the script has swapped in, such as a moving average.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,8 @@ The state of one optimizer is `{"header": JSON text, "tensors": {name: tensor}}`
 
 The names of tensors are `shared.NAME` for what is equal on all workers, and for rank R `R.own.NAME`, `R.model.NAME` and
 `R.optimizer.NUMBER`. The program's copy of the model's parameters is left out.
+
+The checksum ties the state to its parameters, because an outer optimizer would take replaced ones for progress.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Models that FSDP2 shards within a site: each process exchanges its shards with the same shards of the other sites."""
+"""Models that FSDP2 shards within a site: each process exchanges its shards with the same shards of the other sites.
+
+FSDP2's own `set_all_reduce_hook` sees only gradients, so it can't implement DiLoCo.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 All-reduces and messages of tag 0 use a process group; if all ranks are on one machine, their all-reduces go through
 shared memory. Messages of any other tag use a connection of the two workers alone, which survives the failure of a
 third (`PeerConnections`); so do all-gathers of up to 32 workers, which are faster there than by gloo.
+
+On GPUs, only collectives use NCCL. It serialises point-to-point messages, so two workers that both receive first would
+deadlock. Those messages go through host memory and gloo.
 """
 
 from __future__ import annotations

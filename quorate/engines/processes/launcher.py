@@ -1,4 +1,8 @@
-"""Launches one process per worker on this machine; when one fails, the others end, too."""
+"""Launches one process per worker on this machine; when one fails, the others end, too.
+
+The processes rendezvous through a file in a private folder, because PyTorch's TCP store listens on all interfaces
+without authentication.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Connects ranks through shared memory if all of them are on one machine; see `shared_memory.py`."""
+"""Connects ranks through shared memory if all of them are on one machine; see `shared_memory.py`.
+
+Ranks in separate network namespaces use the network, since a slow link may be emulated between them. Point-to-point
+messages gain little from shared memory, and always use gloo.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 A single NaN makes a sum NaN, and every comparison with it is false: a rule that sorts, or that selects the smallest
 score, can be controlled by the worker that sent it. An update with NaN or infinity is therefore left out, and counts as
 one of the f Byzantine ones. The rule continues with the others and a smaller f.
+
+Most of ByzFL's aggregators fail on such an update, which is why Quorate has its own.
 """
 
 from __future__ import annotations

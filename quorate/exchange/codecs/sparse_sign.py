@@ -7,6 +7,8 @@ others. It suits `streaming_sgd`, which sends the rest with the next change.
 The entries of a group are 128 apart, since large ones are often neighbours. Larger groups would send less, but could
 not carry the mean of many workers' changes, which is dense.
 
+In `streaming_sgd`, the codec `sign` gave small models a slightly lower loss, but it also moves frozen entries.
+
 Source: one magnitude for the largest entries is from Sattler, Wiedemann, Müller and Samek, "Robust and
 communication-efficient federated learning from non-i.i.d. data", IEEE TNNLS 31(9), 2020 (sparse ternary compression).
 """

@@ -1,4 +1,7 @@
-"""Receipts: a client signs the digests of each upload, so that the key holder can recognise it without reading it."""
+"""Receipts: a client signs the digests of each upload, so that the key holder can recognise it without reading it.
+
+A receipt binds keys, model and statement, so a client with a different recipe is refused, and not accused of forgery.
+"""
 
 from __future__ import annotations
 

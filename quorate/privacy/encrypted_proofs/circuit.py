@@ -4,6 +4,9 @@ The same code runs at the client, where variables have their values, and at the 
 Each variable is a leaf of PyTorch's autograd, and each equation is added to a total with a random coefficient. The
 gradient of the total is then the coefficient of each variable in the check, and its value at the verifier is the
 constant term. A tensor that requires no gradient is public.
+
+Recomputing a step on ciphertexts instead would need a deep circuit, rotation keys and polynomial activations. These
+change the model, and a forger can leave the range in which they are valid.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ m is uniformly random, and known to the owner only.
   names. Products of masked bits join the digits.
 - ReLU, maximum and argmax: bits that say which candidate is the largest, times the candidates.
 
+No library is used for this: SPU is very large, MPyC is too slow, and CrypTen can't be installed.
+
 Sources: Mohassel and Zhang, "SecureML", IEEE S&P 2017, section 4 (fixed-point numbers, truncation); Mishra et al.,
 "Delphi", USENIX Security 2020, section 4 (shares of m W from one who knows W); Ishai et al., "On the power of
 correlated randomness in secure computation", TCC 2013, section 3 (one-time truth tables); Patra et al., "ABY2.0",

@@ -6,6 +6,8 @@ verifies the client's signatures instead.
 
 With key holders, the root opens the masks of one upload, and nothing else. With pairwise masks, it opens all secrets of
 the client in that round: also the masks that it shares with its neighbours, and the key to its shares of their secrets.
+
+For the replay to match, a protocol must take all its randomness from `own.random`.
 """
 
 from __future__ import annotations

@@ -13,6 +13,8 @@ both be revealed, even to a server that lies about who has taken part, unless 2 
 protected: updates if t holders collude with the server, which can choose them if the recipe does not list them; the sum
 itself.
 
+Other schemes than replicated shares need a second round with the clients, or reveal a key when a holder drops out.
+
 Source: Cramer, Damgard and Ishai, "Share conversion, pseudorandom secret-sharing and applications to secure
 computation", TCC 2005, section 2, for replicated shares of a random stream.
 """

@@ -1,6 +1,8 @@
 """The buckets of a streamed fragment, which are encoded and merged together.
 
 On a GPU, the messages leave through pinned memory. The host only queues that copy, and whoever sends them waits for it.
+
+One kernel launch serves many buckets. So a GPU can use the buckets of a CPU, and both kinds of worker can share a run.
 """
 
 from __future__ import annotations

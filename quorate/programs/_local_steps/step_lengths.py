@@ -9,6 +9,10 @@ agreement rises, and the rate falls back to the user's. If their own models osci
 longer and longer. The rate is then halved until that ends, and recovers slowly. Muon's steps have a fixed length,
 and show neither. So their mean is only made as long as one worker's change, which is never more than one machine risks.
 
+Alternatives were tried on small GPTs, CNNs and MLPs. Late gradients with one common Adam gained about as much as this
+rate, but need five copies of the model and Adam's state. Predicting a change from the last one gained nothing, and
+neither did a rate for each entry.
+
 Sources: a gain from the variance between workers is from Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020;
 a server's step size from their changes, from Jhunjhunwala, Wang and Joshi, "FedExP", ICLR 2023.
 """

@@ -1,4 +1,8 @@
-"""A server's watch over its workers: it leaves out the updates of faulty ones, and goes on without those that hang."""
+"""A server's watch over its workers: it leaves out the updates of faulty ones, and goes on without those that hang.
+
+Bad numbers are taken for a fault of one process: it loses that update, and reloads the model. Only a malformed message
+excludes the worker's invitation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Digests of the user's code on which a run's model depends."""
+"""Digests of the user's code on which a run's model depends.
+
+The code is hashed and not copied, so that nothing in a run's folder is ever executed.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 If the next tier does not answer in time, or is busy, this one computes the rest itself: it has the whole model. Either
 way the output has the same bits, unless a lossy codec or an early exit is on the way.
 
+Requests are served by threads, since PyTorch releases the GIL while it computes.
+
 Source: Kang et al., "Neurosurgeon: collaborative intelligence between the cloud and mobile edge", ASPLOS 2017.
 """
 

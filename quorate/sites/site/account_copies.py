@@ -1,4 +1,7 @@
-"""Keeps the copies of a site's privacy account up to date: on its own machine, and at the server."""
+"""Keeps the copies of a site's privacy account up to date: on its own machine, and at the server.
+
+The server must not read its copy, because the cost of DP-SGD reveals how many rows one person has.
+"""
 
 from __future__ import annotations
 

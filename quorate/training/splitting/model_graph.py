@@ -4,6 +4,9 @@ The method is traced with `torch.fx` on the "meta" device; layers are recorded a
 layer, and includes everything that the method computes until the next layer. It takes the tensors that it or a later
 unit needs, and returns those that later units need, so a skip connection passes through the units that it skips.
 
+`torch.export` is not used, because it traces inside layers and refuses more models. PyTorch's `pipeline()` lets the
+copies of tied weights diverge.
+
 Source: Reed, DeVito, He, Ussery and Ansel, "torch.fx: practical program capture and transformation for deep learning in
 Python", MLSys 2022.
 """

@@ -1,1 +1,1 @@
-"""DiLoCo for users' own loops, as rounds of a federation whose server has none of their code."""
+"""Local steps for users' own loops, as rounds of a federation whose server has none of their code."""
