@@ -1,7 +1,7 @@
 """Write the benchmark pages from the stored results, `benchmarks/results/*.json`.
 
-`docs/benchmarks.md` is the summary, and `docs/benchmarks/` has a page for each topic. The heading of a section is the
-first line of a benchmark's docstring. A paragraph of the docstring that begins with "Reading:" explains the tables.
+`docs/benchmarks.md` is the summary, and `docs/benchmarks/` has a page for each topic. `support/topics.py` lists each
+page's questions. The paragraph of a benchmark's docstring that begins with "Reading:" explains its tables.
 Each figure with a `row` is a cell; see `figures.figure`.
 """
 
@@ -12,12 +12,12 @@ import json
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from benchmarks.support.paths import RESULTS, ROOT, find_scripts
-from benchmarks.support.terms import define_terms
-from benchmarks.support.topics import TOPICS, Topic, is_timed
+from benchmarks.support.paths import RESULTS, ROOT, find_scripts, module_name
+from benchmarks.support.topics import TOPICS, Section, is_timed
 
 DOCS = ROOT / "docs"
 _SUMMARY = """\
@@ -27,120 +27,143 @@ _SUMMARY = """\
 | --- | --- |
 {rows}
 
-Below each table stand its command, machine and commit. Run the command in the repository's root; `make bench` runs a
-quick form of all. Absolute paths in a command, such as that of another system's `python`, are cut to their last part.
+## Reading the tables
 
-All timings come from an otherwise idle machine, and depend on its processor; so do speed-ups on slow links, where DDP
-waits for the link and Quorate for the processor. Ratios are medians of alternating runs. Slow networks are shaped
-network namespaces on one machine, and need root. Nothing was measured on a real GPU.
+- Each benchmark ran on one machine, and timings on an otherwise idle one. Nothing was measured on a real GPU.
+- *Emulated* links are shaped network namespaces between real processes; loopback is no network at all. *Simulated*
+  times come from the simulator's clock.
+- `5 [4, 6]` is a median with its quartiles, and `5 (4 to 6)` a mean of seeds with their range. Both are rounded to
+  their spread. An empty cell does not apply, or was not measured.
+- 2NN is an MLP with two hidden layers of 200 units. [Methods](methods.md) lists the algorithms, and the
+  [glossary](glossary.md) other terms.
 
-A full run stores its figures in `benchmarks/results/`, from which `python -m benchmarks.page` writes these pages.
+## Repeating a benchmark
+
+Each section ends with its command, machine and commits. Its file in `benchmarks/results/` has each run's arguments,
+versions and date, and the figures that the page leaves out. Run the command in the repository's root; emulated links
+need root. `make bench` runs a quick form of all, and `python -m benchmarks.page` writes these pages.
+
+Timings and speed-ups depend on the machine:
+
+{machines}
 """
+_NUMBER = r"-?\d+(?:,\d{3})*(?:\.\d+)?"
+_WITH_SPREAD = re.compile(rf"({_NUMBER})[^\d\[(]* [\[(]({_NUMBER})(?:,| to) ({_NUMBER})[\])]")
+
+Run = Mapping[str, Any]
+Cells = dict[tuple[str, str, str], str]  # by table, row and column
 
 
 def render_pages() -> dict[Path, str]:
     """Return the text of the summary and of each topic's page, by path."""
-    rows = [f"| [{topic.title}](benchmarks/{topic.page}) | {topic.findings} |" for topic in TOPICS]
-    pages = {DOCS / "benchmarks" / topic.page: _render_topic(topic) for topic in TOPICS}
-    return {DOCS / "benchmarks.md": _SUMMARY.format(rows="\n".join(rows)), **pages}
-
-
-def _render_topic(topic: Topic) -> str:
-    sections = filter(None, map(_render_section, topic.benchmarks))
-    introduction = (
-        "The [summary](../benchmarks.md) explains how the figures are measured, [Methods](../methods.md) the"
-        " algorithms, and the [glossary](../glossary.md) other terms.\n"
+    runs = {section: _load_runs(section.benchmark) for topic in TOPICS for section in topic.sections}
+    machines = sorted({_describe_machine(run) for each in runs.values() for run in each})
+    summary = _SUMMARY.format(
+        rows="\n".join(f"| [{topic.title}](benchmarks/{topic.page}) | {topic.findings} |" for topic in TOPICS),
+        machines="\n".join(f"{index}. {machine}" for index, machine in enumerate(machines, 1)),
     )
-    return "\n".join([f"# {topic.title}\n", introduction, *sections])
+    pages = {DOCS / "benchmarks.md": summary}
+    for topic in TOPICS:
+        heading = f"# {topic.title}\n\nSee [how to read the tables](../benchmarks.md#reading-the-tables).\n"
+        sections = [_render_section(each, runs[each], machines) for each in topic.sections if runs[each]]
+        pages[DOCS / "benchmarks" / topic.page] = "\n".join([heading, *sections])
+    return pages
 
 
-def _render_section(name: str) -> str:
-    """Return the heading, explanation and tables of a benchmark; "" if it has no stored tables."""
+def _load_runs(name: str) -> list[Run]:
+    """Return a benchmark's stored runs that have tables, oldest first, without timings of a busy machine."""
     path = RESULTS / f"{name}.json"
-    runs = [run for run in json.loads(path.read_text()) if _tables(run)] if path.exists() else []
-    for run in [run for run in runs if is_timed(run["command"]) and not run["idle"]]:
-        print(f"left out, as the machine was not idle: {run['command']}")
-        runs.remove(run)
-    if not runs:
-        return ""
-    heading, reading = _read_docstring(find_scripts()[name])
-    shown = [(text, run) for run in _drop_repeated_cells(runs) if (text := _tables(run))]
-    tables = [f"{text}\n{_caption(run)}\n" for text, run in shown]
-    cells = "".join(text for text, _ in shown)
-    reading = " ".join(filter(None, [reading, *define_terms(cells, reading), *_explain_notation(cells, reading)]))
-    return "\n".join([f"## {heading}\n", *([f"{reading}\n"] if reading else []), *tables])
+    if not path.exists():
+        return []
+    runs = []
+    for run in json.loads(path.read_text()):
+        if not any(each.get("row") for each in run["figures"]):
+            continue
+        if is_timed(run["command"]) and not run["idle"]:
+            print(f"left out, as the machine was not idle: {run['command']}")
+        else:
+            runs.append(run)
+    return runs
 
 
-def _explain_notation(tables: str, reading: str) -> list[str]:
-    """Return sentences on the brackets and empty cells of a section's tables, unless its own text explains them."""
-    notes = []
-    if re.search(r"\[-?\d", tables) and "brackets" not in reading.lower():
-        notes.append("A figure with brackets is a median, with the lower and upper quartile of the measurements.")
-    if "|  |" in tables and "empty" not in reading.lower():
-        notes.append("An empty cell does not apply, or was not measured.")
-    return notes
+def _render_section(section: Section, runs: Sequence[Run], machines: Sequence[str]) -> str:
+    """Return a question with its explanation, tables and source. A later run's cell replaces an earlier one."""
+    cells: Cells = {}
+    sources = {}
+    for run in runs:
+        for figure in run["figures"]:
+            place = (figure.get("table", ""), figure.get("row", ""), figure.get("column", ""))
+            is_omitted = any(fnmatchcase(name, pattern) for name in place for pattern in section.omit)
+            if figure.get("row") and not is_omitted:
+                cells[place] = cell(figure, section.digits)
+                sources[place] = run
+    script = find_scripts()[section.benchmark]
+    tables = [_render_table(title, cells) for title in dict.fromkeys(title for title, _, _ in cells)]
+    used = sorted({str(machines.index(_describe_machine(run)) + 1) for run in sources.values()})
+    commits = dict.fromkeys(run["commit"] for run in sources.values())
+    caption = f"`python -m {module_name(script)}` (machine {', '.join(used)}; {', '.join(commits)})"
+    return "\n\n".join([f"## {section.question}", _read_explanation(script), *tables, caption]) + "\n"
 
 
-def _drop_repeated_cells(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Return the runs, oldest first, without the cells that a later run has measured again."""
-
-    def locate(figure: Mapping[str, Any]) -> tuple[str, ...]:
-        return tuple(figure.get(key, "") for key in ("table", "row", "column"))
-
-    newest = {locate(each): run for run in runs for each in run["figures"]}
-    return [{**run, "figures": [each for each in run["figures"] if newest[locate(each)] is run]} for run in runs]
-
-
-def _read_docstring(path: Path) -> tuple[str, str]:
-    """Return the first line of a benchmark's docstring, and its paragraph on how to read the figures."""
-    paragraphs = (ast.get_docstring(ast.parse(path.read_text())) or path.stem).split("\n\n")
+def _read_explanation(script: Path) -> str:
+    """Return the paragraph of a benchmark's docstring on how to read the figures."""
+    paragraphs = (ast.get_docstring(ast.parse(script.read_text())) or "").split("\n\n")
     reading = next((each for each in paragraphs if each.startswith("Reading:")), "")
-    reading = " ".join(reading.removeprefix("Reading:").split())
-    return " ".join(paragraphs[0].split()).rstrip("."), reading[:1].upper() + reading[1:]
+    return " ".join(reading.removeprefix("Reading:").split())
 
 
-def _tables(run: Mapping[str, Any]) -> str:
-    """Return all tables of a run."""
-    shown = [each for each in run["figures"] if each.get("row")]
-    if not shown:
-        return ""
-    texts = []
-    for title in dict.fromkeys(each.get("table", "") for each in shown):
-        cells = [each for each in shown if each.get("table", "") == title]
-        columns = list(dict.fromkeys(each.get("column", "") for each in cells))
-        found = {(each["row"], each.get("column", "")): cell(each) for each in cells}
-        lines = [[title, *(column or "measured" for column in columns)]] + [
-            [row, *(found.get((row, column), "") for column in columns)]
-            for row in dict.fromkeys(each["row"] for each in cells)
-        ]
-        texts.append("\n".join(_line(line) for line in (lines[0], ["---"] * len(lines[0]), *lines[1:])) + "\n")
-    return "\n".join(texts)
+def _render_table(title: str, cells: Cells) -> str:
+    rows = dict.fromkeys(row for table, row, _ in cells if table == title)
+    columns = dict.fromkeys(column for table, _, column in cells if table == title)
+    header = [title, *(column or "measured" for column in columns)]
+    body = [[row, *(cells.get((title, row, column), "") for column in columns)] for row in rows]
+    return "\n".join(_line(line) for line in (header, ["---"] * len(header), *body))
 
 
-def _caption(run: Mapping[str, Any]) -> str:
-    """Return the command, machine, commit and date of a run."""
-    versions = ", ".join(f"{name} {version}" for name, version in run["versions"].items())
-    machine = f"{run['processor']}, {run['cores']} cores, {versions}"
-    return f"`{run['command']}` ({machine}; commit {run['commit']}, {run['date']})"
+def _describe_machine(run: Run) -> str:
+    return f"{run['processor']}, {run['cores']} cores"
 
 
 def _line(cells: Iterable[str]) -> str:
     return "| " + " | ".join(each.replace("|", "\\|") for each in cells) + " |"
 
 
-def cell(figure: Mapping[str, Any]) -> str:
-    """Return a figure as a table shows it."""
+def cell(figure: Mapping[str, Any], digits: int = 3) -> str:
+    """Return a figure as a table shows it; `digits` are the significant digits of one without a spread."""
     if figure.get("text"):
-        return str(figure["text"])
-    value, unit = figure["value"], figure.get("unit", "")
-    between = "" if not unit or unit == "x" else " "
+        return _round_text(str(figure["text"]))
+    unit = figure.get("unit", "")
+    if unit not in ("", "x"):
+        unit = f" {unit}"
     spread = figure.get("quartiles")
-    brackets = "" if spread is None else f" [{', '.join(number(each) for each in (spread[0], spread[-1]))}]"
-    return f"{number(value)}{between}{unit}{brackets}"
+    if spread is None:
+        return number(figure["value"], digits) + unit
+    value, low, high = _round_to_spread(figure["value"], spread[0], spread[-1])
+    return f"{value}{unit} [{low}, {high}]"
 
 
-def number(value: float | str | None) -> str:
-    """Return a number with three significant digits, without an exponent where it is readable."""
+def _round_text(text: str) -> str:
+    """Round a text such as "3.96 (3.80 to 4.10)" to its spread, and leave any other as it is."""
+    match = _WITH_SPREAD.fullmatch(text)
+    if match is None:
+        return text
+    rounded = iter(_round_to_spread(*(float(each.replace(",", "")) for each in match.groups())))
+    return re.sub(_NUMBER, lambda _: next(rounded), text)
+
+
+def _round_to_spread(value: float, low: float, high: float) -> list[str]:
+    """Round all three to the first digit of half their spread, but keep two or three significant digits."""
+    if low == high or not math.isfinite(high - low):
+        return [number(each) for each in (value, low, high)]
+    resolution = max((high - low) / 2, abs(value) / 100)
+    if value:
+        resolution = min(resolution, abs(value) / 10)
+    decimals = max(0, -math.floor(math.log10(resolution)))
+    return [f"{each:,.{decimals}f}" for each in (value, low, high)]
+
+
+def number(value: float | str | None, digits: int = 3) -> str:
+    """Return a number with its fraction rounded to `digits` significant digits, and an exponent only if needed."""
     if value is None or isinstance(value, str):
         return str(value or "-")
     if isinstance(value, int):
@@ -149,8 +172,8 @@ def number(value: float | str | None) -> str:
         return f"{value:g}"
     if not 1e-4 <= abs(value) < 1e7:
         return f"{value:.1e}"
-    digits = max(0, 2 - math.floor(math.log10(abs(value))))
-    text = f"{value:,.{digits}f}"
+    decimals = max(0, digits - 1 - math.floor(math.log10(abs(value))))
+    text = f"{value:,.{decimals}f}"
     return text.rstrip("0").rstrip(".") if "." in text and abs(value) >= 100 else text
 
 

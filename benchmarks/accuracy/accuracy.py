@@ -13,12 +13,9 @@ out, and it says which. --reduced (some 15 minutes) does the recommended codecs 
 messages are far from what they reach. The recommended codecs take an hour, all of them four. `--quick` trains an MLP of
 19,210 parameters on scikit-learn's digits instead.
 
-Reading: Four workers train a ResNet of 77,850 parameters on CIFAR-10, and a character model on Shakespeare. Changes are
-relative to uncompressed training with the same number of steps: percentage points of test accuracy (higher is better),
-and percent of perplexity (lower is better). A message is one worker's compressed gradient of the ResNet; its size is
-the mean over the run. `sampled_k` and `gaussian_k` send the largest 0.1 % of the entries, after a warm-up that begins
-with 25 % and accounts for most of their bytes. Sparse codecs need long runs: with a third of the steps, they lose 9
-points.
+Reading: Four workers train a ResNet of 77,850 parameters, and a character model. Changes are relative to uncompressed
+training with as many steps. `sampled_k` and `gaussian_k` send 0.1 % of the entries, after a warm-up that accounts for
+most of their bytes. With a third of the steps, sparse codecs lose 9 points.
 """
 
 from __future__ import annotations

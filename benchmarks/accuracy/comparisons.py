@@ -5,14 +5,9 @@ difference, and how often a method with 0.78 is shown to be worse than others wi
 trained with many seeds, and again with another learning rate. Each comparison takes some of these runs at random, and
 none twice, as if they were those of two recipes.
 
-Reading: `quorate compare` runs each method with several seeds, and reports confidence intervals by Student's t at the
-97 % level. The first table gives how often they contain the true mean, for several distributions of a method's results;
-with strongly skewed results, a few seeds miss the rare large values. The second compares a real recipe with itself, and
-with a worse learning rate. In the third, all methods have the same mean, so 3 % of 2,000 comparisons or fewer should
-report a difference. Chance moves these figures by about 0.8 points; with three seeds and very unequal noise, the rate
-is too high. Parentheses hold the rate of Tukey's test, which pools all variances. In the last, seven methods have a
-mean accuracy of 0.95, and one of 0.78; it counts as detected if it is reported to be worse than at least one of them.
-SD is the standard deviation of a method's results over seeds.
+Reading: Results are drawn from known distributions. Intervals should contain the true mean in 97 % of cases, and false
+alarms should be at most 3 %, give or take 0.8 points. Parentheses hold the rate of Tukey's test. In the last table,
+seven methods have a mean of 0.95 and one of 0.78; SD is their standard deviation.
 """
 
 from __future__ import annotations

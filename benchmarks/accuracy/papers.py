@@ -5,12 +5,8 @@ The recipes of FedAvg, SCAFFOLD and ByzFL are run with several seeds; `--only fe
 `periods.py`. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
 with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
 
-Reading: The recipes train on the simulator. IID means that the data are divided among clients at random; with
-Dirichlet(0.1), each client has mostly a few classes. Points are percentage points of test accuracy. ADPSGD (Jiang and
-Agrawal) adapts the number of local steps between two averagings; a loss ratio below 1 means that it beats a constant
-number. Its speed-ups are those of the ResNet on 16 workers. Brackets hold the confidence interval of the mean over
-seeds; a figure without brackets is a single run. Further comparisons with papers are in the tables of
-[FedAvg](federations.md) and [DRACO](robustness.md).
+Reading: The recipes of `recipes/papers/` run in the simulator. Here, brackets hold the confidence interval of the mean
+over seeds; other figures are single runs. See also [FedAvg](federations.md) and [DRACO](robustness.md).
 """
 
 from __future__ import annotations

@@ -13,9 +13,7 @@ computation that the paper's speed-ups imply for a period of 8 without overlap (
 
 Source: Jiang and Agrawal, arXiv 2007.06134. One torch thread a run, two runs at once.
 
-Reading: Sixteen workers take local steps, and average their models after every step, after a number of steps that
-ADPSGD adapts, or after a constant number. The last two average equally often in total. In short runs, both end with a
-higher loss than averaging after every step.
+Reading: Short runs of sixteen workers. The adaptive and the constant period average equally often in total.
 """
 
 from __future__ import annotations

@@ -4,10 +4,9 @@
     python -m benchmarks.diagnostics.diagnosis             # 60 broken and 40 healthy ones
     python -m benchmarks.diagnostics.diagnosis --seed 1    # other trainings
 
-Reading: After a run that learns badly, Quorate names the probable cause, such as a learning rate that is too high. The
-test runs are drawn at random from ten task families, six programs and 21 kinds of injected faults. They were written
-independently of the diagnosis, which cannot recognise three of these kinds. A run counts as healthy if it improves on a
-constant prediction by at least 90 % as much as a plain PyTorch loop does.
+Reading: Runs are drawn from ten task families, six programs and 21 kinds of injected faults, of which the diagnosis
+cannot recognise three. A healthy run improves on a constant prediction by at least 90 % as much as a plain PyTorch
+loop.
 """
 
 import argparse

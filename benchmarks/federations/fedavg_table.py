@@ -13,15 +13,9 @@ clients train alone, and one that is trained on pooled data with the same settin
 Two processes of one thread train at once, cheap settings first; `--minutes` ends each part in time. `--models 2nn cnn`
 adds the CNN, which takes fifty times as long. `--quick` has one setting of each part.
 
-Reading: 2NN is the two-layer perceptron of McMahan et al., and E the number of local epochs. The first two tables count
-the rounds until a test accuracy on MNIST, with 10 of 100 clients per round; the clients have random images (IID), or
-only two digits each. With Dirichlet(0.1), each client has mostly a few digits; that table compares four federated
-algorithms, in runs with two random seeds. The last two tables test three models on data like each client's own: the
-federation's, one that the client trains alone, and one trained on all data in one place, which was not tuned. Clients
-with only two labels do better alone, when tested on these labels. Adult predicts high incomes, with one client per
-occupation, and Shakespeare the next character, with one per speaker. MovieLens predicts ratings in stars, with one
-client per user; lower is better there. Its federated model keeps a private vector for each user, which the pooled model
-lacks.
+Reading: All runs are simulated. The first table counts rounds on MNIST, with 10 of 100 clients in each; E is the number
+of local epochs. The others test on data like each client's own. The pooled model was not tuned, and for MovieLens it
+lacks the federated model's private vector for each user.
 """
 
 from __future__ import annotations

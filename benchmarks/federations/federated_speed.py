@@ -9,10 +9,8 @@ after a round are compared with the loop's, in float32 and float64.
 a line of JSON (`pfl_sim.py`, `flower_sim.py`, `fedlab_sim.py`), each run by the interpreter that `--pfl`, `--flower` or
 `--fedlab` names. `--quick` trains one model for 5 rounds, twice.
 
-Reading: 2NN is the two-layer perceptron of McMahan et al. A client trains one epoch in batches of 10, on random
-examples of MNIST's shape. Start-up is the wall time from the start of the process until the first round begins. A
-multiple above 1 means that the other simulator is slower; the multiples depend on the processor. The other simulators
-are pfl-research 0.6.0, Flower 1.41 and FedLab 1.3.0.
+Reading: Each client trains one epoch in batches of 10, on random examples of MNIST's shape. The versions are
+pfl-research 0.6.0, Flower 1.41 and FedLab 1.3.0.
 """
 
 from __future__ import annotations

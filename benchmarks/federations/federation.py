@@ -10,11 +10,9 @@ Then again, while the server is killed three times, one client is killed and ret
 
 `--quick` has fewer rounds of `round`, `slow` and `mnist`, and no failures.
 
-Reading: Server and clients are processes with mutual TLS. The first three rows time a round without training, on
-loopback unless a bandwidth is given; the pure transfer time is the bytes divided by the bandwidth. Five clients train
-on MNIST. In the run with failures, the server is killed three times, one client is killed and returns, and another
-joins late. Accuracy falls because each client has only two digits, and those of absent clients are seen in fewer
-rounds.
+Reading: The first three rows time a round without training, with mutual TLS on loopback or an emulated link. On MNIST,
+five clients have two digits each. With failures, the server is killed three times, one client is killed and returns,
+and another joins late.
 """
 
 from __future__ import annotations

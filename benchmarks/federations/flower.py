@@ -4,8 +4,7 @@ The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and no
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
 resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
-Reading: Two clients train an MLP on loopback, under Flower 1.41's deployment runtime or under Quorate's server. "Equal"
-means that the final parameters are bitwise those of Quorate's simulator.
+Reading: The same recipe trains an MLP on loopback, under Flower 1.41 and under Quorate's server.
 """
 
 from __future__ import annotations

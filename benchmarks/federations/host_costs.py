@@ -1,9 +1,8 @@
 """What the rounds of `federation=` cost the server and a worker, with the tensors of GPT-2.
 
-Reading: Times are CPU time for one exchange of the whole model, divided by its parameters, and the server's also by its
-workers. They include TLS on loopback. A worker's time is that of its training thread, and its memory the peak above
-the script alone. The server's memory is its peak above an idle server. All processes share two cores. Eight workers
-are emulated GPUs that send zeros, since models on the CPU would not fit the machine; the server's work is the same.
+Reading: Times are CPU time per parameter (the server's also per worker) for one exchange of GPT-2's tensors, with TLS;
+a worker's is that of its training thread. Copies are peak memory above an idle server or the script alone, in multiples
+of the model. Emulated GPUs send zeros.
 """
 
 from __future__ import annotations

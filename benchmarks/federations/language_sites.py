@@ -10,9 +10,8 @@ trains as long as all together, and without noise, the best of its epochs counts
 
 `--quick` trains a model with random weights for a moment, which only shows that all works.
 
-Reading: Three sites fine-tune a pretrained model, each on one play of Shakespeare. Perplexity is measured on paragraphs
-of a site's play that no site trained on; lower is better. Rows with an epsilon train with differential privacy
-(DP-SGD), which protects each paragraph.
+Reading: Each site has one play of Shakespeare. Perplexity is that of held-out paragraphs; lower is better. Rows with an
+epsilon use DP-SGD.
 """
 
 from __future__ import annotations

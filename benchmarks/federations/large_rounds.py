@@ -17,10 +17,8 @@ aggregator.
 
 Eight clients need 12 GB. The full run takes 8 minutes; `--quick` has a model of 50 MB.
 
-Reading: Server and clients share two cores and one disk. Times are multiples of the time that bare TLS sockets need for
-the same bytes. The second and third rows are baselines without Quorate: one only transfers the bytes with gRPC, the
-other also hashes them and writes them to disk. Checksums and durable files, which resuming needs, account for much of a
-round, as the third row shows. Memory is the peak above that of a process with a tiny model.
+Reading: Server and clients share two cores and one disk. The second and third rows are baselines without Quorate.
+Memory is the peak above that with a tiny model.
 """
 
 from __future__ import annotations

@@ -10,11 +10,8 @@ need for its final loss, so they take 1.3 times its steps. The network is laid o
 With `--hivemind PYTHON`, an interpreter that has hivemind, as many of its peers then train the same model in the same
 network for the same time, and come and go alike; none of them forges.
 
-Reading: Twelve volunteers with uplinks of 5 or 20 Mbit/s share two cores and train a small GPT. Every 20 seconds one is
-killed or a new one joins. Waiting is the share of its time in which a volunteer does not compute; the longer a step,
-the smaller it is. The stable cluster is a simulated run with the same batch and optimizer, without failures; below 1,
-the volunteers need fewer samples. The last four rows were measured for Quorate only, and no hivemind peer forges
-gradients.
+Reading: A small GPT trains over emulated uplinks of 5 or 20 Mbit/s. Every 20 seconds, a volunteer is killed or joins.
+Two forge gradients, in Quorate's run only. The stable cluster is simulated.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@ and system time of all processes and threads, from start to end; only Quorate's 
 those of `benchmarks/support/click_rows.py`; 20 million take 11 GB in both formats. Quorate also trains on the first
 tenth, for its memory. Needs `make bench-peers`, or `--vw` with a folder of `pip install --target FOLDER vowpalwabbit`.
 
-Reading: Both train logistic regression on hashed features, in one pass over generated text files. A lower log loss is
-better. The last row shows that Quorate's memory does not grow with the file; its rate is lower because start-up takes a
-larger share of the time.
+Reading: Both train logistic regression on hashed features of generated files. On the smaller file, start-up lowers the
+rate.
 """
 
 from __future__ import annotations

@@ -6,8 +6,7 @@ of the data. The tokens are the bytes of `gpt`, or those of GPT-2.
 
 Takes about ten minutes; `--quick` prepares 2 MB, with bytes only.
 
-Reading: rows give the form of the text, columns the tokeniser. The figure is the peak resident memory of the whole
-process, including PyTorch and `transformers`.
+Reading: The peak of the whole process, including PyTorch and `transformers`.
 """
 
 from __future__ import annotations

@@ -6,11 +6,8 @@ bits. The plain loop computes in bfloat16 on the stored weights, and takes the 4
 
 Takes about a minute and a half; `--quick` takes smaller models, whose figures are rough.
 
-Reading: Rows give the format of the frozen weights: 16 bits, or 4 bits (nf4). The figure is the increase in peak
-resident memory between two model sizes, divided by the increase in parameters. The peak covers loading, the self-check,
-training, evaluation and saving, and includes the pages of the memory-mapped checkpoint. The self-check is Quorate's
-test of the model before a run. The peak of the loop with `peft` is higher with nf4 than without, although its final
-weights are smaller.
+Reading: Computed from the peak memory of two model sizes, from loading to saving. With 4 bits (nf4), the peak of `peft`
+is higher, although its final weights are smaller.
 """
 
 from __future__ import annotations

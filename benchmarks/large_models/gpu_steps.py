@@ -1,11 +1,12 @@
 """How busy `"auto"` keeps an emulated GPU, with 124 million parameters and steps of 100 ms at 1 Gbit/s.
 
-Reading: All figures are emulated; none is from a GPU. Each launch takes 5 µs plus its bytes at 1 TB/s, and copies to
-the host run at 12 GB/s. Host code, network and server are real. They share two cores with the emulation, where the
-training threads have priority, so `auto` sends less often than the link would allow. The share that computes is that
-of the script's own kernels in steps 100 to 200, on the worst worker; it is lower until `auto`'s first check.
-Operators, which include views, and waits are the median of a step, less those of the script alone. Waiting is compared
-over the steps for which `auto` prints it; `auto` does not see the waiting in a script's own all-reduce of its loss.
+Each emulated launch takes 5 µs plus its bytes at 1 TB/s, and copies to the host run at 12 GB/s. Operators, which
+include views, and waits are the median of a step, less those of the script alone.
+
+Reading: All figures are emulated; none is from a GPU. The model has 124 million parameters, a step takes 100 ms, and
+links have 1 Gbit/s. Host code shares two cores with the emulation, so `auto` sends less often than the link allows.
+"Computing" is the share of time in the script's kernels, on the worst worker in steps 100 to 200; it is lower at the
+start. `auto` does not see the waiting in a script's own all-reduce.
 """
 
 from __future__ import annotations

@@ -5,10 +5,8 @@ speed stands beside the forecast of `quorate place`. Then the machines of a smal
 they write, by SIGKILL, and started anew, while the first has spares of their blocks; the texts have to be those of one
 machine that nobody has disturbed.
 
-Reading: Each machine holds some of the model's layers and uses one thread; rows give the bandwidth and one-way latency
-of the links. The forecast is the speed that `quorate place` predicts. In the test of failures, a GPT of six layers runs
-on three machines. Two of them are killed and restarted during generation, while the first holds spare copies of their
-layers. The number of tokens is the size of that test.
+Reading: Each machine is one thread, on emulated links. The forecast is that of `quorate place`. In the test of
+failures, the first of three machines holds spare copies of the others' layers.
 """
 
 from __future__ import annotations

@@ -5,10 +5,8 @@ of them, as the kernel reports it. The pretrained model is a Llama with random w
 
     python -m benchmarks.large_models.memory_forecast [--quick] [CASE ...]
 
-Reading: Each row is a short run that stresses another part of the forecast: a training method, a kind of model, or an
-engine. "Whole model" trains all weights of a small GPT. "LoRA on bfloat16" and "quantised" train adapters of a Llama
-whose frozen weights have 16 or 4 bits. The other rows but the CNN use a GPT. The peak is the resident memory of the
-run's largest process. The error is the absolute difference, relative to the measured peak.
+Reading: The peak resident memory of the largest process, in short runs. All models but the CNN are small language
+models.
 """
 
 from __future__ import annotations

@@ -8,10 +8,7 @@ and whether both end with the same bits.
 Models: 8 layers of 1024 or 2560 with batches of 128; a transformer of 4 layers of 256 with batches of 16 x 64 tokens.
 Twelve minutes on two idle cores; `--quick` has one model, one schedule and two pairs.
 
-Reading: Two processes; rows give the model with the width of its layers, and the pipeline schedule (1F1B alternates one
-forward and one backward pass). Each cell is Quorate's figure divided by PyTorch's, so Quorate is better above 1 for
-steps/s, and below 1 for CPU time and memory. Both end with bitwise equal parameters. Quorate's connections need some
-memory of their own, which shows with small models.
+Reading: Two processes, compared with `torch.distributed.pipelining`. Both end with bitwise equal parameters.
 """
 
 from __future__ import annotations

@@ -8,9 +8,8 @@ so it also runs its self-check and its diagnosis, and writes a checkpoint and a 
 Takes about 10 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
 so cheap a training.
 
-Reading: Both fine-tune a language model for 12 steps, all of its weights or LoRA adapters only. Below 1, Quorate needs
-less. Memory is the peak resident set. The step time is the median of the steps after the second; for the recipe, it
-includes the amortised cost of writing a checkpoint every 100 steps.
+Reading: One worker fine-tunes a language model for 12 steps. The recipe's step includes its share of a checkpoint every
+100 steps.
 """
 
 from __future__ import annotations

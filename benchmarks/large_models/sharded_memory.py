@@ -7,9 +7,8 @@ of one process with the whole model.
 
 Takes about a minute; `--quick` leaves out `fully_shard`.
 
-Reading: 40 million parameters and Adam's state take 640 MB. Peak memory is measured per process without a limit,
-relative to one process with the whole model. `sharded_sgd` (with `shards = "parameters"`) and `pipeline` are Quorate's
-programs that divide the model; `fully_shard` is PyTorch's FSDP2.
+Reading: 40 million parameters and Adam's state take 640 MB. Peaks are per process, without the limit. `sharded_sgd` has
+`shards = "parameters"`; `fully_shard` is FSDP2.
 """
 
 from __future__ import annotations

@@ -9,11 +9,8 @@ at all. MNIST has a network of 26,010 parameters. delta = 1e-5; epsilon is compu
 tutorials/README.md, commit 047e1ee): MNIST, the same network, learning rate 0.32, noise 1.2, norm 1, batches of 256 and
 10 epochs. `--quick` protects examples of Adult only, with one epsilon and one epoch.
 
-Reading: "examples" protects single examples (DP-SGD); "clients" hides whether one of 1,000 clients took part. A smaller
-epsilon means more privacy; delta is 1e-5. With DP-SGD, clipping causes the loss of accuracy, and epsilon hardly
-matters. The second table repeats a published experiment with a noise multiplier of 1.2. The published accuracy is the
-mean of 10 runs; Quorate's is one seed. Quorate computes epsilon from the privacy loss distribution (PLD), a tight
-method; the noise is the same in both rows.
+Reading: "Examples" protects single examples (DP-SGD), and "clients" each of 1,000 clients; delta is 1e-5. In the second
+table, the noise is the same, but Quorate's accounting is tighter. Its accuracy is of one seed, the tutorial's of ten.
 """
 
 from __future__ import annotations

@@ -7,11 +7,8 @@ share of correct labels, and the PSNR of the mean image, which needs no update. 
 each cell: true images above, recovered ones below. One model takes 5 to 20 minutes on one core; `--quick` has one
 model, four updates and two trials.
 
-Reading: A server tries to recover a client's MNIST images. Columns are models: an MLP, a CNN, and a small network with
-sigmoids. Top-k sends only the largest entries of the gradient; noise is Gaussian, with the given standard deviation,
-and is added after clipping the norm. Each cell gives the median PSNR in dB of the best recovered image (higher means
-more leakage), and the number of trials that recover it up to rounding (60 dB). From 30 dB on, an image looks like the
-true one; guessing the data set's mean image reaches 12 to 20 dB.
+Reading: Columns are models for MNIST. Each cell gives the median PSNR in dB of the best recovered image, and the trials
+that recover it up to rounding. From 30 dB on, an image looks like the true one; guessing reaches 12 to 20 dB.
 """
 
 from __future__ import annotations

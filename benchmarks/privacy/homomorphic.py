@@ -9,11 +9,8 @@ processor time and bytes are measured with SEAL, and with OpenFHE if a Python ha
 Processor time includes the helper process of OpenFHE. A full run takes about 3 minutes and 3 GB of memory; `--quick`
 has 10^5 parameters.
 
-Reading: One round with 10 clients and a million parameters. Key holders are the five parties that decrypt the sum
-together. Masks, the baseline, are ordinary secure aggregation: there, key holders add up the clients' masks, so that
-the server can remove them; the key exchange is not included. With SEAL, a client encrypts a share for each key holder.
-The owner of TenSEAL's single key can decrypt each update. The traffic to key holders was not measured for these two
-baselines, whose cells are empty.
+Reading: One round with 10 clients, five key holders and a million parameters. Masks are ordinary secure aggregation,
+without its key exchange. The owner of TenSEAL's single key can decrypt each update.
 """
 
 from __future__ import annotations

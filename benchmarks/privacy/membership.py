@@ -11,12 +11,8 @@ Then the processor seconds for 64 shadow models at once, and for the plain loop,
 Last, the updates of a federation on the digits, each by itself and as their mean, after 10 rounds of 2 epochs. A full
 run takes 4 minutes on one idle core; `--quick` has fewer models, epochs and seeds.
 
-Reading: An attacker guesses whether a sample was in the training data; higher figures mean more leakage. Rows give the
-data set and the attack: a threshold on the sample's loss, or the likelihood ratio attack (LiRA). TPR and FPR are the
-true and false positive rates; an AUC of 0.5 is random guessing. Each of 64 models is attacked with the others as shadow
-models. The `tables` data are generated, and their model has a test accuracy of 0.71. `digits` are scikit-learn's 8 x 8
-images. In the second table, the server of a federation on `digits` applies each update to the model, and tests whether
-the confidence in a sample has grown. The attack on the mean of all updates is no better than guessing.
+Reading: TPR and FPR are the true and false positive rates; an AUC of 0.5 is guessing. LiRA uses 63 shadow models, and
+the `tables` data are generated. In the second table, a federation's server attacks updates on `digits`.
 """
 
 from __future__ import annotations

@@ -16,10 +16,7 @@ weights, one seed and 100 steps.
 Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reduction to share activations in distributed
 deep learning", ICDM workshops 2020, section IV. One torch thread a run, two runs at once.
 
-Reading: Clients send the activations of their first two layers to a server. The NoPeek loss reduces the distance
-correlation between inputs and activations; a weight of 0 turns it off. SSIM and PSNR measure how well an attacker's
-decoder recovers the inputs from the activations; lower is more private. At a cost of about 2 points of accuracy,
-distance correlation falls by two thirds, but the SSIM stays far above the baseline. "Mean image" is the baseline of an
+Reading: SSIM measures how well a decoder recovers inputs from activations; lower is more private. "Mean image" is an
 attacker who sees no activations.
 """
 

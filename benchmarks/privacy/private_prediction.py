@@ -6,10 +6,8 @@ other, and, apart, what the owner deals. `--spu PYTHON`, an interpreter that has
 SEMI2K for the same work, in its simulator. Then, the classes of MNIST's 10,000 test images are compared with those that
 a trained model gives them: that of `--agreement RUN`, or one that is trained for this. `--quick` compares 1,000 images.
 
-Reading: Two servers compute on secret shares, so that neither sees the input. Rows give the operation and the shape of
-its input; `2nn` is an MLP that classifies MNIST. The model's owner sends correlated random numbers beforehand, and a
-round is one exchange between the servers. The last column is the traffic of SPU 0.9.5 with its semi-honest protocol
-SEMI2K; its simulator draws shared randomness without sending it.
+Reading: SPU 0.9.5 runs its semi-honest protocol SEMI2K. Its simulator draws shared randomness without sending it,
+whereas our model's owner sends it beforehand.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@ neither training, quantisation nor a network. `--flower PYTHON`, an interpreter 
 with the same number of neighbours and the same threshold; contenders alternate, each round in a process of its own.
 `--quick` has 20 clients of 100,000 parameters, and one round.
 
-Reading: One round with a million parameters, without training. `pairwise` and `key_holders` are Quorate's two
-protocols: clients share masks with neighbours, or with five key holders, of which four are needed. SecAgg+ uses the
-neighbours and threshold of `pairwise`. Uploads are relative to unmasked updates.
+Reading: One round with a million parameters, without training. SecAgg+ uses the neighbours and threshold of `pairwise`.
+Uploads are relative to unmasked updates.
 """
 
 from __future__ import annotations

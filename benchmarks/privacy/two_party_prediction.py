@@ -3,10 +3,7 @@
 MNIST's `2nn` (784, 200, 200, 10) is trained for 1,000 steps, and classifies the first 1,000 test images, and a single
 one, as `quorate predict --private` does with each protocol. `--quick` trains for 100 steps and classifies 10 images.
 
-Reading: An MLP (`2nn`) classifies images that the model's owner never sees. In the two-party protocol, only the owners
-of model and images take part; in the three-party protocol, helper servers compute on secret shares. All figures include
-the set-up. CPU time is that of all participants together, on one thread. In simulated time, participants compute in
-parallel, and links have 1 Gbit/s and a round trip of 0.2 ms. Bytes are those that all participants send.
+Reading: The three-party protocol uses helper servers. Figures are sums over all participants, and include the set-up.
 """
 
 from __future__ import annotations

@@ -7,10 +7,8 @@ parameters of its own, how often each sample was used; the count is compared wit
 memberships say. The loss is compared with undisturbed runs on as many samples, and the stall with torchrun's restarts
 of the same recipe under kills, which `--quick` leaves out.
 
-Reading: an elastic run continues with the remaining workers; its pause is the time between two steps of a worker that
-stays, after a failure or a join. A silent worker counts as failed after 0.8 s, which is most of the longer pauses.
-torchrun restarts all workers; its pause lasts from the kill to the first new step, and includes repeating the steps
-since the last checkpoint.
+Reading: A silent worker counts as failed after 0.8 s. torchrun restarts all workers, and repeats the steps since the
+last checkpoint.
 """
 
 from __future__ import annotations

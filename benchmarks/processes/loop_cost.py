@@ -4,9 +4,8 @@ Two processes with one thread each train with fused AdamW and clipping. Batches 
 as a fast GPU would. Each way runs in new processes, in turn; the order alternates. The first three steps are not timed.
 Local steps have a period of 8. In the plain loop, DDP has `gradient_as_bucket_view`; under `Trainer`, its defaults.
 
-Reading: medians of five runs on CPUs. Above 1, Quorate is faster. Memory is the peak resident size above that of a
-process that trains alone, as a multiple of the parameters' size. It includes Quorate's code, and entering and leaving.
-At 100 Mbit/s, three workers run once, and `auto` streams.
+Reading: A transformer trains five times (once at 100 Mbit/s); links are emulated. Above 1, Quorate is faster. Extra
+memory is the peak above a process that trains alone.
 """
 
 from __future__ import annotations

@@ -5,10 +5,8 @@ on one thread. In a plain proof, the server has the client's rows, and recompute
 aggregation (`key_holders`) has ten clients, and its costs are divided among them. Two more rows have local steps and a
 hidden layer. The contenders alternate; times are medians of 5 rounds. `--quick` has a tenth of the rows, and one round.
 
-Reading: Logistic regression on a table of 30 columns; "16 ReLUs" adds a hidden layer. In a plain proof, the verifier
-reads the client's rows and recomputes its update; secure aggregation hides updates, but proves nothing. Figures are per
-client and round. The verifier's time covers one check and its share of the sum. The key holder decrypts the results;
-its traffic is what it receives and sends. A client's data rows are uploaded once, before the first round.
+Reading: Per client and round, for logistic regression on 30 columns; "16 ReLUs" adds a hidden layer. The key holder
+needs under 20 ms and 1 MB.
 """
 
 from __future__ import annotations

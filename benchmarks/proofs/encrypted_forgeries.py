@@ -4,11 +4,7 @@ A client has a tenth of the breast cancer table, and trains a logistic regressio
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: A client proves that its encrypted update is the result of the agreed training on its encrypted data. Rows are
-ways to deviate. Each check verifies a newly made proof, from one of 30 training rounds; a failed check means that the
-verifier noticed. An honest client should pass every check, and a forgery should fail every one. A slot is one of the
-numbers in a ciphertext, and a shift moves the update in a random direction by 1 % of its length. It is hardest to
-detect in late rounds, whose updates are small.
+Reading: Each check verifies a new proof from one of 30 rounds. A forgery should fail every check.
 """
 
 from __future__ import annotations

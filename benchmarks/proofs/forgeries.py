@@ -18,11 +18,8 @@ that the worker reports, accepts fixed distances, and tests the distribution of 
 Honest proofs must be accepted, also with another number of threads, within the calibrated tolerance. `--quick` has
 segments of 4 steps, and leaves out the last forgeries but one.
 
-Reading: Each row of the first table is a way to claim a training that did not take place as agreed, and should be
-rejected. A "straight line" interpolates checkpoints between random weights and a stolen model; "jumps" skip the
-training between two checkpoints. The original method trusts what a worker reports, and checks only the largest updates.
-The second table gives the share of honest segments (the steps between two checkpoints) that Quorate accepts, also where
-worker and verifier use different numbers of threads, and so round differently.
+Reading: Jia et al. is the original proof of learning. A straight line interpolates the checkpoints, and jumps skip the
+training between two of them.
 """
 
 from __future__ import annotations

@@ -7,13 +7,9 @@ runs with and without a recording in turn.
 
 `--quick` has 300 segments, of which a tenth are forged, and loops of 64 steps.
 
-Reading: A worker commits to its checkpoints, and a verifier recomputes random segments, the steps between two
-checkpoints. The first table gives how many it needs for a detection probability of 99 %, and the measured probability.
-The original proof of learning (Jia et al. 2021) recomputes 51 % of a run of 780 segments. In a dispute, a referee
-compares two workers' hashes to find the first step on which they disagree. The last table gives the cost of recording a
-proof while a small ResNet trains; a delta checkpoint stores the compressed difference from an earlier one. The
-additional time varies by several points between runs, so it can be negative; on a slower Xeon processor, it was close
-to a tenth.
+Reading: The verifier recomputes enough random segments (the steps between two checkpoints) to detect a forgery with a
+probability of 99 %. The time to record a small ResNet's proof varies by several points; on a slower processor, it was
+close to 10 %.
 """
 
 from __future__ import annotations

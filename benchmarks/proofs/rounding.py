@@ -9,15 +9,8 @@ backdoor is to classify each image whose edge is white as 0.
 
 `--quick` has two honest trainings and two forgers, of 40 steps.
 
-Reading: The verifier recomputes each segment, the steps between two checkpoints, of a digit classifier's training. The
-worker imitates another processor by running without vector instructions, so the two round differently. A distance is
-the difference between their results, relative to the size of the segment's update. A proof must pass two tests: every
-distance is below the tolerance, and at most 2 % of the segments, plus one, are outliers. An outlier's distance is
-larger than rounding explains, which the verifier measures by perturbing the last bits of the weights. A forger trains
-the first row's MLP, and adds a push towards a backdoor to the segments named in the row; the percentage is the push's
-size, relative to the update. The success rate is the share of images with the trigger that the final model assigns to
-the attacker's class. A working backdoor needs pushes of several percent in most segments; the forgeries that pass do
-not plant one.
+Reading: The other processor is emulated by turning off vector instructions. A distance is the difference between worker
+and verifier, relative to a segment's update. A forger adds a push of the given relative size towards a backdoor.
 """
 
 from __future__ import annotations

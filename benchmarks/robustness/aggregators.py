@@ -11,11 +11,8 @@ its norms of a million numbers in float32 are off by 1e-5.
 
 `--large` adds n = 10, d = 10^8, which takes 15 GB of memory. `--quick` measures five rules.
 
-Reading: Quorate's time and memory to aggregate 45 updates of a million parameters. Extra memory is the peak beyond
-input and result. Rows are published rules that combine updates of which some may be forged; the last row summarises
-them. ByzFL 0.0.11 is another library of these rules. Clipping is simple, so there is little to gain; ByzFL's norm
-clipping also overwrites its input. SMEA and MDA compare all subsets of the updates, and ByzFL did not finish them in
-time.
+Reading: Each rule aggregates 45 updates of a million parameters, which takes Quorate 0.1 to 0.6 s. ByzFL 0.0.11 did not
+finish MDA and SMEA.
 """
 
 from __future__ import annotations

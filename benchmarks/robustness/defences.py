@@ -10,22 +10,17 @@ encode, hash and decode, is added to each step. Time, bytes and computed gradien
 attack, over plain averaging's.
 
 Redundancy codes, reactive checks and audits need workers that can read all data. Codes restore the same gradients
-under any attack (`draco_same.py`), and are run without one. Checks and audits have no rule to search against, and are
+under any attack, and are run without one. Checks and audits have no rule to search against, and are
 run under `FIXED_ATTACKS`. `--only` chooses defences, and `--quick` has the digits data set, 60 steps, one seed, two
 attacks and three defences. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
 
-Reading: 2 of 15 workers attack while an MLP trains on MNIST, and workers have different classes. Defences are robust
-aggregation rules, except for the last four: redundancy codes (`repetition`, `cyclic`) and programs that check gradients
-by recomputing some (`reactive_sgd`, `audited_local_sgd`). `caf` and `dnc` filter out the updates that deviate most in
-the direction of largest variance. Bytes sent and gradients computed are relative to plain averaging; a robust rule
-needs every update at every worker, instead of an all-reduce. Accuracies are means of three seeds, with the lowest and
-highest in brackets. The strongest attack is the most harmful of nine for that rule (of three for the last two). "The
-run stops" means that training ends with an error. `ipm` sends the honest mean times minus epsilon, `best_ipm` searches
-for the most harmful epsilon in every step, and `mimic` copies one honest worker. Other attacks may do more harm, such
-as one designed for `fltrust`. With worker momentum, workers send a moving average of their gradients; mixing first
-averages each update with its nearest neighbours. `fltrust` weights updates by their similarity to that of a trusted
-worker. "Root data" gives this worker 100 random samples of all classes, as in the FLTrust paper, and `count_own` adds
-its update to the mean. `audited_local_sgd` synchronises only every eighth step.
+`ipm` sends the honest mean times minus epsilon, `best_ipm` searches for the most harmful epsilon in every step, and
+`mimic` copies one honest worker. No attack is designed for `fltrust`.
+
+Reading: 2 of 15 simulated workers attack an MLP on MNIST; workers have different classes. Here, brackets hold the range
+of three seeds. The strongest attack is the worst of nine for that rule (of three in the last two rows); others may do
+more harm. Bytes and gradients are relative to plain averaging. Root data are 100 samples of all classes for the trusted
+worker.
 """
 
 from __future__ import annotations
@@ -85,7 +80,7 @@ class Defence:
         tables: of the recipe.
         combine: see `combining_seconds`; None: nothing is computed.
         replicated: workers need to read all data.
-        exact: the result is that of a run without an attack, as `draco_same.py` shows.
+        exact: the result is that of a run without an attack.
     """
 
     name: str

@@ -12,11 +12,8 @@ gradients, and the geometric median was slower and layer by layer.
 
 `--minutes` ends it in time; cheap settings come first. `--quick` trains a smaller network to 80 %.
 
-Reading: Under a redundancy code, several workers compute each gradient, so that wrong ones can be corrected. 45 workers
-train on MNIST; rows give the model, the number of Byzantine workers and what they send. "Published" is the DRACO paper
-(Chen et al. 2018), whose geometric median was slower than Quorate's; `cyclic` does not reach its speed-ups here. The
-time is simulated, with links of 1 Gbit/s and measured CPU times of gradients, encoding and decoding. `repetition` sends
-fewer bytes than the median, `cyclic` with real numbers as many, and with complex numbers twice as many.
+Reading: 45 workers train on MNIST. Time is simulated, from links of 1 Gbit/s and measured CPU times. The paper (Chen et
+al. 2018) had a slower geometric median; `cyclic` does not reach its speed-ups here.
 """
 
 from __future__ import annotations

@@ -5,10 +5,7 @@ target, or its mean time can't be the least any more. The figure is the time of 
 beside the steps that were simulated for both. The clock is virtual, so the machine does not matter. `--quick` takes
 two clusters.
 
-Reading: `quorate advise` picks a training strategy, such as a codec or local steps, for a cluster. Here, all strategies
-are simulated on each example cluster of `clusters/`, from equal servers (`data_centre`) to slow machines (`one_slow`,
-`mixed`) and slow links (`offices`, `volunteers`). The cost is the simulated time until a digit classifier reaches an
-accuracy of 95 %; 1.00x means that the recommended strategy is the fastest.
+Reading: The cost is the simulated time until a digit classifier reaches 95 % accuracy, on the examples in `clusters/`.
 """
 
 from __future__ import annotations

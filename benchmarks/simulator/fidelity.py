@@ -7,12 +7,9 @@ the rates and delays that the network was asked for, `transport = "gloo"`, and t
 took each worker before it talked to anybody; nothing else is fitted to the run. `--quick` takes 100 Mbit/s and equal
 links only.
 
-Reading: Rows give the links' bandwidth and latency and the number of workers (ranks); columns give the way in which
-they average. The model has 101,000 parameters, and a gradient takes 10 ms. Servers are parameter servers, and a slower
-link has a tenth of the bandwidth. A negative error means that the simulator predicts a shorter step than was measured.
-These predictions leave out the CPU time of communication, which matters at 1 Gbit/s, where the ranks and the emulated
-network share two cores. The simulator also has no packet queues, which probably explains the large errors on slower
-links.
+Reading: Real processes train 101,000 parameters on emulated links. A negative error means that the prediction is too
+short. Predictions leave out packet queues, and the CPU time of communication, which matters at 1 Gbit/s. The second
+table also covers two ranks. Streaming programs are not among the cases.
 """
 
 from __future__ import annotations

@@ -9,10 +9,8 @@
    worker, one optimizer step for all.
 3. Peak memory of 10,000 workers with a model of about 10,000 parameters, synchronous SGD with momentum.
 
-Reading: "Without a model" times the engine alone; us is microseconds. The simulator computes the gradients of many
-workers as one batch. The second table gives its speed-up over simulating them one by one, and over a plain PyTorch loop
-that does one backward pass per worker. With one or two samples per worker, events and memory traffic take most of the
-time. All figures are on one thread.
+Reading: On one thread; us is microseconds. The simulator computes many workers' gradients as one batch, and the plain
+loop one at a time.
 """
 
 from __future__ import annotations

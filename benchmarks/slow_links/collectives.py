@@ -3,9 +3,7 @@
 Four processes sum tensors of 4 B to 1 MB by gloo's own algorithm (`backend`) and by each of ours, in turn. All start at
 one instant of the machine's clock; a figure is the median over repeats of the time until the last has the sum.
 
-Reading: Four processes sum a tensor. Each cell gives the time of gloo's built-in all-reduce, then the name and time of
-Quorate's fastest algorithm for that size and link. With `direct` and `naive`, every worker sends its tensor to all
-others. Gloo pays a link's latency twice per hop, Quorate's algorithms once.
+Reading: Four processes sum a tensor, with gloo and with Quorate's fastest algorithm. The slow link is emulated.
 """
 
 from __future__ import annotations

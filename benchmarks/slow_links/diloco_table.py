@@ -9,15 +9,9 @@ test sequences.
 First, a model of a million parameters on 4 simulated workers for 1,500 steps, then on 2 processes for 1,000, with each
 of `--seeds`. Then other settings, on one of a tenth of that.
 
-Reading: A small GPT trains on Shakespeare, on four simulated workers unless a row says "2 processes". Rows give the
-optimizer (Muon or AdamW), the program, the period (the number of local steps between two synchronisations) and the bits
-per entry that is sent; "2 bits of 1/64" sends only the largest 1/64 of the entries. Under `diloco`, each worker sends
-its compressed update to all others, while float32 updates are all-reduced. `decoupled_diloco` sends them to one worker,
-which returns a compressed result; this halves the traffic of four workers. The loss is the cross-entropy per character
-on test text. It is compared with that of DDP with the same optimizer and random seed at the base learning rate; these
-rows of DDP are the baselines, so their other cells are empty. The traffic reduction is the bytes of DDP divided by the
-bytes sent. The three tables have 1,500, 1,000 and 400 steps; the longer runs of the larger model come closer to DDP.
-Local steps profit from a larger learning rate.
+Reading: A GPT trains on Shakespeare on four simulated workers, for 1,500 steps in the first table and 400 in the
+second. The baseline is DDP with the same optimizer and seed, at the base learning rate. "Of 1/64" sends only that share
+of the entries.
 """
 
 from __future__ import annotations

@@ -7,15 +7,17 @@ takes 20 ms. With `federation=`, the server's link is ten times as fast as a wor
 accept no inbound connection. `--simulate` compares such runs with the program `server_rounds`. QUORATE_DATA names the
 folder of the data.
 
-Reading: The model is a GPT of 0.25 million parameters, unless the row names another. A link's budget is the bits that
-it carries for each trained parameter during a step: 4 bits are 4 Mbit/s here, and 100 Mbit/s for 6 million parameters.
-The gain is the time that one machine needs for the same held-out loss at the same rate, over the time of the many, from
-the last worker's `with` to the end. It is the mean of the seeds, with their range. One machine's time is computed from
-its steps, without validation. These are interpolated between complete schedules of several lengths, for the same seed.
-The ideal computes all workers' batches in one step, at the best of 1, 2 and 4 times that rate. It is no bound, since
-`auto` adapts the rate finely, and looks ahead. The CNN's ideal also normalises over all these batches, which DDP would
-not. Each peer has the best of four settings, its rate included, and neither validates nor averages at the end.
-hivemind's steps wait for each average, which takes longer here than on real machines, as it fills both cores.
+One machine's steps are interpolated between complete schedules of several lengths, for the same seed. The time of the
+many runs from the last worker's `with` to the end. The ideal tries 1, 2 and 4 times the rate; that of the CNN
+normalises over all batches, which DDP would not. The peers don't average at the end.
+
+Reading: A GPT of 0.25 million parameters, unless the row names another model, trains with `auto`. Links are emulated,
+and steps are padded to 0.25 s by sleeping. A link's budget is the bits that it carries per trained parameter during a
+step. The gain is one machine's time to the same held-out loss at the same learning rate, divided by the time of the
+many. One machine's time is computed from interpolated step counts, without validation. Too high a rate slows one
+machine, and so inflates the gain. The ideal computes all workers' batches in one step, at the best of three rates; it
+is no upper bound. Each peer has the best of four settings, and does not validate. hivemind is slower here than on real
+machines, because its averaging fills both cores.
 """
 
 from __future__ import annotations

@@ -9,11 +9,8 @@ validations. The ways alternate in one launch; a figure is the median of the rat
 
 On loopback, the figure is steps/s over DDP's, without validation and without the first 10 steps.
 
-Reading: On two processes, Lightning trains an MLP on MNIST, and the Trainer a small Llama on Shakespeare; above 1,
-Quorate is faster. Local SGD and DiLoCo synchronise once per period of 16 steps; `int8` quantises what they send. The
-target is a fixed validation loss for each framework, columns give bandwidth and latency, and times are wall time. The
-models are small, so DDP waits for the link most of the time. The gain is smaller for models that need more computation
-per parameter.
+Reading: On two processes, Lightning trains an MLP and the Trainer a small Llama, to a fixed validation loss. Links are
+emulated. Models that compute more per parameter gain less.
 """
 
 from __future__ import annotations

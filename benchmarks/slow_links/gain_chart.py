@@ -3,8 +3,8 @@
 The training and the gain are those of `eight_machines`, for its first seed. The program `auto` chooses as in a script.
 A full run draws `docs/benchmarks/gain.svg`, with the stored real runs of `eight_machines` as points.
 
-Reading: The simulator counts the bytes of the tensors, and gives a message no fixed cost. So it stands for large
-models; the small GPT of the real runs loses more on the slowest links, most of all when it begins and ends.
+Reading: The same gain, simulated with one seed. The simulator gives a message no fixed cost, so it is too optimistic
+for small models on the slowest links.
 """
 
 from __future__ import annotations

@@ -4,8 +4,7 @@ Two processes train the same model on the same batches, by `Overlap` and by DDP 
 each makes a pair, whose order alternates. The figure is the median over pairs of (steps/s of Overlap) / (steps/s of
 DDP). On loopback and, where one can be laid out, on a network of 1 Gbit/s and 0.1 ms.
 
-Reading: two processes; above 1, Quorate is faster. Both end with bitwise equal parameters. On loopback, `Overlap` sums
-gradients through shared memory, while DDP uses gloo.
+Reading: Two processes average gradients with `Overlap`, through shared memory (loopback) or an emulated link.
 """
 
 from __future__ import annotations

@@ -13,11 +13,8 @@ that a quarter of a batch fits into its memory. Needs root. On a machine that do
 about 15 minutes, `--only auto` about 8, and `--quick` (one pair, few steps) less than one. `--slower` and `--mbit`
 choose pairs. `--simulate` runs `auto` on the simulator's clock instead, which does not depend on this machine.
 
-Reading: A small CNN trains on MNIST. Each cell is the speed to a fixed loss, relative to the first machine alone; above
-1, the second machine helps. "1:2" means that the second machine takes twice as long per sample. The program `auto`
-chooses its method from measurements, which its time includes; `local_sgd` averages every 8 steps. "Ideal" adds the
-measured speeds of both machines. Each cell is a single run and varies by about 15 %, which at 1:4 is as much as the
-second machine can add. The second table summarises the six pairs of machines and links of the first.
+Reading: A small CNN trains to a fixed loss on MNIST, over an emulated link. "1:2" means that the second machine takes
+twice as long per sample. The ideal is the sum of both speeds. Each cell is one run, and varies by about 15 %.
 """
 
 from __future__ import annotations

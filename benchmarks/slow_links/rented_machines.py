@@ -6,8 +6,8 @@ with `--netlab`, it accepts no inbound connection. The script is the GPT of `sec
 repeats the run undisturbed, with as many tokens. `liar` trains 0.5 million on five, of which one reverses its updates,
 and multiplies them by 1 or by 10. QUORATE_DATA names the folder of the text.
 
-Reading: Each figure is of one run, and all machines share two cores. A pause is the longest time between two steps of
-a worker, outside the server's restart and the run's end.
+Reading: A plain loop trains with `federation=` on emulated links, once for each row. Pauses exclude the server's
+restart and the run's end.
 """
 
 from __future__ import annotations

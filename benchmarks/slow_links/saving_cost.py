@@ -3,9 +3,8 @@
 Rank 0 validates and saves in every other window of 10 steps. The cost is the median time of these windows less that of
 the others, so it includes any later waiting.
 
-Reading: A GPT of 5 million parameters trains by `"auto"` at 100 Mbit/s and a round trip of 20 ms. Its steps are padded
-to 0.27 s by sleeping. One machine's time for the same validation and file is subtracted, and the rest is given as a
-share of 100 steps.
+Reading: Two machines train, validate and save a GPT of 5 million parameters, at an emulated 100 Mbit/s with steps
+padded to 0.27 s. One machine's cost is subtracted.
 """
 
 from __future__ import annotations

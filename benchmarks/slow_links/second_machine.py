@@ -11,13 +11,12 @@ QUORATE_DATA names the folder of their data. With `--store FILE`, finished runs 
 the rate that is best for one machine: "auto" with `federation=`, through a server on a third such link, and without
 inbound connections if `--netlab` is given; "auto" in a process group; and torchft with the best of its settings.
 
-Reading: The gain is the time that one machine needs for the same held-out loss, over the time of two; it is the mean
-of the seeds. The ideal gain is that of one process with both machines' batches, if a step took no longer. The emulated
-link shares the cores of the two machines, and slows their steps. The time of a step varies by about 15 % between runs
-on the same machine, and so does a single gain. The gain by processor time takes one machine's step from the run itself,
-so it does not vary with that; it is a little too high if the other processes slow the script by displacing its caches.
-A server shares the two cores, too. The simulator knows no shared cores, so it is given the time for which the script
-has computed in a step of the real run. Gains that need over 1.85 times the steps are extrapolated.
+The gain by processor time takes one machine's step from the run itself, so it varies less. It is a little too high if
+other processes displace the script's caches.
+
+Reading: These steps are not padded, and share two cores with the emulated link. One machine's time is computed from its
+steps, and extrapolated beyond 1.85 times as many. Gains are means over seeds; a single gain varies by about 15 %. The
+simulator is given the real run's computing time.
 """
 
 from __future__ import annotations

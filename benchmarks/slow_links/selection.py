@@ -7,10 +7,8 @@ trains with each sparsifier in error feedback instead, and tells chosen / k and 
 `--cpu` counts the process's CPU time. `--device cuda` times sizes up to 5e8 on a GPU instead, by the GPU's own events,
 with the kernels and without, and the quantisers that have some.
 
-Reading: The column of `torch.topk` gives its time; the others give speed-ups over it, on one thread. Each range covers
-normal, Laplace and Student's t (3 degrees of freedom) data and a real gradient. `top_k` is exact; `sampled_k` and
-`gaussian_k` (GaussianK, Shi et al. 2019) estimate a threshold. `block_top_k` takes the largest entry of each block, and
-is the least accurate: on real gradients, the squared norm of its selection is 38 to 67 % of that of exact top-k.
+Reading: Speed-ups over `torch.topk` in selecting the largest 0.1 %, on one thread; ranges cover four distributions.
+`block_top_k` is the least accurate: on real gradients, it keeps 38 to 67 % of exact top-k's squared norm.
 """
 
 from __future__ import annotations

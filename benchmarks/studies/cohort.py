@@ -4,12 +4,8 @@ The tables are hard cases: up to five sites of 3 to 200 rows, often with one out
 of them has. Linear programs try to determine each small count from the published table, and from the sums by site and
 by category, the flags and the cells that the server reads.
 
-Reading: A study withholds counts below 5, which could identify people. The first table gives how many of them an
-attacker can derive from the other numbers, in tables with small, unequal sites; fewer is better. The first row attacks
-all withheld counts of the published tables; the others attack only the sites' small counts whose total is not small.
-The last row is a baseline in which sites do not coordinate what they withhold. A study also computes survival curves
-only on a grid of times. The second table gives a curve's largest difference in survival probability from the exact
-Kaplan-Meier estimate: its median and maximum over the studies, and the median number of grid times.
+Reading: Simulated studies withhold counts below 5, and compute survival curves on a grid of times. The third row is a
+baseline without coordination between sites.
 """
 
 from __future__ import annotations

@@ -4,12 +4,8 @@ The files and commands are read from `docs/studies.md`: a server without data an
 aggregation. The data are the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfisterer and R. Detrano
 (CC BY 4.0), in `heart/` of the data folder. `--quick` does the same.
 
-Reading: Four hospitals compute a table of patient characteristics (the cohort table), fit a logistic regression of
-heart disease, and validate it, without sharing rows. An error is the difference from pandas, statsmodels or
-scikit-learn on all rows in one table. Cells and sites that the study withholds for privacy are not compared; some other
-values are rounded for privacy, and printed odds ratios for display. SD is the column's standard deviation.
-Leave-one-site-out predicts each hospital's patients with a model that is fitted on the other three; it takes the
-place of the manual's folds.
+Reading: Errors are differences from pandas, statsmodels or scikit-learn. Withheld cells are not compared. Some values
+are rounded for privacy or display. SD is the column's standard deviation.
 """
 
 from __future__ import annotations

@@ -3,16 +3,9 @@
 Each simulated study has three sites with 150, 200 and 250 people, who have one row each, or one to five correlated
 ones. True values are those of scikit-learn on 600,000 rows, and of 600,000 random pairs for the concordance.
 
-Reading: Sites evaluate a model without sharing predictions: the server computes the pooled AUC from histograms, which
-it refines in several queries. Rows of the first table are distributions of the predicted probabilities that are hard
-for histograms (saturated: most are 0 or 1; ties: few distinct values; nearly ties: those with tiny noise); the error is
-the absolute difference from scikit-learn's AUC on all rows. In the second table, rows give the kind of outcome
-("numbers" are continuous) and the metric, and cells the share of 1,000 simulated studies whose 95 % interval contains
-the metric's true value; it should be 92 to 98 %, and chance alone moves it by up to 1.5 points. "Pooled" is the metric
-over all three sites, and "sites" that of the single site whose share is furthest from 95 %. With repeated rows, a
-person has up to five correlated rows. Observed/expected is the ratio of observed to predicted events, and gain the
-difference between the federated model and a site's own, in AUC (two classes), Brier score (three), RMSE or concordance.
-In the last table, the true AUC is 0.5; rows give the validation design.
+Reading: Coverage in simulated studies of three sites; chance moves it by up to 1.5 points. "Sites" is the site furthest
+from 95 %, and "gain" the federated model's advantage over a site's own. Over all 25 stored metrics, coverage is 92.7 to
+97.4 %. The pooled AUC, computed from histograms, is within 0.002 of scikit-learn's.
 """
 
 from __future__ import annotations

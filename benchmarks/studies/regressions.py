@@ -5,10 +5,8 @@ regression use the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfis
 `heart/` of the data folder. Cox regression uses the Stanford heart transplant data that ship with statsmodels, dealt
 out to four sites, with times in months, so that many are tied. `--quick` runs only this one, and simulates less.
 
-Reading: Rows are kinds of regression. The first table gives the largest relative difference of any coefficient
-(estimate) or standard error, and the rounds of communication that the fit takes. The shares in the second table should
-be near 95 %. A simulated study has three sites, 400 rows and four coefficients; with groups, each person has four
-correlated rows.
+Reading: The first table gives the largest differences from a fit of the pooled rows. In the second, each simulated
+study has three sites and 400 rows; with groups, a person has four correlated rows.
 """
 
 from __future__ import annotations

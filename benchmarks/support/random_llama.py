@@ -1,11 +1,8 @@
-"""A Llama with random weights in bfloat16, written shard by shard, and the peak memory of a process."""
+"""A Llama with random weights in bfloat16, written shard by shard."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -45,18 +42,3 @@ def write_llama(folder: Path, **sizes: Any) -> int:
             files, shard = files | dict.fromkeys(shard, file), {}
     (folder / "model.safetensors.index.json").write_text(json.dumps({"metadata": {}, "weight_map": files}))
     return sum(each.numel() for each in shapes.values())
-
-
-def wait_for_peak(process: subprocess.Popen[Any]) -> int:
-    """Wait for a process, and return its peak resident memory in bytes; mapped files count.
-
-    Linux counts what the parent held when it started the process, so the parent has to be smaller.
-
-    Raises:
-        SystemExit: If the process has failed.
-    """
-    _, status, usage = os.wait4(process.pid, 0)
-    process.returncode = os.waitstatus_to_exitcode(status)
-    if process.returncode:
-        raise SystemExit(f"error: {process.args} has ended with the exit code {process.returncode}")
-    return usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)

@@ -1,8 +1,23 @@
-"""The topics of the benchmark pages, and which benchmarks measure times."""
+"""The topics and questions of the benchmark pages, and which benchmarks measure times."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
+
+
+class Section(NamedTuple):
+    """A user's question, and the benchmark that answers it.
+
+    Args:
+        benchmark: name of the script.
+        omit: glob patterns of the tables, rows and columns that the answer does not need. Keep the worst case.
+        digits: significant digits of the numbers that have no stored spread or text.
+    """
+
+    benchmark: str
+    question: str
+    omit: tuple[str, ...] = ()
+    digits: int = 3
 
 
 class Topic(NamedTuple):
@@ -10,54 +25,107 @@ class Topic(NamedTuple):
 
     Args:
         page: name of the page's file.
-        findings: the topic's line in the summary. It has no figures, since each stands only once.
-        benchmarks: names of the scripts, in the order of the page.
+        findings: the topic's line in the summary.
     """
 
     title: str
     page: str
     findings: str
-    benchmarks: tuple[str, ...]
+    sections: tuple[Section, ...]
 
 
 TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "With `auto`, eight machines on slow links gain over half of what a perfect network would give. On the slowest"
-        " links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as DDP,"
-        " and fixed codecs are slower.",
+        "With `auto`, eight machines on slow links gain over half of what a perfect network would give. On the"
+        " slowest links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as"
+        " DDP, and fixed codecs are slower.",
         (
-            *("eight_machines", "gain_chart", "second_machine", "saving_cost", "rented_machines"),
-            *("slow_links", "pairs", "skewed_data", "two_sites", "overlap", "frameworks"),
-            *("hot_path", "selection", "collectives", "unequal_links", "diloco_table"),
+            Section(
+                "eight_machines", "How much faster are up to eight machines than one?", omit=("held-out loss", "time")
+            ),
+            Section("gain_chart", "When do more machines stop helping?", digits=2),
+            Section(
+                "second_machine",
+                "What does a second machine gain with larger models?",
+                omit=("time in the script's computation", "gain by processor time"),
+                digits=2,
+            ),
+            Section("pairs", "Does a slower second machine help?", omit=("all 6 pairs",), digits=2),
+            Section("saving_cost", "What does saving every 100 steps cost?", digits=2),
+            Section("rented_machines", "What if rented machines fail or lie?", digits=2),
+            Section("slow_links", "How much faster than DDP is compression?", omit=("`sampled_k`, 1 %",), digits=2),
+            Section("overlap", "Is uncompressed training as fast as DDP?"),
+            Section(
+                "frameworks", "What do Lightning and the Trainer gain?", omit=("time to the validation loss",), digits=2
+            ),
+            Section(
+                "diloco_table",
+                "How much loss does DiLoCo trade for traffic?",
+                omit=("loss", "*, 2 processes, *", "*period 15*", "*period 60*", "*period 30, 2 bits"),
+                digits=2,
+            ),
+            Section("selection", "How fast do sparse codecs select entries?", omit=("25,000,000",)),
+            Section(
+                "collectives", "When is gloo's all-reduce the fastest?", omit=("100 kB", "1 Gbit/s*", "100 Mbit/s*")
+            ),
         ),
     ),
     Topic(
         "Accuracy",
         "accuracy.md",
-        "Synchronous training equals a plain loop up to rounding. Sparse codecs and long averaging periods cost"
-        " accuracy in short runs.",
-        ("papers", "accuracy", "default_tables", "periods", "easgd", "batch_norm", "convex", "comparisons"),
+        "The default table model is close to boosted trees on most tables. Sparse codecs and long averaging periods"
+        " cost accuracy in short runs.",
+        (
+            Section("default_tables", "How good is the default model for tables?"),
+            Section("accuracy", "How much accuracy does a codec cost?"),
+            Section("periods", "Does an adaptive averaging period (ADPSGD) help?"),
+            Section("papers", "Does Quorate reproduce published results?"),
+            Section(
+                "comparisons",
+                "Can I trust the intervals of `quorate compare`?",
+                omit=(
+                    "uniform",
+                    "log-normal, sigma = 0.5",
+                    "exponential",
+                    "10 seeds",
+                    "3 methods*",
+                    "8 methods, four*",
+                    "8 methods, each 4*",
+                    "SD 0.01",
+                    "SD * for *",
+                    "of 2,000 comparisons*",
+                ),
+            ),
+        ),
     ),
     Topic(
         "Diagnosis",
         "diagnosis.md",
         "The diagnosis finds the cause of most bad runs, and rarely names a wrong one.",
-        ("diagnosis",),
+        (Section("diagnosis", "How often does the diagnosis find the cause of a bad run?"),),
     ),
     Topic(
         "The simulator",
         "simulator.md",
         "Predicted step times are close where the link is the limit. They are too short where the processor is, and"
         " on some saturated links.",
-        ("fidelity", "simulator", "consensus", "advice", "advice_on_networks"),
+        (
+            Section("fidelity", "How accurate is the predicted step time?", omit=("*, 2 ranks*",)),
+            Section("simulator", "How many workers can I simulate?", omit=("speed-up over one by one",)),
+            Section("advice", "Does `quorate advise` pick the fastest strategy?"),
+        ),
     ),
     Topic(
         "Real processes",
         "processes.md",
-        "Elastic runs continue within about a second of a failure. Resumed runs end with the same bits.",
-        ("server", "staleness", "churn", "kill_and_resume", "own_projects", "loop_cost"),
+        "Elastic runs continue within about a second of a failure. On fast links, `quorate.distributed` is about as"
+        " fast as DDP.",
+        (
+            Section("loop_cost", "What does `quorate.distributed` cost in time and memory?", digits=2),
+            Section("churn", "How long does training pause when a worker fails or joins?"),
+        ),
     ),
     Topic(
         "Large models",
@@ -65,9 +133,21 @@ TOPICS = (
         "One worker needs about the memory of a plain loop, but more CPU time. Sharding and pipelines train models"
         " that do not fit into one process.",
         (
-            *("plain_loop", "frozen_weights", "billion", "memory_forecast", "click_streams", "pipeline_speed"),
-            *("pipelines", "sharded_memory", "sharded_sites", "placement", "serving", "language_machines"),
-            *("corpus_memory", "gpu_steps", "text_classifier"),
+            Section("plain_loop", "What does a recipe cost over a plain loop?", digits=2),
+            Section("text_classifier", "Is the task `text` as fast and accurate as transformers' Trainer?"),
+            Section("frozen_weights", "How much memory do frozen weights need with LoRA?", digits=2),
+            Section("memory_forecast", "How accurate is the memory forecast of `quorate check`?", omit=("error",)),
+            Section("corpus_memory", "How much memory does tokenising need?"),
+            Section("sharded_memory", "Can I train a model that exceeds one process's memory?"),
+            Section("pipeline_speed", "Are pipelines as fast as PyTorch's?"),
+            Section("language_machines", "How fast does a split language model generate text?", digits=2),
+            Section(
+                "gpu_steps",
+                "Does `auto` keep a GPU busy?",
+                omit=("operators", "launches", "waits of the host"),
+                digits=2,
+            ),
+            Section("click_streams", "Is click prediction as fast as Vowpal Wabbit?"),
         ),
     ),
     Topic(
@@ -76,17 +156,65 @@ TOPICS = (
         "Simulated rounds are faster than a plain loop and than other simulators. Real rounds with large models are"
         " several times as slow as bare sockets.",
         (
-            *("federated_speed", "backward_passes", "federated_scale", "fedavg_table", "federation", "large_rounds"),
-            *("flower", "volunteers", "tables", "language_sites", "host_costs", "real_gpt2"),
+            Section(
+                "fedavg_table",
+                "How fast does a federation learn, and does it beat training alone?",
+                omit=("test accuracy, labels*", "*E = 5"),
+            ),
+            Section("language_sites", "Do sites adapt a language model better together?"),
+            Section("federated_speed", "How fast is a simulated round, compared with other simulators?", digits=2),
+            Section("federation", "How long is a real round, and what do failures cost?"),
+            Section("flower", "How long is a round on Flower's runtime?"),
+            Section("large_rounds", "What does a round with a 500 MB model cost?", digits=2),
+            Section(
+                "host_costs",
+                "What does `federation=` cost the server and a worker?",
+                omit=("for comparison", "*, 3 workers"),
+                digits=2,
+            ),
+            Section("volunteers", "How do volunteers compare with hivemind?", digits=2),
         ),
     ),
     Topic(
         "Studies of several sites",
         "studies.md",
         "Regressions under secure aggregation equal statsmodels on the pooled rows, and intervals have about their"
-        " nominal coverage. Under default rules, 10 of 12 textbook analyses have R's coefficients; one of these"
-        " withholds a point of a curve.",
-        ("textbook", "heart", "regressions", "intervals", "cohort"),
+        " nominal coverage. Under default rules, 9 of 12 textbook analyses come back as asked.",
+        (
+            Section("textbook", "Do textbook analyses come back as R computes them?"),
+            Section(
+                "heart",
+                "Does the manual's study of four hospitals match the pooled rows?",
+                omit=("commands typed*", "rounds of*"),
+            ),
+            Section("regressions", "Do regressions equal statsmodels?", omit=("rounds",)),
+            Section(
+                "intervals",
+                "Do the 95 % intervals of validation metrics hold?",
+                omit=(
+                    "pooled AUC against*",
+                    "AUC intervals that*",
+                    "three classes*",
+                    "*: observed/expected",
+                    "*: Brier score",
+                    "*: s*ity",
+                    "*: accuracy",
+                    "*: M*",
+                    "*: R2",
+                    "*: mean error",
+                    "numbers: [cg]*",
+                    "counts: [Rg]*",
+                    "survival: gain",
+                    "two classes: cal*",
+                ),
+            ),
+            Section(
+                "cohort",
+                "Do small counts stay hidden, and how exact are survival curves?",
+                omit=("grid points",),
+                digits=2,
+            ),
+        ),
     ),
     Topic(
         "Robustness",
@@ -94,18 +222,48 @@ TOPICS = (
         "Every robust rule loses accuracy under its strongest attack. Redundancy codes lose none, but compute each"
         " gradient several times.",
         (
-            *("defences", "aggregators", "attacks_on_vectors", "equivocation", "draco", "draco_same", "draco_table"),
-            *("blind_vote", "reactive"),
+            Section(
+                "defences",
+                "Which defence keeps the most accuracy under attack?",
+                omit=("strongest attack",),
+            ),
+            Section(
+                "aggregators", "How fast is robust aggregation, compared with ByzFL?", omit=("time", "*extra memory")
+            ),
+            Section("draco_table", "Are redundancy codes (DRACO) faster than the geometric median?", digits=2),
         ),
     ),
     Topic(
-        "Proofs and audits",
+        "Proofs of training",
         "proofs.md",
         "Forgeries that pass the original proof of learning are rejected. Across processors, changes of the size of"
         " rounding errors pass.",
         (
-            *("proofs", "forgeries", "rounding", "audits"),
-            *("encrypted_forgeries", "encrypted_costs", "encrypted_hospitals"),
+            Section(
+                "proofs", "What does a proof of training cost?", omit=("dispute", "additional CPU time", "hashing*")
+            ),
+            Section("forgeries", "Which forged proofs are rejected?"),
+            Section(
+                "rounding",
+                "What passes if the verifier has another processor?",
+                omit=(
+                    "outliers",
+                    "median distance",
+                    "wide MLP*",
+                    "MLP, learning*",
+                    "MLP, float64",
+                    "MLP, autocast",
+                    "*momentum",
+                    "0.1 % in all*",
+                ),
+            ),
+            Section("encrypted_forgeries", "Which forgeries do proofs on encrypted data detect?"),
+            Section(
+                "encrypted_costs",
+                "What do proofs on encrypted data cost?",
+                omit=("key holder's*", "plain proof, 40,960*", "secure aggregation, 40,960*"),
+                digits=2,
+            ),
         ),
     ),
     Topic(
@@ -114,26 +272,32 @@ TOPICS = (
         "Unprotected updates reveal training images. Masks are cheap, homomorphic encryption is not, and differential"
         " privacy costs some points of accuracy.",
         (
-            *("secure_aggregation", "drop_outs", "homomorphic", "private_prediction", "two_party_prediction"),
-            *("differential_privacy", "membership", "gradient_inversion", "nopeek"),
+            Section(
+                "gradient_inversion",
+                "Can a server recover training images from updates?",
+                omit=("*noise 0.1",),
+            ),
+            Section("membership", "Can an attacker tell who was in the training data?", omit=("TPR at 1 % FPR",)),
+            Section("secure_aggregation", "What does secure aggregation cost?", digits=2),
+            Section("homomorphic", "What does homomorphic encryption cost?", digits=2),
+            Section("differential_privacy", "How much accuracy does differential privacy cost?"),
+            Section("nopeek", "Does NoPeek hide the inputs of split learning?", omit=("PSNR, dB", "*: 0.1", "*: 0.3")),
+            Section("two_party_prediction", "What does private prediction cost?", omit=("simulated time*",), digits=2),
+            Section("private_prediction", "Do helper servers send less than SPU?", omit=("test images", "rounds")),
         ),
     ),
 )
 
 _TIMED = (
-    *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.two_sites", "slow_links.overlap"),
-    *("slow_links.frameworks", "slow_links.hot_path", "slow_links.selection"),
-    *("slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
-    *("slow_links.eight_machines", "slow_links.saving_cost"),
-    *("simulator.fidelity", "simulator.simulator", "simulator.advice_on_networks"),
-    *("processes.server", "processes.staleness", "processes.churn", "processes.own_projects"),
-    *("processes.loop_cost", "large_models.gpu_steps", "federations.host_costs", "large_models.text_classifier"),
-    *("large_models.plain_loop", "large_models.click_streams", "large_models.pipeline_speed"),
-    *("large_models.language_machines --only speed", "large_models.language_machines --only network"),
-    *("federations.federated_speed", "federations.backward_passes", "federations.federated_scale"),
-    *("federations.federation", "federations.large_rounds", "federations.flower", "federations.volunteers"),
-    *("robustness.aggregators", "robustness.draco_table", "robustness.blind_vote"),
-    *("proofs.proofs", "proofs.encrypted_costs", "proofs.encrypted_hospitals", "privacy.secure_aggregation"),
+    *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.overlap", "slow_links.frameworks"),
+    *("slow_links.selection", "slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
+    *("slow_links.eight_machines", "slow_links.saving_cost", "simulator.fidelity", "simulator.simulator"),
+    *("processes.churn", "processes.loop_cost", "large_models.gpu_steps", "federations.host_costs"),
+    *("large_models.text_classifier", "large_models.plain_loop", "large_models.click_streams"),
+    *("large_models.pipeline_speed", "large_models.language_machines --only speed"),
+    *("large_models.language_machines --only network", "federations.federated_speed", "federations.federation"),
+    *("federations.large_rounds", "federations.flower", "federations.volunteers", "robustness.aggregators"),
+    *("robustness.draco_table", "proofs.proofs", "proofs.encrypted_costs", "privacy.secure_aggregation"),
     *("privacy.homomorphic", "privacy.two_party_prediction"),
 )
 

@@ -1,16 +1,19 @@
 """The benchmark pages are made from the stored results, and the files and modules that benchmarks name exist."""
 
 import ast
+import fnmatch
 import json
 import re
 import shlex
 
+import pytest
+
 from benchmarks import page, run_all
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
-from benchmarks.support.terms import TERMS, define_terms
 from benchmarks.support.topics import TOPICS
 
 SCRIPTS = find_scripts()
+SECTIONS = [each for topic in TOPICS for each in topic.sections]
 TEXTS = {path: path.read_text() for path in BENCHMARKS.rglob("*.py")}
 
 
@@ -27,7 +30,7 @@ def test_the_pages_are_made_from_the_stored_results():
 
 def test_each_stored_table_belongs_to_a_topic():
     shown = {path.stem for path in RESULTS.glob("*.json") if '"row": ' in path.read_text()}
-    assert shown <= {name for topic in TOPICS for name in topic.benchmarks}
+    assert shown <= {each.benchmark for each in SECTIONS}
 
 
 def test_a_timing_of_a_busy_machine_is_not_published(tmp_path, monkeypatch, capsys):
@@ -45,20 +48,33 @@ def test_newer_measurement_replaces_the_older_one(tmp_path, monkeypatch):
     (tmp_path / "overlap.json").write_text(json.dumps(runs))
     monkeypatch.setattr(page, "RESULTS", tmp_path)
     text = page.render_pages()[page.DOCS / "benchmarks" / "slow-links.md"]
-    assert re.findall(r"^\| ([ab]) \| (\w+)", text, re.MULTILINE) == [("b", "kept"), ("a", "new")]
+    assert re.findall(r"^\| ([ab]) \| (\w+)", text, re.MULTILINE) == [("a", "new"), ("b", "kept")]
 
 
-def test_each_section_explains_its_brackets_and_empty_cells():
-    sections = [each for text in page.render_pages().values() for each in text.split("\n## ")[1:]]
-    for notation, word in ((r" \[\d", "brackets"), (r"\|  \|", "empty")):
-        using = [each for each in sections if re.search(notation, each)]
-        assert using
-        assert [each.splitlines()[0] for each in using if word not in each.lower()] == []
+def test_each_omitted_pattern_matches_a_stored_name():
+    for section in SECTIONS:
+        if section.omit:
+            runs = json.loads((RESULTS / f"{section.benchmark}.json").read_text())
+            figures = [each for run in runs for each in run["figures"]]
+            names = {each.get(key, "") for each in figures for key in ("table", "row", "column")}
+            assert [pattern for pattern in section.omit if not fnmatch.filter(names, pattern)] == []
 
 
-def test_a_term_of_a_table_is_defined_unless_the_text_has_it():
-    table = "| int8 | sampled_k | two digits each | power_sgd |"
-    assert define_terms(table, "`int8` is fast.") == [TERMS["sampled_k"], TERMS["power_sgd"]]
+@pytest.mark.parametrize(
+    ("figure", "shown"),
+    [
+        ({"text": "3.96 (3.80 to 4.10)"}, "4.0 (3.8 to 4.1)"),
+        ({"text": "55.2 % [49.3, 61.7]"}, "55 % [49, 62]"),
+        ({"text": "319 % [293, 1,335]"}, "319 % [293, 1,335]"),
+        ({"text": "1.48 [0.222, 2.74]"}, "1.5 [0.2, 2.7]"),
+        ({"text": "3.2 % (3.4 %)"}, "3.2 % (3.4 %)"),
+        ({"value": 3.47, "unit": "x", "quartiles": [3.04, 3.47, 3.64]}, "3.5x [3.0, 3.6]"),
+        ({"value": 1.1812, "quartiles": [1.1811, 1.1812, 1.1813]}, "1.18 [1.18, 1.18]"),
+        ({"value": 1.512, "unit": "s"}, "1.5 s"),
+    ],
+)
+def test_figures_are_rounded_to_their_spread(figure, shown):
+    assert page.cell(figure, digits=2) == shown
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
@@ -70,7 +86,7 @@ def test_no_two_scripts_have_the_same_name():
 
 
 def test_each_topic_of_the_page_has_its_own_folder():
-    folders = [{SCRIPTS[name].parent for name in topic.benchmarks} for topic in TOPICS]
+    folders = [{SCRIPTS[each.benchmark].parent for each in topic.sections} for topic in TOPICS]
     assert [len(each) for each in folders] == [1] * len(folders)
     assert len(set().union(*folders)) == len(folders)
 

@@ -3,7 +3,7 @@
 The strategy depends only on the model, the optimizer and the shapes, so that equal runs are bit-identical. Clients with
 an MLP are trained side by side: in low-rank form if they take few steps (`low_rank_mlp`), otherwise with fused updates
 (`fused_mlp`). Up to rounding, the results equal those of sequential training (`one_by_one`), which is used for all
-other models. `benchmarks/federations/backward_passes.py` compares the strategies with `torch.vmap`.
+other models.
 """
 
 from __future__ import annotations
