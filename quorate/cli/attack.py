@@ -48,7 +48,11 @@ def attack(
     seed: Seed = None,
     as_json: Json = False,
 ) -> None:
-    """Run a recipe under every poisoning attack, with its own defence, plain averaging and other defences."""
+    """Run a recipe under every poisoning attack, with its own defence, plain averaging and other defences.
+
+    The success rate of `backdoor` counts as lost accuracy. With a metric such as `mse`, a diverged run scores as the
+    untrained model.
+    """
     from quorate.analyses import attack_advice, attack_matrix
     from quorate.analyses import attack_report as drawing
     from quorate.analyses.attack_scores import Criterion

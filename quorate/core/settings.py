@@ -276,8 +276,9 @@ class AdversarySettings(_Settings):
         ranks: ranks of the Byzantine workers; None: the last f.
         resample_each_step: draw a new set of f Byzantine workers in every step.
         start: first step of the attack, from 0.
-        knowledge: the updates that the attackers see. "own": only their own; "all": those of all honest workers, too
-            (an omniscient adversary).
+        knowledge: the updates that the attackers see. "all": those of all honest workers (an omniscient adversary), so
+            updates are forged where they are aggregated. "own": only their own, so real processes and clients send
+            forged messages; `alie`, `mimic` and `slow_drip` then have no effect.
     """
 
     f: int | None = Field(default=None, ge=0)
@@ -464,14 +465,19 @@ class PrivacySettings(_Settings):
 
     Args:
         secure_aggregation: whether the server can read only the sum of the updates. `true`: use the protocol with key
-            holders; or a protocol's name, or a table with its name and settings.
+            holders; or a protocol's name, or a table with its name and settings. Weights are those of plain averaging,
+            scaled to fit the clients that the server knows. A client with more samples that connects later joins the
+            next round, or restarts a round that needs it.
         min_clients: minimum number of updates in a sum; clients and key holders refuse to reveal a sum of fewer.
         members: public keys of the clients that may take part, 64 hexadecimal digits each, by number; None: the first
             key of each client is accepted, and later ones that its certificate signs.
         auditors: the auditors that recompute masked updates for `audits` in a federation across machines, as tables
             with a `name`, a public `key`, and the numbers of their `clients` (default: all). Each client has one
             auditor.
-        bits: bits per element of a protected update.
+        bits: bits per element of a protected update. With 16, the mean update is rounded to multiples of about
+            `value_range` x `cohort` / 2^15, divided by the sum of the weights, of which the largest is 0.5 to 1. With
+            the default `value_range`, 8 ruins most models. The server warns if the rounding error exceeds 25 % of the
+            update.
         value_range: largest absolute value of an entry of a protected update; running statistics are not limited.
         clip_norm: largest Euclidean norm of a client's update; larger updates are clipped to it.
         clip_quantile: adapt `clip_norm` to this quantile of the updates' norms, 0.5 for the median; None: it is fixed.

@@ -67,8 +67,10 @@ def streamed_clicks(
         test_rows: The largest number of test rows, which are held in memory; `quorate predict` evaluates any number.
         label: The column with 1 for a click, and 0 or -1 for none; "": the one named `label`, `click`, `clicked` or
             `is_click`.
-        numbers: The columns whose values are binned; (): Criteo's `I1` to `I13`, unless `categories` are given.
-        categories: The columns whose values are hashed as they are written; (): all others except `id`.
+        numbers: The columns whose values are binned, in steps of 1/8 from -2 to 2, and by the squared logarithm beyond;
+            (): Criteo's `I1` to `I13`, unless `categories` are given.
+        categories: The columns whose values are hashed as they are written, except that `12.0` is `12`. An empty cell
+            is a category, too. (): all others except `id`.
         ignore: The columns that are not used as features.
         columns: The names of all columns of files without a header; (): Criteo's `label`, `I1` to `I13`, `C1` to `C26`.
         model: `logistic_regression`, or `factorisation_machine`, which has factors, too.

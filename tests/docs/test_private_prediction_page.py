@@ -1,18 +1,17 @@
-"""The figures of `docs/private-prediction.md`."""
+"""The costs that the docstring of `quorate.programs.private_prediction.roles` states."""
 
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 from torch import nn
 
 from quorate.engines.trace import Trace
+from quorate.programs.private_prediction import roles
 from quorate.programs.private_prediction.roles import CLIENT, FIRST, OWNER, Offer, private_prediction
 from tests.tiny import randn, simulate
 
-PAGE = (Path(__file__).parents[2] / "docs" / "private-prediction.md").read_text()
 MODELS = {
     "linear, relu, linear, choice": (nn.Sequential(nn.Linear(12, 6), nn.ReLU(), nn.Linear(6, 10)), (12,)),
     "linear, relu, pool, linear, choice": (
@@ -26,7 +25,7 @@ MODELS = {
 def test_rounds_and_bytes_of_a_private_prediction_are_as_the_page_says(layers):
     said = re.search(
         r"linear layer takes (\d+), a ReLU (\d+), 2 x 2 max pooling (\d+), .* ten classes (\d+)\..* (\d+) bytes",
-        " ".join(PAGE.split()),
+        " ".join(roles.__doc__.split()),
     )
     rounds = dict(zip(("linear", "relu", "pool", "choice"), map(int, said.groups()), strict=False))
     model, shape = MODELS[layers]

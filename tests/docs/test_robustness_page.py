@@ -1,4 +1,4 @@
-"""`docs/robustness.md` and its reference cover all attacks, and their recipes are valid."""
+"""`docs/robustness.md` covers all attacks, and its recipes are valid."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from quorate.runs.recipe.recipe import parse
 from tests.commands import call
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGE = (DOCS / "robustness.md").read_text() + (DOCS / "details" / "attacks.md").read_text()
+PAGE = (DOCS / "robustness.md").read_text()
 WHOLE, *PARTS = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
 
 

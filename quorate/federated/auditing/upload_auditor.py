@@ -2,6 +2,11 @@
 
 It reads the data only for an upload that the client has signed together with its request. So a server that invents
 requests or uploads always hears "no", and learns nothing about the data.
+
+Each upload carries the secret of its masks, encrypted to the auditor. The client signs secret, request and upload
+together, so it can't react to being sampled. The auditor checks the signature, reproduces the masks and encrypted seeds
+or shares bitwise, and compares the unmasked update with its own, within `tolerance`. An upload that it can't open
+counts as forged.
 """
 
 from __future__ import annotations

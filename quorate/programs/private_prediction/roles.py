@@ -3,6 +3,9 @@
 The owner tells all ranks the layers of the model, but not their weights. The parties must follow the protocol
 (semi-honest), and no two of owner and servers may collude. Keys travel on the connections, which must be encrypted, as
 those of federations are.
+
+Counted in communication rounds, a linear layer takes 1, a ReLU 3, 2 x 2 max pooling 4, and the argmax over ten classes
+3. The client sends each server 8 bytes per input value.
 """
 
 from __future__ import annotations
