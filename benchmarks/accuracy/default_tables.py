@@ -8,7 +8,7 @@ random fifth of the rows is the test set; a table with fewer than 2,000 rows sho
 baselines share no code with Quorate. The linear one is scikit-learn's `RidgeCV` or `LogisticRegression` on standardized
 numbers and one-hot categories, with a date's trend, month, weekday and hour. The trees are its default
 `HistGradientBoosting`, and also get the day of the year. The tables are from the named R packages, by way of Rdatasets.
-Quorate's defaults were tuned on 19 others. The inputs for holidays were added after a first run on the four tables
+Quorate's defaults were tuned on 45 others. The inputs for holidays were added after a first run on the four tables
 marked "seen", so four new ones replace those among the twelve held-out tables. One of them, BirthsSSA, has later years
 of the same series as Births.
 """

@@ -40,7 +40,7 @@ from quorate.tasks.records import TaskRecords
 from quorate.tasks.tabular._formula_inputs import choose_inputs, convert_ranges
 from quorate.tasks.tabular.conditions import parse_conditions
 from quorate.tasks.tabular.loading import Loaded, build_absent, load_table
-from quorate.tasks.tabular.models import Scaled, build_model
+from quorate.tasks.tabular.models import Scaled, _choose_gain, build_model
 from quorate.tasks.tabular.outcome import (
     balance_classes,
     find_event,
@@ -57,7 +57,7 @@ WEIGHT_DECAY = 5.0
 _YEAR_200 = -646_479  # days since 1970
 
 
-@TaskProperties(sample="one row of the table", reads_table=True, model_settings={"hidden": "mlp"})
+@TaskProperties(sample="one row of the table", reads_table=True, model_settings={"hidden": "mlp", "init_gain": "mlp"})
 def table(
     *,
     file: str | Sequence[str],
@@ -88,6 +88,7 @@ def table(
     entry: Annotated[str, ADDED] = "",
     subgroup: Annotated[dict[str, str | int | bool] | None, ADDED] = None,
     plan: Annotated[dict[str, Any] | None, ADDED] = None,
+    init_gain: Annotated[float | None, ADDED] = None,
 ) -> Task:
     """Predict a column of a table from the others.
 
@@ -134,6 +135,9 @@ def table(
         subgroup: the people to whom a regression is fitted, as a value of one of its plan's `subgroups`, such as
             {sex = "female"}; None: all.
         plan: the recipe's [plan], which is moved here when the recipe is read.
+        init_gain: the factor, from 1 to 100, by which "mlp" starts with larger output weights, so that few steps of
+            Adam suffice; SGD can diverge with it. None: derived with `features` for a small table and an optimizer
+            like Adam, outside federations, and stored with the run.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -146,6 +150,8 @@ def table(
     roles = _build_roles(target, owner, group, time, predictors, rows, categories, entry, event, formula)
     roles = _add_plan(roles, plan, subgroup)
     _require_settings(roles, given, test, threshold, class_weights)
+    if init_gain is not None and not 1 <= init_gain <= 100:
+        raise RecipeError(f"`init_gain` must be from 1 to 100; got {init_gain}", "init_gain = 4, or leave it out")
     old_reading = is_old_reading() or any(each.kind == "date" and each.center < _YEAR_200 for each in given)
     is_old = old_reading or get_split_options().is_old or preprocessing == "0.3"
     source, is_linear = Source(data, sheet, encoding, site, old_reading, is_old), model == "linear" and not is_old
@@ -162,6 +168,8 @@ def table(
         derives = model != "linear" and preprocessing == "auto" and not is_old and not began_before_0_6()
         with source.reading():
             loaded = load_table(source, selected, roles, given, file, test_file, test, split_seed, is_linear, derives)
+        if init_gain is None and model == "mlp" and derives and not given:
+            init_gain = _choose_gain(len(loaded.train), loaded.features[:-1])
         owners = dict(enumerate(selected.owner_names, 1) if owner else enumerate(map(str, find_files(data, file))))
 
         used = [selected.columns[each.name] for each in loaded.features]
@@ -189,8 +197,11 @@ def table(
         l2 = (WEIGHT_DECAY + compute_extra_decay(inputs[:-1])) / loaded.rows
     width, outputs = sum(each.width for each in inputs[:-1]), len(answer.categories) or 1
     stored = [each.model_dump(mode="json", exclude_defaults=True) for each in loaded.stored_features]
+    settled: dict[str, Any] = {"features": stored, "l2": l2}
+    if init_gain is not None:
+        settled["init_gain"] = init_gain
     task = Task(
-        model=lambda: build_model(model, width, outputs, hidden, recipe_folder, inputs[:-1]),
+        model=lambda: build_model(model, width, outputs, hidden, recipe_folder, inputs[:-1], init_gain),
         loss=functional.cross_entropy,
         train=loaded.train,
         test=loaded.test,
@@ -200,7 +211,7 @@ def table(
             else measures.regression_metrics()
         ),
         l2=l2,
-        settled={"features": stored, "l2": l2},
+        settled=settled,
         notes=[*loaded.notes[:-1], *([] if is_released else notes), *loaded.notes[-1:]],
         read_rows=TableReader(source, inputs, file, roles, decision, _trained=trained, _ranges=ranges),
         _fitted=lambda: fitted,

@@ -1,4 +1,4 @@
-"""Decides from a recipe alone whether it waits for the operator: for its plan, its terms, or its weights."""
+"""Decides from a recipe alone whether it waits for the operator: for its plan, terms, inputs or weights."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from quorate._disclosure.planned_recipes import find_plan
 from quorate._disclosure.requests.language import list_unsafe_terms
 from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.tables.plan import AnalysisPlan
+from quorate._disclosure.training.sharp_inputs import describe_sharp_inputs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._request import MODEL
 from quorate.sites.site.rules import RuleBroken, Rules
@@ -30,6 +31,10 @@ def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
     dangers = _list_dangerous_terms(recipe, rules)
     if "weights" in recipe.tables["task"]:
         dangers.append(_CHOSEN_WEIGHTS.format(_IN_METRICS if recipe._evaluates_model else _IN_UPDATES))
+    elif sharp := describe_sharp_inputs(recipe, rules):
+        dangers.append(
+            f"The recipe has {sharp}. Without `features`, the sites agree on inputs that don't need approval."
+        )
     return dangers
 
 

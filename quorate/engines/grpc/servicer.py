@@ -357,7 +357,7 @@ async def grpc_server(
     """
     serve = Servicer(sessions, identity, rules).serve
     answer = rules.answer
-    reply = None if answer is None else (lambda number, question: answer)
+    reply = rules._reply if answer is None else (lambda number, question: answer)
     async with (
         sessions.peers.publishing_blocklist(lambda: _excluded_certificates(sessions, identity)),
         listening(serve, len(sessions.clients), identity, rules.settings, address, reply, streams) as port,

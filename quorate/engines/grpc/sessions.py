@@ -19,7 +19,7 @@ from quorate.engines.grpc.broadcast import Broadcast
 from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.peers.directory import PeerDirectory
 from quorate.engines.grpc.protocol import Refusal, RequestState
-from quorate.engines.grpc.questions import Answer
+from quorate.engines.grpc.questions import Answer, Reply
 from quorate.engines.grpc.server_storage import PartialReply, StoredReply
 from quorate.engines.grpc.stream import ClientStream
 from quorate.federated import ClientFailure, Request
@@ -137,6 +137,8 @@ class SessionRules:
     fingerprints: Mapping[str, float] = field(default_factory=dict)
     data: Description | None = None
     answer: Answer | None = None
+    _reply: Reply | None = None
+    """Takes the place of `answer` if that depends on the question."""
 
 
 async def sleep_and_measure_stall(seconds: float) -> float:

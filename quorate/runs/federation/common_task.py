@@ -30,7 +30,7 @@ from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.data_comparison import comparison_reply, report_differences
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.protocol import Compared
-from quorate.engines.grpc.questions import Answer, Question, ask
+from quorate.engines.grpc.questions import Answer, Question, Reply, ask
 from quorate.federated.encrypted_proofs.checks import find_proofs
 from quorate.network.addresses import format_address, parse_address
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
@@ -147,6 +147,25 @@ def make_settled_answer(recipe: Recipe) -> Answer | None:
     if not task and recipe.rules == ReleaseRules():
         return None
     return Answer(state="settled", task=task, why=format_rules(recipe.rules))
+
+
+def _make_reply(recipe: Recipe, answer: Answer | None, identity: ServerIdentity, log: Log) -> Reply | None:
+    """Return the function that gives clients the answer during a run, and refuses those that could not read it."""
+    if answer is None:
+        return None
+
+    def reply(number: int, question: Question) -> Answer:
+        if recipe.task_properties.reads_table and "features" in answer.task:
+            from quorate.tasks.tabular._derived_agreement import LATE_OLD_SITE, lacks_derived
+
+            if lacks_derived(question.own, recipe.tables["task"]):
+                log(
+                    Problem(f"client `{identity.registry.clients[number].name}` ({number}) is refused: {LATE_OLD_SITE}")
+                )
+                return Answer(state="refused", why=LATE_OLD_SITE)
+        return answer
+
+    return reply
 
 
 async def agree_as_server(

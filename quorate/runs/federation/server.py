@@ -57,7 +57,13 @@ from quorate.runs.federation.agreement import (
 from quorate.runs.federation.auditor_keys import has_auditors, list_auditors
 from quorate.runs.federation.checks.description import describe_weak_settings
 from quorate.runs.federation.checks.stopping_measure import require_client_measure
-from quorate.runs.federation.common_task import agree_as_server, agreed_task_settings, is_settled, make_settled_answer
+from quorate.runs.federation.common_task import (
+    _make_reply,
+    agree_as_server,
+    agreed_task_settings,
+    is_settled,
+    make_settled_answer,
+)
 from quorate.runs.federation.encryption_handshake import describe_library
 from quorate.runs.federation.encryption_library import require_library
 from quorate.runs.federation.handshake import (
@@ -384,7 +390,7 @@ async def _serve(
                 run.log,
                 agreed,
                 data,
-                answer,
+                _reply=_make_reply(recipe, answer, identity, run.log),
             )
             server = FederationServer(
                 store,

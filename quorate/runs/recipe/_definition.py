@@ -54,6 +54,7 @@ from quorate.runs.recipe.schema import (
 )
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks._properties import find_properties
+from quorate.tasks.data._training_facts import TrainingFacts, use_training_facts
 from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from quorate.tasks.partitions import Partition, with_seed
 from quorate.training.prepared import PreparedTask
@@ -274,6 +275,8 @@ class Recipe:
         options = options._replace(only_evaluates=self._evaluates_model)
         with ExitStack() as stack:
             stack.enter_context(use_split_options(options))
+            if self.task_properties.reads_table:
+                stack.enter_context(use_training_facts(self._describe_training()))
             if rules.old_reading:
                 from quorate.tasks.readers.old_reading import use_old_reading
 
@@ -285,6 +288,17 @@ class Recipe:
         if not isinstance(task, Task):
             return task
         return self._override_task_settings(task, stopping)
+
+    def _describe_training(self) -> TrainingFacts:
+        """Return what a table must know of the other tables to derive its settings."""
+        optimizer = self.program.keywords.get("optimizer")
+        is_tuned = self.tables["task"].get(builders.VALIDATION_SHARE) is not None
+        return TrainingFacts(
+            is_federated=self._has_private_data,
+            has_noise=self.privacy.noise_multiplier > 0 or self.privacy.example_noise_multiplier > 0,
+            scores_training_rows=bool(self.study.folds or self.study.leave_one_site_out or is_tuned),
+            adaptive_lr=optimizer.lr if getattr(optimizer, "adaptive", False) else None,
+        )
 
     def _override_task_settings(self, task: Task, stopping: EarlyStoppingSettings) -> Task:
         """Return a task with the settings that the recipe gives in place of its own, and the self-check's fallbacks."""

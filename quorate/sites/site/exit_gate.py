@@ -24,6 +24,7 @@ from quorate._disclosure.requests.refusals import conceal, refuse_selection
 from quorate._disclosure.requests.study_rows import make_site_completion
 from quorate._disclosure.training import update_rules
 from quorate._disclosure.training.model_inputs import protect_inputs
+from quorate._disclosure.training.sharp_inputs import require_reviewed_inputs
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
@@ -174,6 +175,7 @@ class SiteGate(ExitGate):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
         self.task_settings = recipe.tables["task"]
+        require_reviewed_inputs(self._recipe, recipe, rules)
         update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
         clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)

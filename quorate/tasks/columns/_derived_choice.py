@@ -11,10 +11,15 @@ import numpy as np
 from quorate.tasks.columns._derived import count_derived
 from quorate.tasks.columns.encoding import _FAR, _MOST_HARMONICS, _MOST_RAMPS, LIMIT, Feature
 
+PROTECTED_HARMONICS = 2
+"""The most harmonics of a cycle if noise or a site's rules protect the rows."""
 _DECAY_PER_INPUT = 0.15
 _LARGEST_TAIL = 16  # input of the most extreme training row, so that a typing error can't make SGD diverge
+_STRAIGHT = 1.25  # scales, up to which the limited input deviates by less than 8 % from a line
 _FEW_ROWS = 200  # below which ramps only add noise
+_SMALL_TABLE = 1000  # rows
 _ROWS_PER_RAMP = 15
+_ROWS_PER_RAMP_IF_SMALL = 40
 _ROWS_PER_DATE_RAMP = 100
 _ROWS_PER_HARMONIC = 250
 _RAMPS_PER_NUMBER = 16
@@ -24,17 +29,24 @@ _SEASON_DAYS = 300  # in a shorter time, a season can't be told from a trend
 
 
 class Distribution(NamedTuple):
-    """A column's ascending values (k,), their numbers of rows (k,), and whether dates may have a time of day."""
+    """A column's ascending values (k,), their numbers of rows (k,), and what is known of its dates' times and weekdays."""
 
     values: np.ndarray
     counts: np.ndarray
     has_times: bool
+    has_one_weekday: bool = False
 
     @classmethod
     def from_values(cls, values: np.ndarray) -> Distribution:
         """Count values (n,) of which none is missing."""
         distinct, counts = np.unique(values, return_counts=True)
-        return cls(distinct, counts, bool((distinct != np.floor(distinct)).any()))
+        days = np.floor(distinct)
+        return cls(distinct, counts, bool((distinct != days).any()), has_one_weekday=not (np.diff(days) % 7).any())
+
+    @classmethod
+    def from_scale(cls, feature: Feature) -> Distribution:
+        """Guess a distribution from the center and scale alone, which spends no privacy budget."""
+        return cls(feature.center + feature.scale * np.array([-1, 1]), np.ones(2), has_times=True)
 
 
 def add_derived(
@@ -50,8 +62,9 @@ def add_derived(
     dates = sum(each.kind == "date" for each in predictors)
     budget = 0
     if is_exact and rows >= _FEW_ROWS:
-        budget = min(_RAMPS_PER_TABLE, rows // _ROWS_PER_RAMP, _RAMP_CELLS // rows)
-    harmonics = min(1 + rows // _ROWS_PER_HARMONIC, _MOST_HARMONICS if is_exact else 2)
+        rows_per_ramp = _ROWS_PER_RAMP_IF_SMALL if rows < _SMALL_TABLE else _ROWS_PER_RAMP
+        budget = min(_RAMPS_PER_TABLE, rows // rows_per_ramp, _RAMP_CELLS // rows)
+    harmonics = min(1 + rows // _ROWS_PER_HARMONIC, _MOST_HARMONICS if is_exact else PROTECTED_HARMONICS)
     found = []
     for feature in predictors:
         if feature.kind == "category":
@@ -59,7 +72,9 @@ def add_derived(
             continue
         column = describe(feature)
         scaled = ((column.values - feature.center) / feature.scale).clip(-_FAR, _FAR)
-        settings = _choose_tail(scaled, column.counts)
+        # From few rows, a model can't learn to undo the bend of the limited input.
+        needs_line = is_exact and rows < _FEW_ROWS and len(scaled) > 2
+        settings = _choose_tail(scaled, column.counts, _STRAIGHT if needs_line else LIMIT)
         ramps = min(_RAMPS_PER_NUMBER, budget // numbers)
         if feature.kind == "date":
             settings |= _choose_calendar(column, harmonics)
@@ -80,12 +95,12 @@ def compute_extra_decay(features: Sequence[Feature]) -> float:
     return _DECAY_PER_INPUT * sum(map(count_derived, features))
 
 
-def _choose_tail(scaled: np.ndarray, counts: np.ndarray) -> dict[str, Any]:
-    """Return the settings of a nearly linear input, if the limited one would saturate within the column's range."""
+def _choose_tail(scaled: np.ndarray, counts: np.ndarray, tolerated: float) -> dict[str, Any]:
+    """Return the settings of a nearly linear input, if a value is more than `tolerated` scales from the center."""
     farthest = float(np.abs(scaled).max())
-    if farthest <= LIMIT:
+    if farthest <= tolerated:
         return {}
-    bound = 2.0 ** math.ceil(math.log2(farthest))  # rounded, so that it is no row's value
+    bound = 2.0 ** math.ceil(math.log2(max(farthest, LIMIT)))  # rounded, so that it is no row's value
     spread = max(1.0, math.sqrt(np.average(scaled**2, weights=counts)), bound / _LARGEST_TAIL)
     return {"reach": min(2 * bound, _FAR), "spread": float(f"{spread:.2g}")}
 
@@ -103,6 +118,6 @@ def _choose_calendar(column: Distribution, harmonics: int) -> dict[str, Any]:
     days = float(np.ptp(column.values))
     return {
         "season": harmonics if days >= _SEASON_DAYS else 0,
-        "weekday": days >= 7,
+        "weekday": days >= 7 and not column.has_one_weekday,  # whose input would be a bias that other days lack
         "hours": harmonics if column.has_times else 0,
     }

@@ -153,8 +153,20 @@ def list_far_values(columns: ByName[Column], features: Iterable[Feature], ranges
     for feature in features:
         if feature.kind != "category":
             what = "far outside the training range" if feature.name in ranges else "far from the training median"
-            notes += describe_values_outside(columns[feature.name], *find_usual_range(feature, ranges), what)
+            far = describe_values_outside(columns[feature.name], *find_usual_range(feature, ranges), what)
+            notes += far or _describe_dates_beyond_ramps(columns[feature.name], feature)
     return notes
+
+
+def _describe_dates_beyond_ramps(column: Column, feature: Feature) -> list[str]:
+    """Return a note on dates well beyond the outer knots, where the ramps that carry a trend are constant."""
+    if feature.kind != "date" or not feature.knots:
+        return []
+    first = feature.center + feature.scale * feature.knots[0]
+    last = feature.center + feature.scale * feature.knots[-1]
+    margin = (last - first) / 10
+    what = "outside the main period of the training, whose trend the model does not continue,"
+    return describe_values_outside(column, first - margin, last + margin, what)
 
 
 def find_usual_range(feature: Feature, ranges: Mapping[str, Any]) -> tuple[float, float]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from quorate.tasks.columns._derived import count_derived
 from quorate.tasks.columns._derived_choice import Distribution, add_derived, compute_extra_decay
 from quorate.tasks.columns.encoding import Feature
 from quorate.tasks.columns.histograms import _list_bounds
@@ -15,6 +16,10 @@ from quorate.tasks.columns.shared import SharedColumn, split_counts_by_column
 OLD_SITES = (
     "a site runs version 0.5 or earlier, so dates give no season, weekday or hour, and skewed numbers are clipped;"
     " upgrade all sites for a better model"
+)
+LATE_OLD_SITE = (
+    "this run derives inputs from numbers and dates, which needs version 0.6 and the server's [task]: upgrade this"
+    ' site, or begin a new run with preprocessing = "0.5" in the server\'s [task]'
 )
 _MARK = (2.0,)  # the `edges` by which a site says that it can compute derived inputs; earlier servers ignore them
 
@@ -35,6 +40,13 @@ def all_offer_derived(sites: Iterable[Sequence[SharedColumn]]) -> bool:
     return all(each.kind == "category" or each.edges == _MARK for site in sites for each in site[:-1])
 
 
+def lacks_derived(own: Sequence[Mapping[str, Any]], task: Mapping[str, Any]) -> bool:
+    """Return whether a settled [task] has derived inputs which a site's description of its columns does not offer."""
+    if not wants_derived(task) or not any(count_derived(Feature.model_validate(each)) for each in task["features"]):
+        return False
+    return not all_offer_derived([[SharedColumn.model_validate(each) for each in own]])
+
+
 def settle_derived(
     found: Mapping[str, Any],
     task: Mapping[str, Any],
@@ -50,7 +62,7 @@ def settle_derived(
     def describe(feature: Feature) -> Distribution:
         """Estimate a column's distribution. Counts don't show whether dates have times, and no site is asked."""
         if is_noisy:  # the noise hides the tails
-            return Distribution(feature.center + feature.scale * np.array([-1, 1]), np.ones(2), has_times=True)
+            return Distribution.from_scale(feature)
         edges, counts = counted[feature.name]
         lows, highs = _list_bounds(edges)
         return Distribution(((lows + highs) / 2)[counts > 0], counts[counts > 0], has_times=True)

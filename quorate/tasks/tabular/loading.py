@@ -10,6 +10,7 @@ import torch
 
 from quorate._disclosure.tables import site_checks
 from quorate.core.errors import DataError
+from quorate.core.log import Problem
 from quorate.tasks import Data
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
@@ -18,6 +19,7 @@ from quorate.tasks.columns._holidays import find_holidays
 from quorate.tasks.columns._notes import CountNote
 from quorate.tasks.columns.encoding import Feature, _choose_dtype, list_assumptions
 from quorate.tasks.data._test_share import TEST_SHARE as TEST_SHARE
+from quorate.tasks.data._training_facts import get_training_facts
 from quorate.tasks.data.absent import absent
 from quorate.tasks.data.split_options import get_split_options
 from quorate.tasks.data.stratified import Splitter
@@ -123,6 +125,7 @@ def load_table(
     features = _adapt_to_model(stored, roles, is_linear)
     inputs = choose_inputs(features, roles._formula)
     notes += list_assumptions(rows.columns, stored)
+    notes += _describe_holidays(features)
     if not source.is_old:
         notes += [*describe_target(rows.columns[target.name], merged), *warnings, *warn_of_leaks(train, features)]
     if roles.group and train.person is not None and test.person is not None:
@@ -149,22 +152,45 @@ def load_table(
 
 
 def _fit_derived(features: Sequence[Feature], train: Part) -> Sequence[Feature]:
-    """Return the features with the derived inputs that suit the training rows."""
+    """Return the features with the derived inputs that suit the training rows, as far as real sites could agree."""
+    facts = get_training_facts()
 
     def read(feature: Feature) -> np.ndarray:
         return train.selection.columns[feature.name].values.to_numpy()[train.rows]
 
     def describe(feature: Feature) -> Distribution:
+        if facts.has_noise:
+            return Distribution.from_scale(feature)
         values = read(feature)
-        return Distribution.from_values(values[~np.isnan(values)])
+        found = Distribution.from_values(values[~np.isnan(values)])
+        return found._replace(has_times=found.has_times or facts.is_federated)  # which counts don't show
 
-    predictors = add_derived(features[:-1], describe, len(train.rows))
+    predictors = add_derived(features[:-1], describe, len(train.rows), is_exact=not facts.has_noise)
+    if not facts.may_inspect_rows or facts.scores_training_rows:  # holidays are chosen by the targets
+        return *predictors, features[-1]
     has_mean = len(features[-1].categories) <= 2
     for place, feature in enumerate(predictors):
         if feature.season and has_mean:
             holidays = find_holidays(read(feature), train.y.double().numpy())
             predictors[place] = feature.model_copy(update={"holidays": holidays})
     return *predictors, features[-1]
+
+
+def _describe_holidays(features: Sequence[Feature]) -> list[str]:
+    """Return a note on holidays if scores are reported on parts of the training rows."""
+    facts = get_training_facts()
+    if not facts.scores_training_rows:
+        return []
+    if any(each.holidays for each in features):
+        return [
+            Problem(
+                "if the `holidays` in `features` come from a run on these rows, the held-out targets have chosen them,"
+                " and validation scores are too good: leave out `features`"
+            )
+        ]
+    if facts.may_inspect_rows and any(each.season for each in features):
+        return ["dates get no inputs for holidays, since the held-out targets would choose them"]
+    return []
 
 
 def _judge_features(rows: Selection, roles: Roles, given: Sequence[Feature], is_linear: bool) -> Sequence[Feature]:

@@ -10,6 +10,7 @@ import torch
 
 import quorate
 from quorate.core.errors import DataError
+from quorate.network.identity.credentials import ServerIdentity
 from quorate.privacy.differential.accounting import Release, epsilon
 from quorate.privacy.differential.ledger import Ledger
 from quorate.runs.federation import common_task
@@ -90,7 +91,7 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
     assert results[-1]["steps"] == 20
     assert "data_warnings" not in json.loads((tmp_path / "run" / "run.json").read_text())
     model = quorate.load(tmp_path / "run").model  # without the sites' data
-    assert model(torch.zeros(4, 21)).shape == (4, 2)  # `age` has 16 ramps
+    assert model(torch.zeros(4, 14)).shape == (4, 2)  # `age` has 9 ramps
     (age, *_) = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=3), pytest.approx(20, abs=4))
 
@@ -124,3 +125,18 @@ def test_sites_that_offer_no_derived_inputs_get_the_features_of_0_5(tmp_path, id
     age, *_ = read_run_recipe(tmp_path / "run").tables["task"]["features"]
     assert set(age) == {"name", "kind", "center", "scale"}
     assert any("a site runs version 0.5 or earlier" in line for line in log)
+
+
+@pytest.mark.parametrize(
+    ("derived", "edges", "state"), [({"reach": 8}, [], "refused"), ({"reach": 8}, [2], "settled"), ({}, [], "settled")]
+)
+def test_a_late_site_of_0_5_is_refused_if_the_run_has_derived_inputs(tmp_path, identities, derived, edges, state):
+    age = {"name": "age", "kind": "number"}
+    sick = {"name": "sick", "kind": "number"}
+    recipe = table_recipe(tmp_path).with_task({"features": [age | derived, sick]})
+    log = []
+    settled = common_task.make_settled_answer(recipe)
+    reply = common_task._make_reply(recipe, settled, ServerIdentity.load(identities), log.append)
+    answer = reply(1, common_task.Question(own=(age | {"edges": edges}, sick)))
+    assert answer.state == state
+    assert ("upgrade this site" in answer.why) == bool(log) == (state == "refused")

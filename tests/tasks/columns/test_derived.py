@@ -10,6 +10,7 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.tasks.columns import ByName, counting, shared
 from quorate.tasks.columns._derived_choice import Distribution, add_derived
+from quorate.tasks.columns._trained import list_far_values
 from quorate.tasks.columns.encoding import Feature, inputs
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.tabular._derived_agreement import all_offer_derived, offer_derived, settle_derived
@@ -47,12 +48,20 @@ def test_a_tail_is_nearly_linear_in_the_training_range_and_bounded_beyond():
     assert far / one < 4 * 60
 
 
+@pytest.mark.parametrize(("day", "notes"), [(120.0, 0), (121.0, 1), (-121.0, 1)])
+def test_dates_beyond_the_ramps_get_a_note(day, notes):
+    feature = Feature(name="a", kind="date", scale=100, knots=(-1, 0, 1))
+    assert len(list_far_values(ByName({"a": Column("a", "date", pl.Series([day]))}), [feature], {})) == notes
+
+
 def test_inputs_begin_at_their_limits():
     assert [choose([0, each]).reach for each in (3, 3.1)] == [None, 8]
-    assert [len(choose(range(rows)).knots) for rows in (199, 200, 5000)] == [0, 14, 17]
+    assert [len(choose(range(rows)).knots) for rows in (199, 200, 5000)] == [0, 6, 17]
+    assert [choose([0, 1, each]).reach for each in (1.25, 1.3)] == [None, 8]
+    assert [choose(np.linspace(0, 2, rows)).reach for rows in (199, 200)] == [8, None]
     assert choose([0, 1] * 200).knots == ()
     assert [choose([0, days], "date").season for days in (299, 300)] == [0, 1]
-    assert [choose([0, days], "date").weekday for days in (6, 7)] == [False, True]
+    assert [choose([0, days], "date").weekday for days in (6, 7, 8)] == [False, False, True]
     assert [choose([0, days], "date").hours for days in (1, 1.5)] == [0, 1]
 
 
