@@ -8,35 +8,16 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-NAVIGATION = {
-    "Start": ["quickstart", "gallery"],
-    "Tutorials": [
-        "tutorials/distant-machines",
-        "tutorials/four-hospitals",
-        "tutorials/verify-unseen",
-        "tutorials/write-a-codec",
-        "tutorials/write-a-program",
-    ],
-    "Concepts": ["concepts", "trust", "glossary"],
-    "Guides: data and models": ["notebooks", "tables", "models", "clicks", "language-models", "language-serving"],
-    "Guides: your own script": ["own-loop", "frameworks", "rented-machines", "tools"],
-    "Guides: methods": ["recipes", "choosing", "comparing"],
-    "Guides: slow or small machines": ["machines", "compression", "parallel", "edge-serving"],
-    "Guides: federations": ["federated", "client-code", "vertical", "sites", "studies", "formulas", "survival"],
-    "Guides: privacy": ["privacy", "disclosure", "privacy-audit", "private-prediction"],
-    "Guides: untrusted workers": ["volunteers", "robustness", "proofs", "audits", "encrypted-proofs"],
-    "Guides: problems": ["troubleshooting", "self-check", "memory"],
-    "Guides: other": [],
-    "Reference": [
-        *("reference/recipes", "reference/commands", "reference/python", "reference/files", "reference/forms"),
-        *("details", "methods", "architectures", "limits", "upgrading"),
-    ],
-    "Project": ["benchmarks", "design", "../SECURITY", "../CONTRIBUTING", "../CHANGELOG"],
-}
-"""Pages by section. Unlisted pages go into the section with an empty list, in the README's order."""
-
 ROOT = Path(__file__).resolve().parents[1]
-_NEW = next(section for section, pages in NAVIGATION.items() if not pages)
+
+
+def read_navigation() -> dict[str, list[str]]:
+    """Return the pages that `index.md` lists, by section: paths relative to `docs/`, without a suffix."""
+    sections = (ROOT / "docs" / "index.md").read_text(encoding="utf-8").split("\n## ")[1:]
+    return {text.partition("\n")[0]: re.findall(r"\]\(([\w./-]+)\.md\)", text) for text in sections}
+
+
+NAVIGATION = read_navigation()
 
 project, author, copyright = "Quorate", "", ""
 extensions = ["myst_parser"]
@@ -56,16 +37,10 @@ smartquotes = False  # they would spoil the values of settings
 
 def toctrees() -> str:
     """Return the navigation, in the syntax of MyST."""
-    found = {path.relative_to(ROOT).with_suffix("").as_posix() for path in (ROOT / "docs").glob("*.md")}
-    listed = {section: [_document(page) for page in pages] for section, pages in NAVIGATION.items()}
-    linked = re.findall(r"\]\((docs/[\w-]+)\.md", (ROOT / "README.md").read_text(encoding="utf-8"))
-    new = found - {page for pages in listed.values() for page in pages}
-    listed[_NEW] = sorted(new, key=lambda page: (linked.index(page) if page in linked else len(linked), page))
-    blocks = []
-    for section, pages in listed.items():
-        there = [page for page in pages if (ROOT / f"{page}.md").is_file()]
-        if there:
-            blocks.append("\n".join(["```{toctree}", ":hidden:", f":caption: {section}", "", *there, "```"]))
+    blocks = ["```{toctree}\n:hidden:\n\ndocs/index\n```"]
+    for section, pages in NAVIGATION.items():
+        documents = [_document(page) for page in pages]
+        blocks.append("\n".join(["```{toctree}", ":hidden:", f":caption: {section}", "", *documents, "```"]))
     return "\n\n".join(blocks)
 
 
@@ -77,7 +52,7 @@ def _read(app, name: str, source: list[str]) -> None:
     """Add what only the site needs: the navigation, and the pages below an index."""
     if name == root_doc:
         source[0] += f"\n\n{toctrees()}\n"
-    elif name in ("docs/reference/recipes", "docs/details", "docs/benchmarks"):
+    elif name in ("docs/reference/recipes", "docs/benchmarks"):
         source[0] += f"\n\n```{{toctree}}\n:hidden:\n:glob:\n\n{Path(name).name}/*\n```\n"
 
 

@@ -2,6 +2,7 @@
 
 The commands are those above the pictures in `docs/gallery.md`, and those in `STUDIES`. Each is run in a temporary
 folder; then Chromium draws one section of the report, and Pillow reduces the colours. Neither belongs to the package.
+The README's chart, `speed-up`, is drawn from stored benchmark results, and needs neither.
 """
 
 from __future__ import annotations
@@ -43,6 +44,16 @@ STUDIES = {
     "forest-readmission": ("tutorials/four-hospitals.md", "sh -c 'python write_tables.py && cp */*.csv all'"),
 }
 """Pictures of a page's `study.toml`: the page, and the command that puts the study's tables into the folder `all`."""
+
+SPEED_UP = ROOT / "docs" / "diagrams" / "speed-up.svg"
+BARS = {
+    "two machines, 4 bits": "2 machines, budget of 4 bits",
+    "four machines, 4 bits": "4 machines, budget of 4 bits",
+    "eight machines, 4 bits": "8 machines, budget of 4 bits",
+    "eight, 0.4 bits": "8 machines, 10 times slower link",
+    "eight, 0.04 bits": "8 machines, 100 times slower link",
+}
+"""The rows of the benchmark `eight_machines` that the README's chart shows, and their labels."""
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTH, HEIGHT = 900, 1600  # of the browser's window, in pixels; the empty rest is cut off
@@ -172,6 +183,43 @@ def make(name: str, typed: list[str], browser: str) -> None:
     print(f"{name}: {to.relative_to(ROOT)}, {len(image) / 1000:.0f} kB", flush=True)
 
 
+def read_gains() -> dict[str, list[float]]:
+    """Return the mean, lowest and highest gain of each bar's seeds, by its label."""
+    runs = json.loads((ROOT / "benchmarks" / "results" / "eight_machines.json").read_text(encoding="utf-8"))
+    cells = {each["row"]: each["text"] for run in runs for each in run["figures"] if each.get("column") == "gain"}
+    return {label: [float(number) for number in re.findall(r"[\d.]+", cells[row])] for row, label in BARS.items()}
+
+
+def draw_speed_up() -> str:
+    """Return the README's bar chart as SVG."""
+    left, top, unit, pitch = 260, 62, 90, 30  # pixels; `unit` is the length of a gain of 1
+    bottom = top + pitch * len(BARS)
+    shapes = [
+        '<rect width="100%" height="100%" fill="white"/>',
+        '<text x="12" y="24" font-weight="bold">Speed-up over one machine, in time to the same loss</text>',
+        f'<text x="{left + unit}" y="{top - 12}" text-anchor="middle" font-size="12">one machine</text>',
+    ]
+    for row, (label, (mean, lowest, highest)) in enumerate(read_gains().items()):
+        y = top + row * pitch
+        colour = "#7fb2e0" if mean > 1 else "#eba46f"
+        shapes += [
+            f'<text x="{left - 10}" y="{y + 16}" text-anchor="end">{label}</text>',
+            f'<rect x="{left}" y="{y}" width="{mean * unit:.0f}" height="22" fill="{colour}"/>',
+            f'<path d="M{left + lowest * unit:.0f} {y + 11}H{left + highest * unit:.0f}" stroke="black"/>',
+            f'<text x="{left + max(highest, 1) * unit + 8:.0f}" y="{y + 16}">{mean:.1f}</text>',
+        ]
+    shapes.append(f'<path d="M{left + unit} {top - 6}V{bottom}" stroke="#555" stroke-dasharray="4 3"/>')
+    notes = (
+        "A GPT of 0.25 million parameters; mean and range of three seeds.",
+        "Machines and links were emulated on one computer. One machine's time was computed from its steps.",
+    )
+    for row, note in enumerate(notes, 1):
+        shapes.append(f'<text x="12" y="{bottom + 18 * row}" font-size="12" fill="#555">{note}</text>')
+    size = f'width="690" height="{bottom + 48}" viewBox="0 0 690 {bottom + 48}"'
+    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="14">'
+    return "\n".join([start, *shapes, "</svg>\n"])
+
+
 def main(names: list[str]) -> None:
     """Make the named pictures, or all.
 
@@ -179,11 +227,18 @@ def main(names: list[str]) -> None:
         Problem: if there is no such picture, or a tool is missing.
     """
     typed = all_commands()
+    known = [*typed, SPEED_UP.stem]
     for name in names:
-        if name not in SECTIONS or name not in typed:
-            near = get_close_matches(name, SECTIONS, 1)
-            hint = f"did you mean `{near[0]}`?" if near else f"there are {', '.join(SECTIONS)}"
+        if name not in known:
+            near = get_close_matches(name, known, 1)
+            hint = f"did you mean `{near[0]}`?" if near else f"there are {', '.join(known)}"
             raise Problem(f"there is no picture `{name}`\nhint: {hint}")
+    names = names or known
+    if SPEED_UP.stem in names:
+        SPEED_UP.write_text(draw_speed_up(), encoding="utf-8")
+    from_reports = [name for name in names if name in typed]
+    if not from_reports:
+        return
     browser = next(filter(None, map(shutil.which, BROWSERS)), None)
     if browser is None:
         raise Problem("pictures are taken with Chromium, which is not installed\nhint: apt-get install chromium")
@@ -191,7 +246,7 @@ def main(names: list[str]) -> None:
         import PIL  # noqa: F401
     except ImportError:
         raise Problem("pictures are reduced with Pillow, which is not installed\nhint: pip install pillow") from None
-    for name in names or typed:
+    for name in from_reports:
         make(name, typed[name], browser)
 
 

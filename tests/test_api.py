@@ -12,6 +12,8 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import RecipeError, RunError
+from quorate.exchange.codecs.int8 import Int8
+from quorate.exchange.codecs.top_k import TopK
 from quorate.runs import run_folder
 from quorate.runs.run import simulate
 from tests.commands import write_recipe
@@ -76,6 +78,16 @@ def test_recipes_are_compared_and_swept_by_several_seeds(tmp_path, monkeypatch):
     )
     with pytest.raises(RecipeError, match="a finished run has one seed"):
         quorate.compare(quorate.load(swept.rows[0].outcomes[0].folder), seeds=2)
+
+
+@pytest.mark.integration
+def test_a_sweep_takes_components_as_objects(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    codecs = [Int8(), TopK(ratio=0.1)]
+    swept = quorate.sweep("first_run", {"codec": codecs}, seeds=2, simulate=2, program=SHORT, processes=1)
+    assert swept.frame()["codec"].n_unique() == swept.frame()["bytes"].n_unique() == 2
+    swept.write("codecs.tex")
+    assert "tabular" in (tmp_path / "codecs.tex").read_text()
 
 
 def test_mistakes_are_refused(tmp_path):

@@ -14,6 +14,10 @@ looks up `CacheKey.digest`, and reuses what it finds if `is_unchanged` accepts t
     stored = [store.lines.get(key.digest) for key in keys]  # reusable if is_unchanged(line.get("files"))
     for number, result, files in map_recorded(compute, missing_recipes, missing_keys, processes):
         store.add({"key": missing_keys[number].digest, "files": files, **result})
+
+Some inputs have no digest, so their runs are always recomputed: a function that uses an open file or a generator, a
+`Dataset` of more than 200,000 samples, and a module that was edited but not reloaded. Runs are not reused either if
+their data are unseeded, or if a file changed during the study.
 """
 
 from __future__ import annotations

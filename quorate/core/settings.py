@@ -93,8 +93,9 @@ class TrainingSettings(_Settings):
         objective: the loss that the workers minimise together. "samples": the mean over all samples, so a worker with
             more samples has more weight; "workers": the unweighted mean of the workers' own mean losses.
         checkpoint_activations: the modules that keep only their inputs and are computed again in the backward pass, to
-            save memory. true: the model's blocks; or a list of names of modules or classes, or of patterns such as
-            "encoder.layers.*". The gradients are the same.
+            save memory. true: the entries of the model's outermost `nn.ModuleList`s, or else of its `nn.Sequential`s;
+            or a list of names of modules or classes, or of patterns such as "encoder.layers.*". The gradients are the
+            same, also with dropout.
         compile: whether training steps call the model through `torch.compile`; checks and evaluations don't.
     """
 

@@ -1,4 +1,4 @@
-"""Guides and tutorials are short, and every page of details can be found."""
+"""Guides and tutorials are short, and every page can be found."""
 
 import runpy
 from pathlib import Path
@@ -14,8 +14,15 @@ def test_no_guide_has_more_than_1500_words():
     assert [path.name for path in guides if len(path.read_text().split()) > 1500] == []
 
 
-def test_each_page_of_details_is_linked_from_a_guide_and_the_index():
-    guides = "".join(path.read_text() for path in DOCS.glob("*.md") if path.name != "details.md")
+def test_each_page_of_details_is_linked_from_a_guide():
+    guides = "".join(path.read_text() for path in DOCS.glob("*.md") if path.name != "index.md")
     for path in DOCS.glob("details/*.md"):
         assert f"](details/{path.name}" in guides
-        assert f"](details/{path.name})" in (DOCS / "details.md").read_text()
+
+
+def test_the_index_lists_each_page_once():
+    navigation = runpy.run_path(str(DOCS / "conf.py"))["NAVIGATION"]
+    listed = [f"{page}.md" for pages in navigation.values() for page in pages if not page.startswith("../")]
+    patterns = ("*.md", "tutorials/*.md", "details/*.md", "reference/*.md")
+    found = [path.relative_to(DOCS).as_posix() for pattern in patterns for path in DOCS.glob(pattern)]
+    assert sorted([*listed, "index.md"]) == sorted(found)

@@ -17,7 +17,8 @@ def size(count):
 
 
 def test_the_page_states_the_limits_of_the_code():
-    rows = [line.strip("| ").split(" | ") for line in PAGE.read_text().splitlines() if line.startswith("| ")]
+    text = PAGE.read_text().partition("## Data files")[2]
+    rows = [line.strip("| ").split(" | ") for line in text.splitlines() if line.startswith("| ")]
     stated = [limit for what, limit in rows if what not in ("what", "---")]
     assert stated == [
         size(limits.FILE_BYTES),

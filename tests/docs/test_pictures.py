@@ -52,6 +52,10 @@ def test_all_pictures_of_the_manual_are_made_and_fit_into_a_page():
     assert {name: len(image) for name, image in images.items() if len(image) >= 60_000} == {}
 
 
+def test_the_readme_s_chart_shows_the_stored_results():
+    assert PICTURES["SPEED_UP"].read_text() == PICTURES["draw_speed_up"](), "run `python docs/pictures.py speed-up`"
+
+
 def test_a_command_belongs_to_the_picture_below_it():
     first = "```sh\na \\\n--b\n```\n\n![x](images/one.png)\n\n"
     second = "```\nprinted\n```\n\n```sh\nc\nd\n```\n![](images/two.png)\n"

@@ -13,10 +13,14 @@ HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
     "eight machines, 4 bits",
     "eight, 0.4 bits|eight, 0.04 bits",
-    "median|largest",
+    "median",
     "all 13 speed-ups, geometric mean",
 )
 """For each headline, the names of the table rows that hold its figures."""
+
+
+def test_the_readme_links_at_most_20_pages():
+    assert len(set(re.findall(r"\]\((docs/[\w/-]+\.md)", (ROOT / "README.md").read_text()))) <= 20
 
 
 def test_there_are_four_headlines():

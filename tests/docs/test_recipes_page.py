@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.core import registry
+from quorate.runs.own_loop.settings import IN_LOOPS
 from quorate.runs.recipe import recipe
 from quorate.runs.recipe.schema import PARTS
 
@@ -28,10 +29,12 @@ def test_every_table_of_recipes_is_named_once():
     assert sorted(named) == sorted([*PARTS, *recipe.SETTINGS])
 
 
-def test_the_programs_exist():
-    named = re.findall(r"`(\w+)`", "".join(re.findall(r"^\| (`.*?) \|", section("Which program?"), re.MULTILINE)))
-    assert len(named) > 5
-    assert set(named) <= set(registry.names("program"))
+def test_the_table_of_programs_says_where_each_runs():
+    page = (ROOT / "docs" / "programs.md").read_text()
+    rows = re.findall(r"^\| .* \| (`.*) \| (.*recipe) \|$", page, re.MULTILINE)
+    places = {name: where for names, where in rows for name in re.findall(r"`(\w+)`", names)}
+    assert set(places) <= set(registry.names("program"))
+    assert {name for name, where in places.items() if "script" in where} == set(IN_LOOPS)
 
 
 @pytest.mark.parametrize("text", EXAMPLES)

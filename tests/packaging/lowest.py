@@ -157,6 +157,8 @@ def quickstart_script():
             lines.append(f"cat > {step.name} <<'END'\n{step.text}END")
         elif step.text == "make demo":
             lines.append("quorate run first_run --out first\ntest -s first/report.html")
+        elif step.text.startswith("torchrun "):  # an environment that borrows torch lacks this command
+            lines.append(step.text.replace("torchrun", "python -m torch.distributed.run", 1))
         elif not step.text.endswith("/activate"):
             lines.append(step.text)
     return "\n".join(lines)

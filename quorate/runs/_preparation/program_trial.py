@@ -1,6 +1,10 @@
 """Finds mistakes in a program without a `Plan` that would show only on real processes or after a resume.
 
 The program's first steps are simulated several times, and the committed states are compared.
+
+A program gets a warning if it skips or misnumbers commits, is not repeatable, reuses the argument of `all_reduce`, or
+continues differently after `restore`. State that first changes in later steps is not covered. The trials are skipped if
+the parameters times the square of the number of workers exceed 100 million.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Compares a run's model with a constant baseline and, if it is poor, runs experiments to find the cause.
 
 `evidence` holds what is known of the run, `suspects` lists the changes that could help, and `experiments` tries them.
+
+The metric is the AUC if one class has at least 75 % of the test samples, otherwise the accuracy or the test loss. A
+model is poor if it closes less than 75 % of the gap between the baseline and a perfect model. Without a budget in
+[diagnosis], experiments start only if they need at most 1e11 multiplications, and stop before they pass five seconds.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
 """Chooses the default number of steps between two evaluations, so that their total cost grows linearly with the data.
 
 With a fixed interval, ten times the data mean ten times as many evaluations, each of ten times as many samples.
+
+Between two evaluations, the workers therefore train on four times as many samples as an evaluation takes, but for at
+most an epoch, and at most a quarter of the run. With early stopping, the run is divided into three times `patience`
+intervals, if these are shorter. The interval is rounded up to a multiple of 50.
 """
 
 from __future__ import annotations

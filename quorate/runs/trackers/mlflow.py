@@ -1,4 +1,8 @@
-"""Sends runs to MLflow."""
+"""Sends runs to MLflow.
+
+The runs of a sweep or comparison share the tag `quorate.group`, and are children of an active run. A run that has
+finished, failed or been stopped ends as `FINISHED`, `FAILED` or `KILLED`.
+"""
 
 from __future__ import annotations
 

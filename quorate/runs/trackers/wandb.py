@@ -1,4 +1,8 @@
-"""Sends runs to Weights & Biases."""
+"""Sends runs to Weights & Biases.
+
+The runs of a sweep or comparison share a group. A run that has finished, failed or been stopped ends with the exit
+code 0, 1 or 255.
+"""
 
 from __future__ import annotations
 

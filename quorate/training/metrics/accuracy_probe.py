@@ -2,6 +2,9 @@
 
 Shapes alone don't tell whether outputs are logits or probabilities, which label is ignored, or whether labels are
 shifted. The loss does: `resolve_accuracy` applies it to one batch, and records what it passes to torch's losses.
+
+With `cross_entropy` and `nll_loss`, the largest score is the prediction. Scores above 0 are positive with
+`binary_cross_entropy_with_logits` or the labels -1 and 1, and scores above 0.5 with `binary_cross_entropy`.
 """
 
 from __future__ import annotations
