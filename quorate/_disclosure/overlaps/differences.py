@@ -72,6 +72,26 @@ def _is_within_studies(pair: NearPair, difference: NDArray[np.int32], new: Sets,
     return bool(difference.any() and _is_in_span(difference[None].astype(np.float64), small).all())
 
 
+def find_regrouped(new: Sets, old: Sets, unknown: Collection[int]) -> Iterator[str]:
+    """Yield the labels of the categories into which two regressions divide the same rows in crossing ways.
+
+    If nurses count as clerks in one and as farmers in the other, the difference gives the nurses' sums, including
+    those of the one male nurse. If one division refines the other, its own screening has tested all parts.
+    """
+    for label in dict.fromkeys(new.answer.sets[index].label for index in unknown):
+        own = _select_cells(new, label)
+        other = _select_cells(old, label)
+        if min(len(own), len(other)) < 2 or not np.array_equal(own.sum(axis=0), other.sum(axis=0)):
+            continue
+        if not (_is_in_span(own, other).all() or _is_in_span(other, own).all()):
+            yield label
+
+
+def _select_cells(sets: Sets, label: str) -> Floats:
+    is_chosen = np.array([each.role == "cell" and each.label == label for each in sets.answer.sets], dtype=bool)
+    return sets.counts[is_chosen].astype(np.float64)
+
+
 def count_isolated(new: Sets, earlier: Sequence[Answer], memory: Memory, min_cell: int) -> int:
     """Return the size of a group below `min_cell` that only new and earlier sets together isolate; else 0."""
     is_whole = [each.role not in CELLS for each in new.answer.sets]

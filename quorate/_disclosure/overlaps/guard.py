@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate import statistics
 from quorate._disclosure.overlaps import plans, sets
-from quorate._disclosure.overlaps.differences import Sets, count_isolated, find_near_pairs
+from quorate._disclosure.overlaps.differences import Sets, count_isolated, find_near_pairs, find_regrouped
 from quorate._disclosure.overlaps.filters import (
     Filter,
     find_other_filters,
@@ -369,6 +369,10 @@ class OverlapGuard(OverlapChecks):
                 pair = min(pairs, key=lambda each: each.people)
                 text = f"{pair.new.label}, and {pair.old.label} in `{other.name}`, differ by {pair.people} of the"
                 yield Finding(f"{text} {counted}", frozenset([other.plan or other.training]))
+            elif limits:
+                for label in find_regrouped(new, old, unknown):
+                    text = f"{label} is merged otherwise than in `{other.name}`, and no test has seen the difference"
+                    yield Finding(text, frozenset([other.plan or other.training]))
         if has_pair or has_values:
             return
         for other in of_plan:

@@ -69,7 +69,7 @@ def locate_derived(feature: Encoding) -> Places:
 def count_derived(feature: Encoding) -> int:
     """Return the number of a column's derived inputs, which are its last ones."""
     places = locate_derived(feature)
-    return places.weekdays.stop - places.tail.start
+    return int(places.weekdays.stop - places.tail.start)
 
 
 def limit_smoothly(scaled: Tensor, limit: float) -> Tensor:
