@@ -64,7 +64,7 @@ def _section(name: str, command: Callable[..., Any]) -> str:
         kind, value = hints[key].__origin__, _value(info, parameter.default)
         if isinstance(info, ArgumentInfo):
             word = info.metavar or key.upper()
-            required = parameter.default is inspect.Parameter.empty
+            required = _is_required(parameter.default)
             usage.append(word if required else f"[{word}]")
             usage[-1] += "..." if "list" in str(kind) else ""
             arguments.append([f"`{word}`", value, pages.text(info.help or "")])
@@ -103,14 +103,18 @@ def _words(kind: Any) -> str:
     return {"int": "INTEGER", "float": "NUMBER", "path": "PATH"}.get(words(kind).removeprefix("list of "), "TEXT")
 
 
+def _is_required(default: Any) -> bool:
+    return default is inspect.Parameter.empty or default is ...  # typer accepts both
+
+
 def _value(info: ArgumentInfo | OptionInfo, default: Any) -> str:
     """Return an option's default."""
-    if default is inspect.Parameter.empty:
+    if _is_required(default):
         return "required"
     variable = f"`${info.envvar}`" if info.envvar else ""
     if isinstance(info.show_default, str):
         return f"`{info.show_default}`"
-    if default is None or default is False:
+    if default is None or default is False or default == "":
         return variable
     if isinstance(default, Enum | Path):
         default = default.value if isinstance(default, Enum) else default.as_posix()

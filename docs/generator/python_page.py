@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 
 import pages
+from defaults import format_default, is_argument, unwrap_field
 from docstrings import Docstring
 from sources import Definition, exported, find, statements, tree
 
@@ -86,7 +87,9 @@ def _member(owner: Definition, node: ast.stmt) -> str:
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     member = Definition(owner.module, node.name, node)
     about = member.docstring
-    shown = node.name if member.decorators & {"property", "cached_property"} else f"{node.name}({_names(node.args)})"
+    shown = node.name
+    if not member.decorators & {"property", "cached_property"}:
+        shown += f"({_names(member.module, node.args)})"
     lines = [f"- `{shown}`: {pages.text(about.summary)}"]
     lines += [f"  {line}" for line in pages.items(about.entries("Args", apart=False))]
     if "Returns" in about.sections:
@@ -94,20 +97,23 @@ def _member(owner: Definition, node: ast.stmt) -> str:
     return "\n".join(lines)
 
 
-def _names(arguments: ast.arguments) -> str:
-    return ", ".join(each.split(":")[0].split(" = ")[0] for each in _parameters(arguments))
+def _names(module: str, arguments: ast.arguments) -> str:
+    return ", ".join(each.split(":")[0].split(" = ")[0] for each in _parameters(module, arguments))
 
 
 def _signature(path: str, found: Definition) -> str:
     node, result = found.node, ""
     if isinstance(node, ast.ClassDef):
         methods = {each.name: each for each in node.body if isinstance(each, ast.FunctionDef)}
-        parameters = _parameters(methods["__init__"].args) if "__init__" in methods else _fields(node)
+        if "__init__" in methods:
+            parameters = _parameters(found.module, methods["__init__"].args)
+        else:
+            parameters = _fields(found.module, node)
         if not parameters:
             return f"class {path}({', '.join(ast.unparse(each) for each in node.bases)})"
     else:
         assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        parameters = _parameters(node.args)
+        parameters = _parameters(found.module, node.args)
         if "contextmanager" in found.decorators:
             path = f"with {path}"
         elif node.returns is not None:
@@ -118,34 +124,34 @@ def _signature(path: str, found: Definition) -> str:
     return "\n".join([f"{path}(", *(f"    {each}," for each in parameters), f"){result}"])
 
 
-def _fields(node: ast.ClassDef) -> list[str]:
+def _fields(module: str, node: ast.ClassDef) -> list[str]:
     """Return the fields of a dataclass as parameters."""
     fields = [
         each for each in node.body if isinstance(each, ast.AnnAssign) and "ClassVar" not in ast.unparse(each.annotation)
     ]
-    fields = [each for each in fields if not ast.unparse(each.target).startswith("_")]
-    return [_parameter(ast.unparse(each.target), each.annotation, each.value) for each in fields]
+    fields = [each for each in fields if not ast.unparse(each.target).startswith("_") and is_argument(each.value)]
+    return [_parameter(module, ast.unparse(each.target), each.annotation, unwrap_field(each.value)) for each in fields]
 
 
-def _parameters(given: ast.arguments) -> list[str]:
+def _parameters(module: str, given: ast.arguments) -> list[str]:
     positional = [*given.posonlyargs, *given.args]
     defaults = [None] * (len(positional) - len(given.defaults)) + list(given.defaults)
-    found = [_parameter(each.arg, each.annotation, value) for each, value in zip(positional, defaults, strict=True)]
+    found = [
+        _parameter(module, each.arg, each.annotation, value) for each, value in zip(positional, defaults, strict=True)
+    ]
     if given.vararg is not None:
-        found.append(f"*{_parameter(given.vararg.arg, given.vararg.annotation, None)}")
+        found.append(f"*{_parameter(module, given.vararg.arg, given.vararg.annotation, None)}")
     elif given.kwonlyargs:
         found.append("*")
     pairs = zip(given.kwonlyargs, given.kw_defaults, strict=True)
-    found += [_parameter(each.arg, each.annotation, value) for each, value in pairs]
+    found += [_parameter(module, each.arg, each.annotation, value) for each, value in pairs]
     if given.kwarg is not None:
-        found.append(f"**{_parameter(given.kwarg.arg, given.kwarg.annotation, None)}")
+        found.append(f"**{_parameter(module, given.kwarg.arg, given.kwarg.annotation, None)}")
     return [each for each in found if each not in ("self", "cls")]
 
 
-def _parameter(name: str, annotation: ast.expr | None, value: ast.expr | None) -> str:
+def _parameter(module: str, name: str, annotation: ast.expr | None, value: ast.expr | None) -> str:
     shown = name if annotation is None else f"{name}: {ast.unparse(annotation)}"
     if value is None:
         return shown
-    private = any(isinstance(each, ast.Name) and each.id.startswith("_") for each in ast.walk(value))
-    given = "..." if isinstance(value, ast.Call) or private else ast.unparse(value).replace("'", '"')
-    return f"{shown} = {given}"
+    return f"{shown} = {format_default(value, module)}"

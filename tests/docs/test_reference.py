@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import re
@@ -34,6 +35,32 @@ def test_pages_are_current():
 def test_each_entry_has_a_meaning(page):
     rows = re.findall(r"^\| .* \|$", page.read_text(), re.MULTILINE)
     assert [row for row in rows if row.endswith("|  |")] == []
+
+
+def list_defaults(text):
+    """Return the defaults in a page's tables and signatures."""
+    defaults = []
+    for table in re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE):
+        header, _, *rows = (line[2:-2].split(" | ") for line in table.splitlines())
+        if "default" in header:
+            defaults += [row[header.index("default")] for row in rows]
+    for signature in re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+        defaults += re.findall(r" = (\(.*?\)|[^,\n]*)", signature)
+    return defaults
+
+
+def test_no_default_is_a_placeholder_a_repr_or_an_internal_name():
+    defaults = [each for page in REFERENCE.rglob("*.md") for each in list_defaults(page.read_text())]
+    assert len(defaults) > 500
+    placeholder = r"Ellipsis|\.\.\.|^``$|Undefined|\b(object|[Ff]ield)\("
+    representation = r"<\w.*>"
+    internal_name = r"(?<![\w$.\"])(_\w+|[A-Z_]{4,})\b"
+    assert [each for each in defaults if re.search(f"{placeholder}|{representation}|{internal_name}", each)] == []
+
+
+def test_a_signature_lists_only_the_fields_that_the_constructor_takes():
+    signature = (REFERENCE / "python.md").read_text().split("```python\nquorate.Data(")[1].split("```")[0]
+    assert re.findall(r"(\w+): ", signature) == list(inspect.signature(quorate.Data).parameters)
 
 
 def commands(group, name):

@@ -37,7 +37,8 @@ from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import copy_segments
 from quorate.exchange.exchange import Exchange, Weights
 
-_FIRST, _OTHERS = 1 << 20, 25 << 20  # bytes of the bucket that is complete first, and of the others, as in torch's DDP
+_FIRST = 1 << 20  # bytes of the bucket that is complete first, as in torch's DDP
+_OTHERS = 25 << 20
 _LONG = 1 << 16  # entries from which a kernel's own call for a gradient is faster than a copy
 
 
