@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 
-from sources import find
+from sources import find, statements
 
 _EMPTY = {"dict()": "{}", "list()": "[]", "MappingProxyType({})": "{}"}
 
@@ -43,5 +43,13 @@ def _resolve_constants(value: ast.expr, module: str) -> ast.expr:
     if isinstance(value, ast.Name) and value.id.isupper():
         found = find(module, value.id)
         if isinstance(found, ast.expr):
-            return found
+            return _resolve_constants(found, _find_origin(module, value.id))
     return value
+
+
+def _find_origin(module: str, name: str) -> str:
+    """Return the module from which `module` imports a name, or else `module` itself."""
+    for each in statements(module):
+        if isinstance(each, ast.ImportFrom) and name in [one.name for one in each.names]:
+            return _find_origin(str(each.module), name)
+    return module

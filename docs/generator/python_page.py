@@ -48,9 +48,11 @@ def written() -> dict[str, str]:
         )
         for name in sorted(names, key=str.lower):
             found = find(module, name)
-            if isinstance(found, Definition) and found.name != name and found.name in names:
+            if name.startswith("_") or not isinstance(found, Definition):
+                continue
+            if found.name != name and found.name in names and find(module, found.name) == found:
                 sections.append(f"### {module}.{name}\n\nAnother name of `{module}.{found.name}`.")
-            elif isinstance(found, Definition):
+            else:
                 sections.append(_entry(f"{module}.{name}", found))
     return {"python.md": pages.page("Python", _INTRODUCTION, *sections)}
 

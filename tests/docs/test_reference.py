@@ -63,6 +63,15 @@ def test_a_signature_lists_only_the_fields_that_the_constructor_takes():
     assert re.findall(r"(\w+): ", signature) == list(inspect.signature(quorate.Data).parameters)
 
 
+def test_the_python_page_has_no_private_name_and_no_false_alias():
+    page = (REFERENCE / "python.md").read_text()
+    assert re.findall(r"^### .*\._.*", page, re.MULTILINE) == []
+    aliases = re.findall(r"### quorate\.(\w+)\n\nAnother name of `quorate\.(\w+)`", page)
+    assert aliases
+    for alias, name in aliases:
+        assert getattr(quorate, alias) is getattr(quorate, name)
+
+
 def commands(group, name):
     """Yield the visible commands of a command line by their whole names, as typer builds them."""
     for key, command in group.commands.items():
