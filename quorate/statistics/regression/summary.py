@@ -118,6 +118,9 @@ def _describe_recoding(design: Design, column: int, labels: Labels) -> str:
         return "left out to protect a few people"
     if any(design.find_merged_level(each.factor, each.place) != each.place for each in design._get_parts(column)):
         return "merged with another category"
+    ends = () if design.recoding is None else design.recoding.is_limited
+    if any(any(ends[2 * each : 2 * each + 2]) for each in design._list_predictors(column)):
+        return "extreme values are limited"
     if term.kind != "category":
         return ""
     into = design.find_merged_level(term.predictor, term.level)

@@ -63,7 +63,9 @@ def test_model_is_that_of_the_limited_values():
     third_highest = np.sort(wards.age.reshape(-1, 3), axis=0)[-3]
     limited = np.minimum(wards.age, third_highest[wards.site])
     expected = LogisticRegression(C=1e12, solver="newton-cholesky", tol=1e-12).fit(limited[:, None], wards.died)
-    assert wards.summarize().coefficients[1].estimate == pytest.approx(expected.coef_[0, 0], rel=1e-6)
+    intercept, age = wards.summarize().coefficients
+    assert (intercept.note, age.note) == ("", "extreme values are limited")
+    assert age.estimate == pytest.approx(expected.coef_[0, 0], rel=1e-6)
 
 
 @pytest.mark.parametrize(("terms", "is_limited"), [("log(age)", False), ("I(age > 60)", True), ("poly(age, 2)", True)])
