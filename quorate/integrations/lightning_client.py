@@ -57,6 +57,18 @@ def lightning_task(
 
     The module's `validation_step` evaluates. What it logs is recorded without the prefix `val_`, and `acc` as
     `accuracy`. Logs, checkpoints and progress bars of Lightning are off, unless arguments turn them on.
+    During `fit`, validation runs only if a scheduler or callback monitors a metric. Simulated clients monitor all
+    validation data, real clients their own.
+
+    Each round has a new Trainer, by default on the CPU. `current_epoch` starts at 0, and `estimated_stepping_batches`
+    covers one round, so give a continuing scheduler the total steps of all rounds.
+
+    The DataModule is set up once, without a Trainer, with a fixed seed for `random_split`. Its batch hooks run as
+    usual. A simulation partitions only the training loader, so class weights and other results of `setup` cover all
+    clients' data.
+
+    Layers may be created in `setup` or `configure_model`, if `__init__` creates none and they need no Trainer. These
+    hooks run in each round, before the round's weights are loaded.
 
     Args:
         model: A class or function that builds the LightningModule, or the module itself, which is copied.

@@ -122,9 +122,12 @@ async def regression(
         family: The kind of regression. "auto" is logistic for a target with two classes and linear for numbers; if the
             task has a `time`, it is Cox and Poisson regression, whose exposure is the time.
         reference: The category with which the others are compared, by column; by default the first in sorted order.
-        site_effects: Whether each site has an intercept of its own. Cox regression is always stratified by site.
+        site_effects: Whether each site has an intercept of its own, relative to the first invited site (in
+            simulations, the largest). If a site has fewer than 10 rows, or fewer than `min_cell` people overall or with
+            one outcome, the site effects and the intercept are withheld. Cox regression is always stratified by site.
         ridge: The weight of a penalty: ridge/2 times the squared coefficients of the standardised predictors is
             subtracted from the log-likelihood, as with `C = 1 / ridge` or `alpha = ridge` in scikit-learn.
+            With a penalty, there are no p-values, and the intervals are not confidence intervals.
         ties: How Cox regression handles equal times.
         max_rounds: The largest number of rounds of the fit.
         cohort: The number of sites with which the study begins; None: all.

@@ -125,6 +125,8 @@ class Session:
         if re.match(LASTING, command.text) or self._continues_a_federation(command):
             self._start(command, text)
             return
+        if text.startswith("quorate federation approve"):
+            text = f"until {text} 2> /dev/null; do sleep 1; done"  # a reader waits for the request to arrive
         output = self._output()
         started = self._shell(
             f"{text}\n{{ status=$?; export -p; echo cd \"'$PWD'\"; }} > '{self._state}'; exit $status", output

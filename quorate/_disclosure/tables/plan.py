@@ -38,9 +38,10 @@ class AnalysisPlan(BaseModel):
         purpose: The `purpose` in [federation] of each study.
         person: The column that identifies a person.
         rows: The criteria, as in [task]. A row also needs a value in each column that the plan uses.
-        events: The class that counts as the event, by the column of an outcome.
+        events: The class that counts as the event, by the column of an outcome. With several outcomes, it is required
+            for classes that are texts.
         subgroups: Columns of categories, or thresholds such as "I(age >= 65)". A model may be fitted to the people
-            with one of their values.
+            with one of their values. For numeric codes, write "C(stage)". A column may have one threshold.
         exact_extremes: Numeric predictors whose outermost values are never limited, or the `person`, whose rows then
             always form one cluster. Operators are warned that this can expose a person.
         outputs: What a study may have besides its model.

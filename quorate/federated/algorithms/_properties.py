@@ -1,4 +1,4 @@
-"""Reads the guarantees that federated algorithms declare; `docs/details/federation-rounds.md` lists their meanings."""
+"""Reads the guarantees that federated algorithms declare; `examples/own_algorithm.py` lists their meanings."""
 
 from __future__ import annotations
 

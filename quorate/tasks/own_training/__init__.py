@@ -67,6 +67,13 @@ def own_training(
 ) -> Task:
     """Return a task for federations whose clients train by a function of your own.
 
+    `fit` may change the model's device or dtype and replace parameters. Trainable parameters must share one dtype; a
+    frozen base model may have another, and is not sent. An exception or non-finite parameters fail the client's round.
+
+    A `datasets.Dataset` keeps its type; other data sets reach `fit` as a `Subset`. A loader's own `generator` is
+    ignored. For a custom sampler, give the data set, and build the loader in `fit`. `quorate predict` reports no
+    metrics.
+
     Args:
         model: A class or function that builds the module, or the module itself, which is copied.
         fit: The function `fit(model, data)` that trains a copy of the model in place, for one round. `data` are the
