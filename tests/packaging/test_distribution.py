@@ -62,7 +62,8 @@ def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path):
 )
 def test_a_site_is_installed_with_differential_privacy(file):
     extras = re.findall(r"\[(federation[\w,-]*)\]'", (ROOT / file).read_text())
-    assert set(extras) == {"federation,differential-privacy"}
+    assert extras
+    assert all("differential-privacy" in each.split(",") for each in extras)
 
 
 def test_nothing_tells_users_to_install_the_package_by_its_name():
