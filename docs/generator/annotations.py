@@ -15,7 +15,6 @@ from annotated_types import Ge, Gt, Le, Lt
 from docstrings import arguments, parse
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
-from pydantic_core import PydanticUndefined
 
 REQUIRED = "required"
 QUANTITIES = "#quantities"
@@ -51,7 +50,7 @@ def fields_of(kind: Any) -> list[Field]:
         Field(
             name,
             Annotated[field.annotation, *field.metadata] if field.metadata else field.annotation,
-            default(inspect.Parameter.empty if field.default is PydanticUndefined else field.default),
+            default(inspect.Parameter.empty if field.is_required() else field.get_default(call_default_factory=True)),
             texts.get(name, ""),
         )
         for name, field in kind.model_fields.items()

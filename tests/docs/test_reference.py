@@ -134,3 +134,7 @@ def test_keys_of_a_result_are_described(folder, name):
     facts = json.loads((folder / "run.json").read_text())
     assert facts[name].keys() - documented(name) == set()
     assert facts["result"]["energy"].keys() <= documented("energy")
+
+
+def test_a_table_that_is_empty_by_default_is_not_called_required():
+    assert "| `units` | table of str |  |" in (REFERENCE / "recipes.md").read_text()

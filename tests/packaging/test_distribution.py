@@ -60,10 +60,10 @@ def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path):
 @pytest.mark.parametrize(
     "file", ["docs/sites.md", "docs/details/site-operation.md", "examples/federation/Containerfile"]
 )
-def test_a_site_is_installed_with_differential_privacy(file):
+def test_a_site_is_installed_with_the_extras_that_recipes_need(file):
     extras = re.findall(r"\[(federation[\w,-]*)\]'", (ROOT / file).read_text())
     assert extras
-    assert all("differential-privacy" in each.split(",") for each in extras)
+    assert all({"differential-privacy", "studies"} <= set(each.split(",")) for each in extras)
 
 
 def test_nothing_tells_users_to_install_the_package_by_its_name():
