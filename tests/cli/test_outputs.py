@@ -77,3 +77,8 @@ def test_export_spares_the_base_model(tmp_path):
             run.export(path)
     run.export("run/model")
     run.export("run/model")
+
+
+def test_a_recursive_pattern_protects_files_at_any_depth():
+    with protect_inputs(["**/*.png"]), pytest.raises(RunError, match="would be lost"):
+        require_no_input(Path("d/images/a/1.png"))

@@ -65,3 +65,10 @@ def test_the_interval_meets_barriers():
 def test_a_run_stores_its_interval(tmp_path):
     quorate.run(tomllib.loads(make_recipe(201).to_toml()), out=tmp_path / "run")
     assert run_folder.read_run_recipe(tmp_path / "run").record.evaluate == 100
+
+
+def test_early_stopping_pays_for_validation_and_test_data():
+    train, test, validation = (quorate.Data(torch.empty(n, 0), torch.empty(n, 0)) for n in (8_000, 400, 200))
+    task = quorate.Task(torch.nn.Identity, torch.nn.functional.mse_loss, train, test, validation=validation)
+    recipe = make_recipe(99_999, early_stopping={"metric": "loss"})
+    assert settle_evaluation_interval(recipe, task, 2).record.evaluate == 4 * (400 + 200) // 8

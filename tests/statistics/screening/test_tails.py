@@ -160,9 +160,9 @@ def test_person_with_twice_the_rows_of_anybody_is_split(rows, largest_cluster):
 
 
 def test_incomplete_rows_set_no_limit():
-    values = np.array([[1, 0], [2, 0], [3, 0], [9, 0], [9, np.nan], [9, np.nan]])
+    values = np.array([[1, 0], [2, 0], [3, 0], [9, 0], [9, np.nan], [9, 0]])
     rows = np.arange(6)
-    records = Records(values, np.zeros(6), np.full(6, np.nan), rows, rows)
+    records = Records(values, np.zeros(6), np.append(np.ones(5), np.nan), rows, rows)
     assert find_bounds(records, [False, True, False, False, False], 3).highest.tolist() == [2, np.inf]
 
 
