@@ -117,14 +117,16 @@ def table(
         predictors: the columns from which the target is predicted; None: all that a model can use.
         rows: the conditions that a row must meet, by column: a value, a list of values, or a table with `min`, `max`,
             `above`, `below`, `in`, `not` or `missing`.
+            A missing value meets only `missing = true`.
         group: the column that identifies a person. No split separates the rows of one group.
         time: the column with the time until the event or censoring, or with the exposure of a count. It is never a
             predictor.
         event: the class that counts as the event, while all others count as none; None: of two classes, one like
             "yes", or else the second one.
-        threshold: the probability at or above which `predict` and `serve` predict the event; None: 0.5.
+        threshold: the probability at or above which the event is predicted, by `predict`, `serve` and metrics with
+            intervals, but not by `test accuracy` and F1; None: 0.5.
         class_weights: the weights of classes in the loss, by name; or "balanced", which gives all classes the same
-            total weight.
+            total weight. They multiply a class's odds by about its weight.
         split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
             recipe's.
         preprocessing: "0.3" reads cells, splits rows and limits the inputs of a linear model as that version did, for

@@ -85,6 +85,7 @@ def text(
         length: maximum number of tokens of a text; longer texts are truncated.
         model: "words"; a pretrained one of `transformers`, such as "distilbert/distilbert-base-uncased"; or your own
             function: "net.py:Net" is called with the number of different tokens, and that of classes.
+            Your own model gets all texts padded to the longest one; the others pad each batch.
         width: the embedding size of the model "words".
         classes: the names of all classes; (): the classes found in the data. With this list, a site of a federation may
             lack some classes, and the server needs no data.
