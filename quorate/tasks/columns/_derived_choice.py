@@ -29,7 +29,7 @@ _SEASON_DAYS = 300  # in a shorter time, a season can't be told from a trend
 
 
 class Distribution(NamedTuple):
-    """A column's ascending values (k,), their numbers of rows (k,), and what is known of its dates' times and weekdays."""
+    """A column's ascending values (k,), their numbers of rows (k,), and facts on the times and weekdays of dates."""
 
     values: np.ndarray
     counts: np.ndarray
