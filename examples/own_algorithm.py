@@ -3,14 +3,7 @@
 Each client starts between the server's parameters and its own last ones.
 
 An algorithm must not modify its arguments or keep state on `self`, and takes random numbers only from `local.rand`.
-It declares its properties by setting these class attributes to True. A subclass does not inherit the first three.
-
-- `sends_one_update`: The server uses only the mean of one update per client. This allows `clip_norm`.
-- `trains_once`: A client reads its data in one local training per round. This allows DP-SGD.
-- `has_provable_steps`: Clients compute as in `fed_avg`, `fed_prox` or `fed_sgd`. This allows encrypted proofs.
-- `controls_local_steps`: It changes or counts the local steps, so custom training code is refused.
-- `has_personal_models`: The result is not the server's model, so the diagnosis runs no experiments.
-- `averages_no_models`: It does not average locally trained parameters, so there is no note on averaging LoRA factors.
+`quorate/federated/algorithms/_properties.py` lists the properties that it can declare, such as for DP-SGD.
 """
 
 from __future__ import annotations

@@ -89,7 +89,7 @@ def find_regrouped(new: Sets, old: Sets, unknown: Collection[int]) -> Iterator[s
 
 def _select_cells(sets: Sets, label: str) -> Floats:
     is_chosen = np.array([each.role == "cell" and each.label == label for each in sets.answer.sets], dtype=bool)
-    return sets.counts[is_chosen].astype(np.float64)
+    return np.asarray(sets.counts[is_chosen], dtype=np.float64)
 
 
 def count_isolated(new: Sets, earlier: Sequence[Answer], memory: Memory, min_cell: int) -> int:

@@ -32,7 +32,7 @@ IN_LOOPS = (
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
 _OF_LOOP = {"learning_rate": "use a scheduler of `torch.optim.lr_scheduler`"}
-_OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False)
+_OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False, clip_norm=None)
 """A placeholder with the optimizer attributes that program plans read; the loop provides the real optimizer."""
 _PERIODS = ("period", "site_period")
 

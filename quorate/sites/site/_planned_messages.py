@@ -63,7 +63,7 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
     main = first | main
     if recipe.task_properties.reads_table:
         main["People are counted"] = _describe_counting(recipe, rules)
-    others["Not listed"] = "settings that have their default value"
+    others["Not listed"] = "only settings that have their default value"
     if not is_settled(recipe):
         if plan is None:
             main.setdefault("Predictors", "all other columns that this site's rules allow")

@@ -41,7 +41,8 @@ def answer(ward, people, *columns, sites=(), **rules):
     training = ward.site.load(ward.offer())
     count = len(people)
     values = np.array([[column(each) for column in columns] for each in people], dtype=float)
-    schema = Schema((Variable("job", ("a", "b", "c")),) * len(columns), Variable("lab"))
+    name = f"job {training.id}"  # each study has columns of its own
+    schema = Schema((Variable(name, ("a", "b", "c")),) * len(columns), Variable("lab"))
     attempt = Attempt(ward.place, rules, training)
     try:
         recipe, data = attempt.admit()
