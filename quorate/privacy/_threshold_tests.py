@@ -72,10 +72,13 @@ def encode_counts(own: Counts, steps: int, slots: int, key: bytes, place: int, s
     return _hide_secrets(secrets, distance, key, place, sites)
 
 
-def shuffle_counts(own: Counts, key: bytes) -> Counts:
-    """Reorder tests along the last axis, in the same secret way at all sites."""
-    order = np.argsort(_draw(key, "shuffle", own.counts.shape), axis=-1, kind="stable")
-    return Counts(np.take_along_axis(own.counts, order, -1), own.least, np.take_along_axis(own.is_required, order, -1))
+def shuffle_counts(own: Counts, blocks: Integers, key: bytes) -> Counts:
+    """Reorder the tests that have equal numbers in `blocks`, in the same secret way at all sites."""
+    shape = own.counts.shape
+    block = np.broadcast_to(blocks, shape).ravel()
+    order = np.empty(len(block), dtype=np.int64)
+    order[np.argsort(block, kind="stable")] = np.lexsort((_draw(key, "shuffle", block.shape), block))
+    return Counts(own.counts.take(order).reshape(shape), own.least, own.is_required.take(order).reshape(shape))
 
 
 def decode_verdicts(messages: Iterable[Floats]) -> tuple[NDArray[np.bool_], Integers]:

@@ -125,7 +125,7 @@ class PlanScope(Scope):
         of_side = self.of_model.list_tests(stage) | _list_outcome_tests(self.of_model, self.study, stage)
         for name, each in of_side.items():
             if each.steps and name != _OF_EVERYBODY:
-                tests[SUBGROUP + name] = Tests((sides, *each.shape), each.steps)
+                tests[SUBGROUP + name] = each._replace(shape=(sides, *each.shape))
         # One verdict for all sides, which must not tell on which of them an unusual person is.
         tests[f"{SUBGROUP}objections_{stage}"] = Tests((1,), 0)
         if stage != CELLS and self._other_divisions:

@@ -179,8 +179,8 @@ class SealedTests(ScreeningQuery):
         messages = {}
         for name, tests in scope.list_tests(self.stage).items():
             test_key = _derive_key(key, recoding, name)
-            if tests.is_shuffled:
-                counts[name] = threshold_tests.shuffle_counts(counts[name], test_key)
+            if tests.blocks is not None:
+                counts[name] = threshold_tests.shuffle_counts(counts[name], tests.blocks, test_key)
             messages[name] = threshold_tests.encode_counts(
                 counts[name], tests.steps, shapes[name][1], test_key, sites.index(own.number), len(sites)
             )

@@ -38,12 +38,13 @@ class Tests(NamedTuple):
 
     Args:
         steps: The largest count that a site contributes; 0 if a test passes only when no site objects.
-        is_shuffled: Whether the sites hide the order along the last axis from the server.
+        blocks: A number for each test, in a shape that broadcasts. Sites shuffle the tests that have the same number,
+            so that the server does not learn which of them has failed.
     """
 
     shape: tuple[int, ...]
     steps: int
-    is_shuffled: bool = False
+    blocks: Integers | None = None
 
 
 @dataclass(frozen=True)
@@ -130,12 +131,23 @@ class Scope:
         if stage == CELLS:
             tests |= {name: Tests((len(each.names),), _CELL_STEPS) for name, each in self.terms.ranges.items()}
             return tests | {"term_cells": Tests((cells, 3), _CELL_STEPS), "term_sites": Tests((cells,), 1)}
-        tests["term_pairs"] = Tests((cells, cells + len(self.cells)), _PAIR_STEPS)
+        tests["term_pairs"] = Tests((cells, cells + len(self.cells)), _PAIR_STEPS, self._number_term_pairs())
         tests["term_leverage"] = Tests((1,), 0)
         if self.models.folds:
             tests["fold_terms"] = Tests((cells, self.models.folds), _PAIR_STEPS)
             tests["fold_term_pairs"] = tests["term_pairs"]
         return tests
+
+    def _number_term_pairs(self) -> Integers:
+        """Return a number (t, t + cells) that the pairs of cells of the same two terms or predictors share.
+
+        In `job + sex * virus`, the one cell that fails together with the nurses would show the only male nurse's virus.
+        """
+        assert self.terms is not None
+        names = self.terms.names
+        terms = [names.index(name) for name in names]
+        partners = np.array([*terms, *(len(names) + predictor for predictor, _ in self.cells)], dtype=np.int64)
+        return np.asarray(partners[: len(names), None] * len(partners) + partners)
 
     def _list_column_tests(self, stage: int) -> dict[str, Tests]:
         cells = len(self.cells)
@@ -149,11 +161,12 @@ class Scope:
                 "cell_outcomes": Tests((cells, 2), _CELL_STEPS),
                 "left_out": Tests((3,), _CELL_STEPS),
             }
+        ends = count_ends(self.schema)
         tests = {
             "leverage": Tests((predictors + 2,), 0),
             "third_values": Tests((predictors,), _PAIR_STEPS),
             "decimals": Tests(((predictors + 2) * EXACT,), _PAIR_STEPS),
-            "tails": Tests((count_ends(self.schema), TAIL_POINTS), 1, is_shuffled=True),
+            "tails": Tests((ends, TAIL_POINTS), 1, np.arange(ends)[:, None]),
             "own_cells": Tests((cells,), 0),
             "pairs": Tests((len(self.pairs),), _PAIR_STEPS),
             "classes": Tests((self.classes,), _CELL_STEPS),

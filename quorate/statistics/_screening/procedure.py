@@ -176,6 +176,9 @@ def _test(
     for name, tests in scope.list_tests(stage).items():
         has_passed, own_proof = decode_verdicts(each[name] for each in answers.by_site.values())
         failed[name] = ~has_passed.reshape(tests.shape)
+        if tests.blocks is not None:  # the position within a block is random, and must decide nothing
+            blocks = np.broadcast_to(tests.blocks, tests.shape)
+            failed[name] = np.isin(blocks, blocks[failed[name]])
         proofs.append(own_proof)
     return _Verdicts(failed, join_proofs(np.array(proofs)).astype(np.float64))
 

@@ -63,20 +63,23 @@ class Remedies:
         """
         causes = {name for name, each in failed.items() if each.any()}
         if all(name.startswith("term_") for name in causes):
-            if "term_pairs" not in causes or not self._move_guests(self._list_term_cells(failed["term_pairs"])):
+            if "term_pairs" not in causes or not self._move_guests(self._list_term_hosts(failed["term_pairs"])):
                 self._refuse_terms(min(causes), failed[min(causes)])
         elif stage == CELLS:
             self._mend_cells(failed)
         else:
             self._mend_combinations(failed)
 
-    def _list_term_cells(self, has_failed: Mask) -> set[Cell]:
-        """Return the cells of predictors that are part of the failed pairs (t, t + cells) of the formula."""
+    def _list_term_hosts(self, has_failed: Mask) -> set[Cell]:
+        """Return the cells of predictors that are part of the failed pairs (t, t + cells) of the formula.
+
+        All pairs of two terms fail together. Only cells with guests are returned, so that a guest moves one step.
+        """
         assert self._scope.terms is not None
         cells = {self._scope.cells[each] for each in np.flatnonzero(has_failed[:, len(has_failed) :].any(axis=0))}
         for term_cell in np.flatnonzero(has_failed.any(axis=1)).tolist():
             cells.update(self._scope.terms.list_levels(term_cell))
-        return cells
+        return {(predictor, level) for predictor, level in cells if self.recoding.levels[predictor].count(level) > 1}
 
     def _refuse_terms(self, test: str, has_failed: Mask) -> None:
         assert self._scope.terms is not None

@@ -53,7 +53,11 @@ def read_answer(label, query):
     if label.startswith("screening.tests"):
         for test in query.statistic.own_shapes:
             has_passed, _ = _threshold_tests.decode_verdicts(each[test] for each in query.by_site.values())
-            _flatten(f"{label} fails {test}", ~has_passed, found)
+            failed = ~has_passed
+            tests = query.statistic.scope.list_tests(query.statistic.stage)[test]
+            if getattr(tests, "blocks", None) is not None:  # the order within a block is secret, unlike in release 0.5
+                failed = np.bincount(np.broadcast_to(tests.blocks, tests.shape).ravel(), failed)
+            _flatten(f"{label} fails {test}", failed, found)
         return found
     if "survival.grid_tests" in label:
         _flatten(f"{label} passes", _decode_periods(query), found)

@@ -147,5 +147,5 @@ def test_groups_are_not_mistaken_for_codes_but_a_real_code_is_found(tmp_path, si
     for row in tables[0][:20]:
         row["weight"] = 999
     study = Federation(tmp_path, tables).run(REGRESSION.format("")).study
-    (warning,) = study.regression.warnings
+    (warning,) = (each for each in study.regression.warnings if not each.startswith("Each site limits `crp`"))
     assert warning.startswith("`weight` has a frequent value far from the others at site `site-0`.")

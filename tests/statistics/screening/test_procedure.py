@@ -120,8 +120,7 @@ def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a
     apply = Remedies.apply
 
     def record(self, stage, failed):
-        unshuffled = failed | {name: failed[name].sum(axis=1) for name in {"tails"} & failed.keys()}
-        verdicts[-1].append({name: each.tolist() for name, each in unshuffled.items()})
+        verdicts[-1].append({name: each.tolist() for name, each in failed.items()})
         apply(self, stage, failed)
 
     monkeypatch.setattr(Remedies, "apply", record)

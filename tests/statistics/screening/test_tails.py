@@ -16,7 +16,6 @@ from quorate._disclosure.screening.top_coding import find_bounds
 from quorate.core.errors import RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-from quorate.statistics._screening.remedies import Remedies
 from quorate.statistics.regression.plan import plan_regression
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks.records import Records, Variable
@@ -119,21 +118,6 @@ def test_filter_that_removes_the_neighbour_leaves_the_person_alone():
     wards = make_wards(97, 50, 50, 96)
     wards.is_selected = np.arange(ROWS) != 3
     assert wards.screen().recoding.is_limited[1]
-
-
-def test_position_of_the_failed_test_does_not_tell_the_value(monkeypatch):
-    positions = set()
-    apply = Remedies.apply
-
-    def record(self, stage, failed):
-        positions.update(np.flatnonzero(failed.get("tails", ())))
-        apply(self, stage, failed)
-
-    monkeypatch.setattr(Remedies, "apply", record)
-    for _ in range(6):
-        if len(positions) < 2:
-            make_wards(97).screen()
-    assert len(positions) == 2
 
 
 def test_rules_and_plans_can_keep_the_extremes():
