@@ -128,7 +128,10 @@ class AliasingChecker:
         tensor.fill_(float("nan") if tensor.is_floating_point() else 0)
         received = self._received.get(rank)
         if received is not None:
-            kept = [each for each in received if each.tensor() is not tensor]
+            # A collective may return a received tensor in another shape, and a view shares the count of writes.
+            base = tensor._base
+            whole = base if base is not None and base.numel() == tensor.numel() else tensor
+            kept = [each for each in received if each.tensor() is not tensor and each.tensor() is not whole]
             self._received[rank] = deque(kept, maxlen=_WATCHED)
 
 

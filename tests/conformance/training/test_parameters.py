@@ -158,6 +158,7 @@ def test_a_model_keeps_its_dtype(kind, dtype, tolerance, tmp_path):
     ("kind", "workers"),
     [(models.Constrained, 1), (models.Constrained, 3), (models.SpectralNorm, 1), (models.SpectralNorm, 3)],
 )
+@pytest.mark.usefixtures("shared_tensors")  # the checker forbids the very write that is tested
 def test_forward_may_change_parameters_and_buffers(kind, workers, tmp_path):
     task = task_of(kind)
     program = {"name": "synchronous_sgd", "steps": STEPS, "batch": BATCH}

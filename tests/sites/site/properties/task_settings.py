@@ -165,7 +165,7 @@ TASKS = {
             "owner": column((None, None, None, "ward")),
             "model": one("linear", "mlp", rare=(None, OWN_CODE)),
             "hidden": one(2, 4),
-            "init_gain": one(None, rare=(2.0,)),
+            "init_gain": lambda draw, folder: None,  # it only scales initial weights
             "l2": _L2,
             "categories": one(None, {"label": ["no", "yes"]}, rare=({"diagnosis": ["flu"]}, {"income": ["1"]})),
             "features": lambda draw, folder: table_features(draw, folder) if draw.chance(0.5) else None,
