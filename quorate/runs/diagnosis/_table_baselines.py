@@ -59,4 +59,5 @@ def _describe_fit(label: str, scores: Mapping[str, Any], rows: int) -> str:
     return (
         f"The {label} on the same test rows. The baselines are fitted to {scores['rows']:,} of {rows:,} training rows,"
         f" without tuning. The linear model is scikit-learn's ridge or logistic regression. {trees}"
+        " The training loss in the curves includes the penalty `l2`, which can be most of it for a small table."
     )
