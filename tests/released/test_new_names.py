@@ -10,21 +10,7 @@ import pytest
 from quorate.core.moved import NAMES, find_new_path
 from tests.released import inventory
 
-ADDED = {
-    "quorate.exchange.codecs.sparse_sign",
-    "quorate.exchange.codecs.sparse_sign.SparseSign",
-    "quorate.exchange.codecs.sparse_sign.EXAMPLES",
-    "quorate.Loop",
-    "quorate.programs.evaluation",
-    "quorate.programs.evaluation.evaluation",
-    "quorate.runs.workloads.evaluation",
-    "quorate.runs.workloads.evaluation.Evaluation",
-    "quorate.finish",
-    "quorate.log",
-    "quorate.start",
-    "quorate.programs.server_rounds",
-    "quorate.programs.server_rounds.server_rounds",
-}
+ADDED: set[str] = set()
 """The public modules and names that the next release adds. Empty this set when that release is recorded."""
 
 

@@ -101,7 +101,7 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         first = net.join(train, 0, **endless)
         net.await_rounds(1)
         assert "refuses `w1`: it has another model" in net.join(train, 1, width=9, **endless).wait()
-        assert "it runs quorate 0.5, but the server runs 0.6" in net.join(ask_as_0_5, 1).result()
+        assert f"it runs quorate 0.5, but the server runs {quorate.__version__}" in net.join(ask_as_0_5, 1).result()
         assert "it runs quorate 0.5, or serves a recipe" in net.join(greet_with_other_revision, 1).wait()
         second = net.join(train, 0, **endless)
         assert "another process has connected with the same certificate" in first.wait()
