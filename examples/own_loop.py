@@ -14,7 +14,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from quorate import group  # 1
-from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.sync_periods.every import every
 

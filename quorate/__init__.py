@@ -15,19 +15,19 @@ if TYPE_CHECKING:
     from quorate.api import resume as resume
     from quorate.api import simulate as simulate
     from quorate.api import sweep as sweep
-    from quorate.engines.own_loop._loop import Loop as Loop
-    from quorate.engines.own_loop.ddp_hook import ddp_hook as ddp_hook
-    from quorate.engines.own_loop.overlap import Overlap as Overlap
-    from quorate.engines.own_loop.overlap_tuning import Tuning as Tuning
-    from quorate.engines.own_loop.split_batches import split_batches as split_batches
-    from quorate.engines.own_loop.training_loop import DistributedLoop as DistributedLoop
-    from quorate.engines.own_loop.training_loop import Driven as Driven
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
-    from quorate.runs.own_loop._log import log as log
-    from quorate.runs.own_loop._start import finish as finish
-    from quorate.runs.own_loop._start import start as start
-    from quorate.runs.own_loop.distributed import distributed as distributed
+    from quorate.loops._log import log as log
+    from quorate.loops._start import finish as finish
+    from quorate.loops._start import start as start
+    from quorate.loops.ddp.ddp_hook import ddp_hook as ddp_hook
+    from quorate.loops.ddp.overlap import Overlap as Overlap
+    from quorate.loops.ddp.overlap_tuning import Tuning as Tuning
+    from quorate.loops.distributed import distributed as distributed
+    from quorate.loops.group.split_batches import split_batches as split_batches
+    from quorate.loops.group.training_loop import DistributedLoop as DistributedLoop
+    from quorate.loops.group.training_loop import Driven as Driven
+    from quorate.loops.script._loop import Loop as Loop
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start as _start_run
     from quorate.runs.trackers import Tracker as Tracker
@@ -46,28 +46,28 @@ __version__ = VERSION
 
 _PUBLIC = {
     "Data": "tasks",
-    "DistributedLoop": "engines.own_loop.training_loop",
-    "Driven": "engines.own_loop.training_loop",
+    "DistributedLoop": "loops.group.training_loop",
+    "Driven": "loops.group.training_loop",
     "Exchange": "exchange.exchange",
-    "Loop": "engines.own_loop._loop",
-    "Overlap": "engines.own_loop.overlap",
+    "Loop": "loops.script._loop",
+    "Overlap": "loops.ddp.overlap",
     "Run": "runs.result",
     "Task": "tasks",
     "Tracker": "runs.trackers",
-    "Tuning": "engines.own_loop.overlap_tuning",
+    "Tuning": "loops.ddp.overlap_tuning",
     "compare": "api",
-    "ddp_hook": "engines.own_loop.ddp_hook",
-    "distributed": "runs.own_loop.distributed",
-    "finish": "runs.own_loop._start",
+    "ddp_hook": "loops.ddp.ddp_hook",
+    "distributed": "loops.distributed",
+    "finish": "loops._start",
     "group": "engines.processes.process_group",
     "load": "api",
-    "log": "runs.own_loop._log",
+    "log": "loops._log",
     "own_training": "tasks.own_training",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",
-    "split_batches": "engines.own_loop.split_batches",
-    "start": "runs.own_loop._start",
+    "split_batches": "loops.group.split_batches",
+    "start": "loops._start",
     "sweep": "api",
 }
 """The module that defines each public name. Names are imported on first use, because importing torch takes seconds."""

@@ -26,12 +26,12 @@ MAY_LOOP = (
     "runs/federation/operators.py",
     "runs/federation/relayed/relayed_server.py",
     "runs/federation/server.py",
-    "runs/own_loop/_federation/connections.py",
-    "runs/own_loop/_federation/enrolment.py",
-    "runs/own_loop/_federation/link.py",
-    "runs/own_loop/_federation/rounds.py",
-    "runs/own_loop/_federation/server.py",
-    "runs/own_loop/_federation/wire.py",
+    "loops/_federation/server/connections.py",
+    "loops/_federation/server/enrolment.py",
+    "loops/_federation/worker/link.py",
+    "loops/_federation/server/rounds.py",
+    "loops/_federation/server/server.py",
+    "loops/_federation/wire.py",
     "sites/protocol.py",
     "sites/queue/",
     "sites/site/",
@@ -43,6 +43,8 @@ MAY_WAIT = (
     *MAY_LOOP,
     "programs/",
     "engines/",
+    "loops/ddp/",
+    "loops/group/",
     "exchange/collectives/",
     "exchange/sparse_collectives/",
     "exchange/codecs/__init__.py",
@@ -70,7 +72,7 @@ MAY_SEED = (
     "core/global_generators.py",
     "tasks/data/samples.py",
     "tasks/units/__init__.py",
-    "engines/own_loop/_generators.py",
+    "loops/script/_generators.py",
 )
 
 
@@ -235,7 +237,7 @@ def test_nothing_is_unpickled_or_evaluated():
 APPLICATIONS = ("serving", "analyses", "sites", "volunteers")
 ORDER = (
     *("core", "tasks", "training", "exchange", "privacy", "statistics", "federated", "attacks", "programs", "proofs"),
-    *("network", "engines", "runs", *APPLICATIONS, "api", "integrations", "cli"),
+    *("network", "engines", "runs", "loops", *APPLICATIONS, "api", "integrations", "cli"),
 )
 """The top of the package: each entry may import only those before it."""
 
@@ -335,7 +337,7 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
-    assert len(entries) <= 24
+    assert len(entries) <= 25
     assert {name for name in entries if "." not in name} <= {*ORDER, "_disclosure"}
 
 

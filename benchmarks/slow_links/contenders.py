@@ -22,13 +22,13 @@ from benchmarks.slow_links.overlap import MODELS, SHAPES
 from benchmarks.support import codings
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
-from quorate.engines.own_loop.overlap import Overlap
-from quorate.engines.own_loop.overlap_tuning import Tuning, tune
-from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.codecs import Codec
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.exchange import Exchange
+from quorate.loops.ddp.overlap import Overlap
+from quorate.loops.ddp.overlap_tuning import Tuning, tune
+from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.local_sgd import local_sgd
 from quorate.tasks.cifar10 import cifar10
 from quorate.tasks.mnist import mnist

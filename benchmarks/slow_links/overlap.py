@@ -18,9 +18,9 @@ from torch import nn
 
 from benchmarks.support import labs, network
 from benchmarks.support.figures import figure, quartiles, run
-from quorate.engines.own_loop.overlap import Overlap
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
+from quorate.loops.ddp.overlap import Overlap
 
 MODELS = {
     "mlp": lambda: nn.Sequential(

@@ -73,7 +73,7 @@ def export_model(run: Path, out: Path, step: int | None, has_other_options: bool
             "--format safetensors, and then `model.load_state_dict(safetensors.torch.load_file(FILE))`",
         )
     require_installed()
-    from quorate.runs.own_loop._federation import steering
+    from quorate.loops._federation.server import steering
 
     for note in steering.export_model(run, step, out):
         err_console.print(note, markup=False)
@@ -85,7 +85,7 @@ def rewind(
 ) -> None:
     """Take a stopped or finished run of your own loops back to an earlier model."""
     require_installed()
-    from quorate.runs.own_loop._federation import steering
+    from quorate.loops._federation.server import steering
 
     steering.rewind(run, step)
     write_output(f"the run is back at step {step}; `quorate resume {quote_path(run)}` continues from there")

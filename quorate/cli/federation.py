@@ -190,9 +190,9 @@ def _serve_loops(
 ) -> None:
     """Serve workers that run their own loops, and print the result."""
     require_installed()
+    from quorate.loops._federation.server import server
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation.operators import Ports
-    from quorate.runs.own_loop._federation import server
 
     show = partial(_loops.show_run, where, page, metrics, hosts, _log)
     with stoppable():
@@ -293,7 +293,8 @@ def status(
     """Show the progress of a run and the state of its clients."""
     require_installed()
     from quorate.engines.grpc import control_plane
-    from quorate.runs.federation import ended, live_table
+    from quorate.loops._federation.server.recorded import read_last_status
+    from quorate.runs.federation import live_table
 
     if watch and as_json:
         raise RecipeError("--watch and --json exclude each other", "give one of them")
@@ -301,7 +302,7 @@ def status(
 
     def query() -> Status:
         """Return the recorded status if the run has ended, or else ask the server."""
-        recorded = None if run is None else ended.status(run)
+        recorded = None if run is None else read_last_status(run)
         return control_plane.status(identity, address) if recorded is None else recorded
 
     if watch:
@@ -319,10 +320,10 @@ def stop(run: Run = None, control: ControlAddress = None, operator: Bundle = Non
     """Stop a server; `quorate resume RUN` continues its run."""
     require_installed()
     from quorate.engines.grpc import control_plane
-    from quorate.runs.federation import ended
+    from quorate.loops._federation.server.recorded import read_last_status
 
     identity, address = _load_operator(run, control, operator)
-    if run is not None and ended.status(run) is not None:
+    if run is not None and read_last_status(run) is not None:
         write_output("the server has ended already")
         return
     control_plane.stop(identity, address)

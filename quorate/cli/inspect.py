@@ -16,7 +16,7 @@ from quorate.core.files import require_replaceable, to_json
 
 
 def _check_gpus(as_json: bool) -> None:
-    from quorate.runs._gpu_check.check import check_gpus
+    from quorate.cli._gpu_check.check import check_gpus
 
     report = check_gpus()
     if as_json:
@@ -30,8 +30,8 @@ def _check_gpus(as_json: bool) -> None:
 @Command(name="gpu-checker", quiet=True)
 def _gpu_checker(rank: int, size: int, private: Path) -> None:
     """Run one rank of `quorate check --gpus`."""
+    from quorate.cli._gpu_check.check import run_rank
     from quorate.engines.processes.launcher import die_with_parent
-    from quorate.runs._gpu_check.check import run_rank
 
     die_with_parent()
     run_rank(rank, size, private)

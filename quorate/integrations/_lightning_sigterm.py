@@ -16,7 +16,7 @@ import torch.distributed as dist
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
-from quorate.engines.own_loop._hooks import replace_attributes
+from quorate.loops.script._hooks import replace_attributes
 
 _MOST_PENDING = 16  # broadcasts
 

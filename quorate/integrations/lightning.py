@@ -21,13 +21,13 @@ import torch.distributed as dist
 from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
-from quorate.engines.own_loop._hooks import replace_attributes
-from quorate.engines.own_loop._loop import Loop
-from quorate.engines.own_loop.joining import join_processes
-from quorate.engines.own_loop.loop_checkpoints import KEY
-from quorate.engines.own_loop.replicated_model import ReplicatedModel
-from quorate.runs.own_loop._log import log_numbers
-from quorate.runs.own_loop.distributed import _read_settings, distributed
+from quorate.loops._log import log_numbers
+from quorate.loops.distributed import _read_settings, distributed
+from quorate.loops.group.joining import join_processes
+from quorate.loops.group.loop_checkpoints import KEY
+from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.script._loop import Loop
 
 require("Lightning strategies", "lightning")
 

@@ -18,10 +18,10 @@ import torch
 from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
-from quorate.engines.own_loop._hooks import replace_attributes
-from quorate.engines.own_loop._loop import Loop
-from quorate.runs.own_loop._log import log_numbers
-from quorate.runs.own_loop.distributed import _read_settings, distributed
+from quorate.loops._log import log_numbers
+from quorate.loops.distributed import _read_settings, distributed
+from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.script._loop import Loop
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)

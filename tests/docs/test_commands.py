@@ -85,7 +85,7 @@ INSTEAD: dict[str, str | Callable[[re.Match[str], Session], None]] = {
     r"quorate run .*--elastic": _ELASTIC,
     r"quorate join ": _ELASTIC,
     r"quorate check --gpus": "tests/gpu/test_check.py::test_all_checks_pass_on_two_gpus",
-    r"quorate federation serve .*--out run --page": "tests/runs/own_loop/federation/fleet_cases.py"
+    r"quorate federation serve .*--out run --page": "tests/loops/federation/fleet_cases.py"
     "::case_replicas_share_a_secret_and_are_seen_everywhere",
     r"quorate .*--track mlflow": "tests/runs/trackers/test_mlflow.py"
     "::test_the_store_holds_the_metrics_and_settings_of_the_run_folder",

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate.core import registry
-from quorate.runs.own_loop.settings import IN_LOOPS
+from quorate.loops.settings import IN_LOOPS
 from quorate.runs.recipe import recipe
 from quorate.runs.recipe.schema import PARTS
 

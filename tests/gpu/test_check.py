@@ -7,9 +7,9 @@ import sys
 import pytest
 import torch
 
+from quorate.cli._gpu_check import check, codecs
+from quorate.cli._gpu_check.findings import Mismatch, read_findings, run_check
 from quorate.core.errors import QuorateError
-from quorate.runs._gpu_check import check, codecs
-from quorate.runs._gpu_check.findings import Mismatch, read_findings, run_check
 from tests import emulated_gpu
 from tests.gpu.machine import IS_REAL, use_gpus
 

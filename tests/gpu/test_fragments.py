@@ -11,11 +11,11 @@ from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
-from quorate.engines.own_loop._model_views import ParametersView
-from quorate.engines.own_loop._shortened_writes import ShortenedWrites
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
+from quorate.loops.script._model_views import ParametersView
+from quorate.loops.script._shortened_writes import ShortenedWrites
 from quorate.programs._local_steps.change_buckets import make_fragments
 from quorate.programs._local_steps.fragments import join_buckets
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds

@@ -27,8 +27,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.integrations.lightning import QuorateStrategy
+from quorate.loops.group.training_loop import DistributedLoop
 from tests.commands import until
 from tests.integrations.launch import assert_close, flatten, gather, is_same_on_both, load_example, run_cases
 

@@ -15,11 +15,11 @@ from quorate.analyses.privacy_audit.worker_views import PROGRAMS as AUDITED
 from quorate.core import registry
 from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateWarning, RecipeError
-from quorate.engines.own_loop.loop_state import RESUMABLE
 from quorate.exchange.coding_time import encoding_seconds
+from quorate.loops.group.loop_state import RESUMABLE
+from quorate.loops.settings import IN_LOOPS, LoopSettings
 from quorate.proofs.state import digest_of_state
 from quorate.runs.loss_notes import joins_batches
-from quorate.runs.own_loop.settings import IN_LOOPS, LoopSettings
 from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.special_parameters import check_parameters
 from tests.exchange.codecs.laws import of_name

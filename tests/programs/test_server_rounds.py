@@ -1,4 +1,4 @@
-"""See also `tests/runs/own_loop/federation`, which compares the rules with plain PyTorch."""
+"""See also `tests/loops/federation`, which compares the rules with plain PyTorch."""
 
 from __future__ import annotations
 

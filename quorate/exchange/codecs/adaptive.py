@@ -90,7 +90,7 @@ class Adaptive(Plain):
         """Raise the error that this placeholder was used before a real codec had been chosen."""
         raise RunError(
             "`adaptive` is a placeholder for a codec: `quorate run` chooses one, or, in your own training loop,"
-            " `quorate.engines.own_loop.overlap_tuning`",
+            " `quorate.loops.ddp.overlap_tuning`",
             "put the chosen codec in its place, e.g. ErrorFeedback(SampledK(0.01))",
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -22,15 +23,8 @@ from quorate.runs.federation.server import notify_absent_clients
 _STATES = {"finished": "over", "stopped": "stopped", "failed": "failed"}
 
 
-def status(where: Path) -> Status | None:
-    """Return the last status of a run; None if its server has not ended, or was killed."""
-    facts = run_folder.read(where)
-    if facts["status"] not in _STATES:
-        return None
-    if facts["recipe"] is None:
-        from quorate.runs.own_loop._federation.recorded import read_recorded
-
-        return read_recorded(where).describe(where, facts)
+def _describe_run(where: Path, facts: Mapping[str, Any]) -> Status:
+    """Return the last status of a recipe's run that has ended, given its `run.json`."""
     result = facts["result"] or {}
     last = (read_lines(where / "metrics.jsonl") or [{}])[-1]
     recipe = run_folder.read_run_recipe(where)

@@ -13,12 +13,12 @@ from quorate.core.errors import RecipeError
 from quorate.core.files import quote_path
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc.control_plane import Status
+from quorate.loops._federation.server.earlier_models import EarlierModels
+from quorate.loops._federation.server.recorded import Recorded, read_recorded
+from quorate.loops._federation.server.storage import STORE
 from quorate.network import background
 from quorate.runs import run_folder
 from quorate.runs.federation import live_table
-from quorate.runs.own_loop._federation.earlier_models import EarlierModels
-from quorate.runs.own_loop._federation.recorded import Recorded, read_recorded
-from quorate.runs.own_loop._federation.storage import STORE
 from quorate.runs.report.markup import render
 from quorate.runs.report.page import write_text_file
 from quorate.sites.pages import markup

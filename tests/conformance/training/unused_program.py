@@ -5,7 +5,7 @@ from contextlib import closing, nullcontext
 import torch
 
 import quorate
-from quorate.engines.own_loop.training_loop import DistributedLoop
+from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.conformance.training import parameter_models as models
 

@@ -12,8 +12,6 @@ from torch import Tensor, nn
 
 from quorate import ddp_hook
 from quorate.core.errors import QuorateError, RunError
-from quorate.engines.own_loop.overlap import Overlap
-from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codecs import Codec
@@ -24,6 +22,8 @@ from quorate.exchange.collectives.auto import auto
 from quorate.exchange.collectives.direct import direct
 from quorate.exchange.collectives.ring import ring
 from quorate.exchange.exchange import Exchange
+from quorate.loops.ddp.overlap import Overlap
+from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.engines.processes.overlap_program import flat, loss, model, train
 

@@ -6,9 +6,9 @@ import pytest
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.own_loop.overlap import broadcast_model
 from quorate.engines.processes.process_group import group
 from quorate.engines.processes.same_on_all import require_same
+from quorate.loops.ddp.overlap import broadcast_model
 
 if __name__ == "__main__":
     with group("cpu", 60) as node:

@@ -18,12 +18,12 @@ from torch.distributed import FileStore
 from torch.futures import Future
 
 from quorate.core.messages import Ragged
-from quorate.engines.own_loop.ddp_hook import ddp_hook
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.gpus import destroy_process_group
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
 from quorate.exchange.collectives import _halves, auto, direct, naive, ring
+from quorate.loops.ddp.ddp_hook import ddp_hook
 from tests import emulated_gpu
 from tests.emulated_gpu import DEVICE
 

@@ -10,13 +10,13 @@ import torch.distributed as dist
 from torch import nn
 
 from quorate.core.errors import QuorateError
-from quorate.engines.own_loop.ddp_hook import ddp_hook
-from quorate.engines.own_loop.overlap import Overlap
-from quorate.engines.own_loop.training_loop import DistributedLoop
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.exchange import Exchange
 from quorate.exchange.topologies.ring import ring
+from quorate.loops.ddp.ddp_hook import ddp_hook
+from quorate.loops.ddp.overlap import Overlap
+from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.gossip import gossip
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.parameter_server import parameter_server

@@ -5,14 +5,14 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from quorate.engines.own_loop.overlap import Overlap
-from quorate.engines.own_loop.overlap_tuning import Tuning, tune
 from quorate.engines.processes.link_benchmark import all_reduce_max, gather_numbers, measure_link
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.exchange.codec_choice import LinkModel
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.identity import Identity
+from quorate.loops.ddp.overlap import Overlap
+from quorate.loops.ddp.overlap_tuning import Tuning, tune
 
 FAST, SLOW = LinkModel(2, 1e12, 1e-6, 1e-6), LinkModel(2, 1e4, 1e-3, 1e-3)
 

@@ -6,11 +6,11 @@ import pytest
 
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Incompatible
-from quorate.engines.own_loop.overlap import overlapping_exchange
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.collectives.auto import auto
 from quorate.exchange.collectives.ring import ring
 from quorate.exchange.exchange import Exchange
+from quorate.loops.ddp.overlap import overlapping_exchange
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load, parse
 from tests.commands import call, write_recipe

@@ -11,7 +11,6 @@ from torch import nn
 from quorate.core._flat_views import materialize
 from quorate.core.errors import QuorateError, RunError
 from quorate.core.prng import Rand, StepContext
-from quorate.engines.own_loop._model_views import ParametersView
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.codecs._properties import load_cpu_kernels
 from quorate.exchange.codecs.error_feedback import ErrorFeedback
@@ -21,6 +20,7 @@ from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.codecs.sampled_k import SampledK
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.exchange import Exchange
+from quorate.loops.script._model_views import ParametersView
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, make_bucket
 from tests.tiny import randn
 

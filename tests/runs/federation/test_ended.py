@@ -9,9 +9,9 @@ import pytest
 
 from quorate.core.errors import RunError
 from quorate.core.jsonl import write_lines
+from quorate.loops._federation.server.recorded import read_last_status
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
-from quorate.runs.federation import ended
 from quorate.runs.federation.client import run_client
 from quorate.runs.federation.live_table import run_table
 from quorate.runs.federation.server import notify_absent_clients
@@ -55,9 +55,9 @@ def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened
 
 def test_the_status_of_a_run_survives_its_server(tmp_path):
     where = run_folder.create(tmp_path / "run", recipe(), "federation", 3, None, {})
-    assert ended.status(where) is None
+    assert read_last_status(where) is None
     run_folder.record_stopped(where, RunError("an operator has stopped the server"))
-    stopped = ended.status(where)
+    stopped = read_last_status(where)
     assert stopped is not None
     assert (stopped.state, stopped.round, stopped.rounds, stopped.error) == (
         "stopped",
@@ -67,7 +67,7 @@ def test_the_status_of_a_run_survives_its_server(tmp_path):
     )
     result = {"steps": 3, "accuracy": 0.98, "clock_seconds": 7.0}
     run_folder.update(where, {"status": "finished", "error": None, "result": result})
-    finished = ended.status(where)
+    finished = read_last_status(where)
     assert finished is not None
     assert (finished.state, finished.round, finished.accuracy, finished.error) == ("over", 3, 0.98, "")
 
@@ -77,5 +77,5 @@ def test_the_status_of_an_ended_run_names_excluded_clients(tmp_path):
     refused = [{"client": 1, "why": "too late"}, {"client": 2, "why": "forged", "final": True}]
     write_lines(where / "rounds.jsonl", [{"round": 1, "refused": refused}])
     run_folder.record_stopped(where, RunError("stopped"))
-    labels, values = (column.cells for column in run_table(ended.status(where)).columns)
+    labels, values = (column.cells for column in run_table(read_last_status(where)).columns)
     assert dict(zip(labels, values, strict=True))["excluded"] == "client 2"

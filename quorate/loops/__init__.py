@@ -1,0 +1,1 @@
+"""A user's own training loop on several machines: `quorate.distributed`."""

@@ -1,0 +1,1 @@
+"""The server of a federation of loops: connections, enrolment and storage."""

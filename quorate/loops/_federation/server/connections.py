@@ -1,0 +1,403 @@
+"""The server's end of its workers' streams: who may take part, and who is connected. It runs on the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+import grpc
+
+from quorate.core.errors import QuorateError
+from quorate.core.log import Problem
+from quorate.core.version import VERSION
+from quorate.engines.grpc import protocol
+from quorate.engines.grpc.control_plane import ClientStatus
+from quorate.engines.grpc.questions import Answer, Question
+from quorate.engines.grpc.sessions import sleep_and_measure_stall
+from quorate.loops._federation.server.enrolment import Enroller
+from quorate.loops._federation.server.measures import describe_training
+from quorate.loops._federation.setup import Setup
+from quorate.loops._federation.wire import (
+    CONFIGURATION,
+    TIMEOUTS,
+    Admitted,
+    Alive,
+    Enrolment,
+    Head,
+    Joining,
+    PacketReader,
+    Piece,
+    Rejected,
+    write_packets,
+)
+from quorate.network.background import describe
+from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
+from quorate.network.identity._shared_secrets import find_secret
+from quorate.network.identity.credentials import AccessDenied, ServerIdentity
+from quorate.programs._rounds.messages import Arrival, Header, Hello, Packet
+
+_MOST_ENTRIES = 1 << 31  # of a model
+_MOST_EVENTS = 256  # of a connection that wait to be handled; further ones stay in the network
+_TICK = 0.5  # seconds between two checks for silent workers
+_SAME_SETUP = (
+    "use the same model and arguments on all workers; for a new run, start the server with another --out, and for more"
+    " steps, with --steps"
+)
+_REPLICAS = "for replicas, create a shared secret: quorate federation invite FOLDER NAME --members 20"
+_CONTEST_SECONDS = 300.0
+_NO_RECIPES = "this server serves scripts that call `quorate.distributed`, and has no recipe"
+
+
+@dataclass
+class Peer:
+    """What the server knows of an invitation, whichever process uses it; see `ClientStatus`.
+
+    Args:
+        columns: The latest of its measurements; see `Measures`.
+        problem_round: Its rounds at its last fault.
+        evicted: When one of its processes was last disconnected for another one.
+    """
+
+    number: int
+    name: str
+    connection: Connection | None = None
+    last_seen: float | None = None
+    rounds: int = 0
+    bytes_up: int = 0
+    bytes_down: int = 0
+    violations: int = 0
+    problem: str = ""
+    is_refused: bool = False
+    is_stalled: bool = False
+    steps: int = 0
+    columns: dict[str, float] = field(default_factory=dict)
+    problem_round: int = 0
+    evicted: float = -math.inf
+
+
+@dataclass
+class Traffic:
+    """The bytes from and to all workers."""
+
+    up: int = 0
+    down: int = 0
+
+
+@dataclass(eq=False)
+class Connection:
+    """One stream of an admitted worker.
+
+    Args:
+        events: The number of its events that wait to be handled.
+        closed: Gets the last message for the worker, or None, when the server ends the stream.
+    """
+
+    peer: Peer
+    setup: Setup
+    reader: PacketReader
+    process: int
+    packets: asyncio.Queue[Packet] = field(default_factory=asyncio.Queue)
+    events: int = 0
+    closed: asyncio.Future[Rejected | None] = field(default_factory=asyncio.Future)
+
+    def close(self, rejected: Rejected | None = None) -> None:
+        """End the stream."""
+        if not self.closed.done():
+            self.closed.set_result(rejected)
+
+
+class Event(NamedTuple):
+    """What has happened on a connection: a hello, the header of a packet, a whole packet, or None at its end."""
+
+    connection: Connection
+    content: Hello | Header | Arrival | None
+
+
+class Connections:
+    """Serves the streams, and queues their events.
+
+    Args:
+        setup: That of a stored run; None: the first worker's.
+    """
+
+    def __init__(self, identity: ServerIdentity, setup: Setup | None, log: Callable[[str], None]) -> None:
+        self._identity = identity
+        self._log = log
+        self.setup = setup
+        self.peers: dict[int, Peer] = {}
+        self.events: deque[Event] = deque()
+        self.changed = asyncio.Event()
+        self.traffic = Traffic()
+        self._enroller = Enroller(identity, self._list_contacts, log)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no worker is connected."""
+        return not any(each.connection for each in self.peers.values())
+
+    async def serve(self, _: object, context: Any) -> None:
+        """Serve one stream; gRPC calls this."""
+        with suppress(grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError, TimeoutError):
+            last = await self._serve(context)
+            if last is not None:
+                async with asyncio.timeout(1):
+                    await context.write(frame(last))
+
+    def refuse_question(self, number: int, question: Question) -> Answer:
+        """Answer the question with which a worker of version 0.5, or the client of a recipe, begins."""
+        why = _NO_RECIPES
+        if any("settings" in each for each in question.own):
+            why = f"it runs quorate 0.5, but the server runs {VERSION}: install the server's version on all workers"
+        self._note_refusal(self._find_peer(number), why)
+        return Answer(state="refused", why=why)
+
+    def count_violation(self, peer: Peer, problem: str) -> None:
+        """Count an invalid message, and exclude the worker after too many."""
+        peer.violations += 1
+        peer.problem = f"it has sent {problem}"[:500]
+        text = f"client {peer.number} `{peer.name}` has sent {problem}"
+        if self._is_excluded(peer):
+            text += f"; it is excluded after {peer.violations} protocol violations"
+            if peer.connection is not None:
+                peer.connection.close(Rejected(why=text[:2000], is_final=True))
+        self._log(Problem(text))
+
+    def disconnect_revoked(self) -> None:
+        """End the streams of workers whose invitation is revoked."""
+        clients = self._identity.registry.clients
+        for peer in self.peers.values():
+            if peer.connection is not None and clients[peer.number].state == "revoked":
+                peer.connection.close(Rejected(why=f"client `{peer.name}` ({peer.number}) is revoked", is_final=True))
+
+    async def disconnect_silent(self) -> None:
+        """End the streams of workers whose process is frozen or cut off, until this is cancelled."""
+        while True:
+            suspended = await sleep_and_measure_stall(_TICK)
+            for peer in self.peers.values():
+                if peer.connection is not None and peer.last_seen is not None:
+                    peer.last_seen += suspended
+                    self._disconnect_if_silent(peer.connection, peer.last_seen)
+
+    def describe(self) -> tuple[ClientStatus, ...]:
+        """Return the status of all invited workers."""
+        now = time.monotonic()
+        found = []
+        for number in range(len(self._identity.registry.clients)):
+            peer = self._find_peer(number)
+            seen = None if peer.last_seen is None else now - peer.last_seen
+            traffic = (peer.rounds, peer.bytes_up, peer.bytes_down, peer.violations)
+            status = ClientStatus(number, peer.name, self._describe_state(peer), seen, *traffic, peer.problem)
+            if seen is not None:
+                status = replace(status, training=describe_training(peer.columns, peer.steps))
+            found.append(status)
+        return tuple(found)
+
+    def _describe_state(self, peer: Peer) -> str:
+        if self._is_excluded(peer):
+            return "shut out"
+        if peer.connection is not None and peer.is_stalled:
+            return "stalled"
+        if peer.connection is not None:
+            return "asked" if peer.connection.reader.header is None else "sending"
+        if peer.is_refused:
+            return "refused"
+        return "never seen" if peer.last_seen is None else "away"
+
+    def _is_excluded(self, peer: Peer) -> bool:
+        return peer.violations >= TIMEOUTS.max_protocol_violations
+
+    def _find_peer(self, number: int) -> Peer:
+        """Return the record of an invitation, which may be newer than this server."""
+        name = self._identity.registry.clients[number].name
+        if number not in self.peers or (self.peers[number].name != name and self.peers[number].connection is None):
+            self.peers[number] = Peer(number, name)
+        return self.peers[number]
+
+    def _disconnect_if_silent(self, connection: Connection, last_seen: float) -> None:
+        most = 2 * TIMEOUTS.keepalive
+        began = connection.reader.began
+        if began is not None:  # the next piece is as large as all before it
+            most = max(TIMEOUTS.stall, 4 * (last_seen - began))
+        if time.monotonic() - last_seen > most and not connection.closed.done():
+            why = f"nothing has arrived from it for {most:.0f} seconds"
+            self._log(Problem(f"client {connection.peer.number} `{connection.peer.name}` is disconnected: {why}"))
+            connection.close(Rejected(why=f"this client was disconnected: {why}", is_final=False))
+
+    async def _serve(self, context: Any) -> MessageHeader | None:
+        """Admit a worker and pass on its packets; return the last message for it, if there is one."""
+        (pem,) = context.auth_context().get("x509_pem_cert", [b""])
+        try:
+            number, _ = self._identity.authenticate_client(pem)
+        except AccessDenied as error:
+            if find_secret(self._identity.registry, pem) is not None:
+                return await self._enrol(pem, context)
+            self._log(Problem(f"a connection was rejected: {error.problem}"))
+            return await _refuse_stranger(context, error.problem)
+        except (QuorateError, OSError) as error:  # the file may be repaired, so the worker tries again
+            self._log(Problem(f"a connection can't be accepted now: {describe(error)}"))
+            return protocol.Refusal(why="it can't read its list of clients", final=False)
+        peer = self._find_peer(number)
+        try:
+            if (await _read_first(context, protocol.Hello)).configuration != CONFIGURATION:
+                self._note_refusal(peer, _NO_RECIPES)
+                return protocol.Refusal(why=_NO_RECIPES, final=True)
+            joining = await _read_first(context, Joining)
+            problem = self._find_problem(peer, joining)
+            if problem is not None:
+                self._note_refusal(peer, problem)
+                return Rejected(why=problem[:500], hint=_SAME_SETUP, is_final=True)
+            if _is_contested(peer, joining.hello):
+                return Rejected(why=f"another process is training with this invitation; {_REPLICAS}", is_final=False)
+            return await self._stay_connected(peer, joining.hello, context)
+        except MalformedMessage as error:
+            self.count_violation(peer, error.problem)
+            return Rejected(why=f"it has sent {error.problem}"[:500], is_final=self._is_excluded(peer))
+
+    async def _enrol(self, pem: bytes, context: Any) -> MessageHeader:
+        try:
+            if (await _read_first(context, protocol.Hello)).configuration != CONFIGURATION:
+                return protocol.Refusal(why=_NO_RECIPES, final=True)
+            return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
+        except MalformedMessage as error:
+            return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
+
+    def _list_contacts(self) -> dict[int, float]:
+        now = time.monotonic()
+        peers = self.peers.values()
+        return {each.number: now if each.connection else each.last_seen for each in peers if each.last_seen is not None}
+
+    def _note_refusal(self, peer: Peer, why: str) -> None:
+        why = "".join(sign if sign.isprintable() else " " for sign in why[:500])
+        if why != peer.problem:
+            self._log(Problem(f"client {peer.number} `{peer.name}` was refused: {why}"))
+        peer.problem = why
+        peer.is_refused = True
+
+    def _find_problem(self, peer: Peer, joining: Joining) -> str | None:
+        """Return why a worker can't take part; adopt its setup if it is the first."""
+        if self._is_excluded(peer):
+            return f"it is excluded from this run after {peer.violations} protocol violations"
+        try:
+            setup = Setup.model_validate(joining.setup)
+            if self.setup is not None:
+                return self.setup.describe_difference(setup)
+            setup.settings.require_valid()
+        except ValueError:
+            return f"it is no training loop of this server's version of quorate, {VERSION}"
+        except QuorateError as error:
+            return error.problem
+        entries = setup.buffer_bytes + sum(math.prod(shape) for _, shape in setup.parameters + setup.statistics)
+        if entries > _MOST_ENTRIES:
+            return f"it trains {entries:,} numbers, but a server takes at most {_MOST_ENTRIES:,}"
+        self.setup = setup
+        return None
+
+    async def _stay_connected(self, peer: Peer, hello: Hello, context: Any) -> Rejected | None:
+        assert self.setup is not None
+        if peer.connection is not None:
+            why = "another process has connected with the same certificate"
+            if peer.connection.process != hello.process:
+                peer.evicted = time.monotonic()
+            peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
+        connection = Connection(peer, self.setup, PacketReader(self.setup.count_bytes()), hello.process)
+        peer.connection = connection
+        peer.last_seen = time.monotonic()
+        peer.problem = ""
+        peer.is_refused = False
+        peer.is_stalled = False
+        self._add_event(connection, hello)
+        writer = _Writer(context, connection, self.traffic)
+        writing = asyncio.create_task(writer.run(Admitted(federation=self._identity.federation)))
+        reading = asyncio.create_task(self._read_packets(context, connection))
+        try:
+            ends: list[asyncio.Future[Any]] = [reading, writing, connection.closed]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            if reading.done():
+                reading.result()
+            return connection.closed.result() if connection.closed.done() else None
+        finally:
+            reading.cancel()
+            if peer.connection is connection:
+                peer.connection = None
+            self._add_event(connection, None)
+            await writer.stop(writing)
+
+    async def _read_packets(self, context: Any, connection: Connection) -> None:
+        peer = connection.peer
+        while (data := await context.read()) is not grpc.aio.EOF:
+            peer.last_seen = time.monotonic()
+            peer.bytes_up += len(data)
+            self.traffic.up += len(data)
+            message, content = unframe(data, (Head, Piece, Alive))
+            if isinstance(message, Alive):
+                continue
+            arrival = connection.reader.add(message, content)
+            if arrival is not None or isinstance(message, Head):
+                self._add_event(connection, arrival or connection.reader.header)
+            del arrival  # it may be as large as the model
+            while connection.events > _MOST_EVENTS:
+                await asyncio.sleep(0.01)
+                peer.last_seen = time.monotonic()
+
+    def _add_event(self, connection: Connection, content: Hello | Header | Arrival | None) -> None:
+        connection.events += 1
+        self.events.append(Event(connection, content))
+        self.changed.set()
+
+
+class _Writer:
+    """Writes a connection's packets, and can stop between two frames."""
+
+    def __init__(self, context: Any, connection: Connection, traffic: Traffic) -> None:
+        self._context = context
+        self._traffic = traffic
+        self._connection = connection
+        self._lock = asyncio.Lock()
+
+    async def run(self, first: MessageHeader) -> None:
+        await self._write(frame(first))
+        await write_packets(self._connection.packets, self._write)
+
+    async def stop(self, task: asyncio.Task[None]) -> None:
+        """End `run`. gRPC would continue a cancelled write and refuse the next one, so it gets a moment to finish."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(1):
+                await self._lock.acquire()
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+    async def _write(self, data: bytes) -> None:
+        async with self._lock:
+            await self._context.write(data)
+        self._connection.peer.bytes_down += len(data)
+        self._traffic.down += len(data)
+
+
+def _is_contested(peer: Peer, hello: Hello) -> bool:
+    """Return whether replicas take turns in evicting each other. A first eviction may be that of a dead process."""
+    if peer.connection is None or peer.connection.process == hello.process or peer.is_stalled:
+        return False
+    return time.monotonic() < peer.evicted + _CONTEST_SECONDS
+
+
+async def _read_first(context: Any, kind: type[Any]) -> Any:
+    """Return one of the messages with which a stream begins."""
+    async with asyncio.timeout(TIMEOUTS.stall):
+        data = await context.read()
+    if data is grpc.aio.EOF:
+        raise TimeoutError
+    return unframe(data, (kind,))[0]
+
+
+async def _refuse_stranger(context: Any, why: str) -> MessageHeader:
+    """Return the refusal of a certificate, in the form that its client reads."""
+    with suppress(MalformedMessage):
+        if (await _read_first(context, protocol.Hello)).configuration == CONFIGURATION:
+            return Rejected(why=why[:500], is_final=True)
+    return protocol.Refusal(why=why, final=True)

@@ -1,0 +1,281 @@
+"""Runs the server's rounds on real connections, with the real clock and a run folder."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from quorate.core.errors import Stopped
+from quorate.core.extras import install_command
+from quorate.core.log import Problem
+from quorate.core.memory import release_freed_memory
+from quorate.core.trees import Tree
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
+from quorate.loops._federation.server.earlier_models import EarlierModels
+from quorate.loops._federation.server.storage import STORE, RoundLog, Saved, StateWriter, load_run
+from quorate.loops._federation.setup import Setup, to_worker
+from quorate.loops._federation.wire import TIMEOUTS, Rejected
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Packet, Update
+from quorate.programs._rounds.record import ProblemKind, Record, Summary
+from quorate.programs._rounds.server import Server
+from quorate.runs import run_folder
+
+_LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
+_REMIND_SECONDS = 60.0
+_HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
+_NEEDS_KERNELS = 1 << 23  # parameters
+_SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
+
+
+class Rounds:
+    """Passes the events of the connections to a `Server`, and observes it."""
+
+    def __init__(self, where: Path, store: ServerStore, identity: ServerIdentity, log: Callable[[str], None]) -> None:
+        self.log = log
+        self.stopped: Stopped | None = None
+        self.saved = load_run(store)
+        """The newest state, whether it is on the disk or not."""
+        self.connections = Connections(identity, self.saved and self.saved.setup, log)
+        self._invited = sum(each.state != "revoked" for each in identity.registry.clients)
+        self._started = time.monotonic()
+        self._clock_start: float | None = None  # at which the run's clock would have begun without any downtime
+        self._server: Server | None = None
+        self._setup: Setup | None = None
+        self._joined: dict[int, Connection] = {}
+        self._left: dict[int, float] = {}
+        self._names: dict[int, str] = {}
+        self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
+        self._writer = StateWriter(store, EarlierModels(where / STORE))
+        self._where = where
+        self._round_log = RoundLog(where, log)
+        self.measures = self._round_log.measures
+        self._reminder = ("", 0.0)
+        self._handling: asyncio.Future[None] | None = None
+        self._is_intact = True  # a round that fails may have changed a part of the model
+        self._is_small = False
+        if self.saved is not None:
+            self._start_server(self.saved.setup, (self.saved.record, self.saved.state))
+            self.measures.begin(self.saved.record.step, self.saved.seconds)
+            log(f"the run has done {self.saved.record.version} rounds and {self.saved.record.step} steps")
+
+    async def train(self) -> None:
+        """Run all rounds that are left, or raise `Stopped`."""
+        while self.saved is None or not self.saved.record.is_over:
+            await self._take_turn()
+
+    async def deliver_last_model(self) -> None:
+        """Send all workers the last model; one that is away, or takes no bytes, is given up after `reconnect_grace`."""
+        sent = self.connections.traffic.down
+        last_sent = time.monotonic()
+        while not self.connections.is_empty or self.connections.events or self._expects_worker():
+            await self._take_turn()
+            if self.connections.traffic.down != sent:
+                sent = self.connections.traffic.down
+                last_sent = time.monotonic()
+            elif time.monotonic() > last_sent + TIMEOUTS.reconnect_grace and not self._expects_worker():
+                for worker in self._joined:  # its link has the model, which the script takes if it wakes up
+                    self.log(Problem(f"`{self.name(worker)}` has not confirmed the last model; its script may hang"))
+                return
+
+    async def close(self) -> None:
+        """Wait for the thread, and store the newest state."""
+        if self._handling is not None and not self._handling.done():
+            await asyncio.wait([self._handling])
+            self._is_intact = self._handling.exception() is None
+        try:
+            if self.saved is not None and self._is_intact:
+                self._writer.store(self.saved)
+        finally:
+            self._writer.close()
+
+    def _expects_worker(self) -> bool:
+        assert self._server is not None
+        since = time.monotonic() - TIMEOUTS.reconnect_grace
+        workers = {*self._server.record.workers, *self._left}
+        return any(
+            self._server.lacks_last_model(each) and self._left.get(each, self._started) > since for each in workers
+        )
+
+    async def _take_turn(self) -> None:
+        """Wait for an event or a deadline, and handle all that has happened."""
+        connections = self.connections
+        pause = _LONGEST_PAUSE
+        if self._server is not None:
+            pause = min(pause, self._server.find_pause(time.monotonic()))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause):
+                await connections.changed.wait()
+        connections.changed.clear()
+        if self.stopped is not None:
+            raise self.stopped
+        events = [connections.events.popleft() for _ in range(len(connections.events))]
+        # Packets that arrive meanwhile wait for the next turn, so no deadline may pass for them in this one.
+        await self._run(partial(self._handle, events, time.monotonic()))
+        for event in events:
+            event.connection.events -= 1
+        while self._actions:
+            self._actions.pop(0)()
+        if self.saved is None and connections.is_empty and not connections.events:
+            connections.setup = None  # the next worker decides anew
+
+    async def _run(self, handle: Callable[[], None]) -> None:
+        """Call a function, in a thread if it may take long enough to hold up the connections."""
+        self._is_intact = False
+        if self._is_small:
+            handle()
+        else:
+            self._handling = asyncio.get_running_loop().run_in_executor(None, handle)
+            await asyncio.shield(self._handling)
+        self._is_intact = True
+
+    # In the thread.
+
+    def _start_server(self, setup: Setup, saved: tuple[Record, Tree] | None = None) -> None:
+        self._setup = setup
+        self._is_small = setup.count_bytes() < _SMALL
+        self._method = setup.make_method()
+        self._server = Server(self._method, self, self._started, secrets.randbits(52) + 1, saved)
+        self._server.invited = self._invited
+        if self._method.layout.numel >= _NEEDS_KERNELS and not _cpu_kernels.is_installed():
+            self.log(f"hint: compiled kernels would make rounds several times faster: {install_command('kernels')}")
+
+    def _handle(self, events: Sequence[Event], now: float) -> None:
+        for connection, content in events:
+            worker = to_worker(connection.peer.number)
+            if isinstance(content, Hello):
+                self._join(worker, connection, content)
+            elif self._joined.get(worker) is connection:
+                self._handle_event(worker, connection, content)
+        if self._server is not None:
+            for worker, packet in self._advance(self._server, now):
+                self._actions.append(partial(self._joined[worker].packets.put_nowait, packet))
+        if self.saved is not None:  # no further round may come
+            self._writer.store_if_due(self.saved, self._method.streams)
+
+    def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
+        """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""
+        if self._is_small or not server.has_model:
+            return server.advance(now)
+        version = server.record.version
+        pace = server.record.pace
+        began = time.monotonic()
+        packets = server.advance(now)
+        if server.record.version > version:
+            server.note_work((time.monotonic() - began) / (server.record.version - version), pace)
+        return packets
+
+    def _join(self, worker: int, connection: Connection, hello: Hello) -> None:
+        if connection.setup is not self._setup:
+            self._start_server(connection.setup)
+        assert self._server is not None
+        if worker in self._joined:
+            self._leave(worker)
+        self._joined[worker] = connection
+        self._names[worker] = connection.peer.name
+        self._server.join(worker, hello)
+        self._add_event("joined", worker)
+
+    def _leave(self, worker: int) -> None:
+        assert self._server is not None
+        del self._joined[worker]
+        self._left[worker] = time.monotonic()
+        self._server.leave(worker)
+        if not self._server.has_model or self._server.lacks_last_model(worker):
+            self._add_event("left", worker)
+
+    def _handle_event(self, worker: int, connection: Connection, content: object) -> None:
+        assert self._server is not None
+        if content is None:
+            self._leave(worker)
+        elif not isinstance(content, Arrival):
+            if isinstance(content, Update) and content.has_ended and not self._is_small:
+                release_freed_memory()  # a last update has all fragments, and is too large to reuse theirs
+            self._server.announce(worker, content)  # type: ignore[arg-type]
+        else:
+            self._note_report(connection.peer, content.packet.header)
+            try:
+                self._server.receive(worker, content)
+            except InvalidMessage as error:
+                self._actions.append(partial(self.connections.count_violation, connection.peer, error.problem))
+                self._leave(worker)
+                rejected = Rejected(why=f"it has sent {error.problem}"[:500], is_final=False)
+                self._actions.append(partial(connection.close, rejected))
+            if isinstance(content.packet.header, Farewell):
+                self._actions.append(connection.close)
+
+    def _note_report(self, peer: Peer, header: Header) -> None:
+        if isinstance(header, Update) and header.report is not None:
+            latest = self.measures.add(peer.name, header.report, (peer.bytes_up, peer.bytes_down))
+            peer.columns = peer.columns | latest
+
+    def _add_event(self, event: str, worker: int) -> None:
+        step = 0 if self.saved is None else self.saved.record.step
+        self._round_log.add_event(step, event, self.name(worker), len(self._joined))
+
+    # As the server's observer, in the thread.
+
+    def name(self, worker: int) -> str:
+        """Return the name of a worker's invitation."""
+        return self._names[worker]
+
+    def note_waiting(self, text: str) -> None:
+        """Log why the run waits, but the same reason only once a minute."""
+        if text != self._reminder[0] or time.monotonic() > self._reminder[1] + _REMIND_SECONDS:
+            self._reminder = (text, time.monotonic())
+            self.log(text)
+
+    def note_problem(self, worker: int, kind: ProblemKind, text: str) -> None:
+        """Log and record a problem of a worker's process; its invitation stays valid."""
+        step = 0 if self.saved is None else self.saved.record.step
+        self._round_log.add_problem(step, kind, self.name(worker), text)
+        if worker in self._joined:
+            peer = self._joined[worker].peer
+            peer.problem = f"at step {step}, it {text}"[:500]
+            peer.problem_round = peer.rounds
+            peer.is_stalled = kind == "stalled"
+
+    def note_recovery(self, worker: int) -> None:
+        """Log that a worker is no longer stalled."""
+        peer = self._joined[worker].peer
+        peer.problem = ""
+        peer.is_stalled = False
+        self._add_event("recovered", worker)
+
+    def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
+        """Store the state if that is due, and record the round."""
+        assert self._setup is not None
+        if self._clock_start is None:
+            self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
+        if self.saved is None:
+            self.log(f"its settings: {self._setup.settings.describe()}")
+            settings = self._setup.settings.model_dump(mode="json", exclude={"has_default_codec"}, exclude_none=True)
+            self._actions.append(partial(run_folder.update, self._where, {"settings": settings}))
+        self.saved = Saved(self._setup, record, state, time.monotonic() - self._clock_start)
+        if summary is None:
+            self._writer.expect_other_model()
+            self.measures.begin(record.step, self.saved.seconds)
+        if record.is_over:
+            self._writer.store(self.saved)
+        else:
+            in_background = self._method.streams and summary is not None  # no round waits for the first model
+            self._writer.store_if_due(self.saved, self._method.streams, in_background)
+            self._writer.keep_if_due(self.saved, in_background)
+        if summary is not None:
+            for worker in summary.steps.keys() & self._joined.keys():
+                peer = self._joined[worker].peer
+                peer.rounds += 1
+                peer.steps += summary.steps[worker]
+                if peer.rounds == peer.problem_round + _HEALTHY_ROUNDS:
+                    peer.problem = ""
+            steps = {self.name(worker): count for worker, count in summary.steps.items()}
+            late = [self.name(each) for each in summary.late]
+            traffic = self.connections.traffic
+            self._round_log.add(self.saved, steps, late, self._method.streams, (traffic.up, traffic.down))

@@ -1,0 +1,164 @@
+"""The server of loops: its run folder, its ports, and its result."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import math
+import sqlite3
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from quorate.core.errors import RunError, Stopped
+from quorate.core.files import quote_path, write_json
+from quorate.core.memory import keep_freed_memory
+from quorate.core.tensor_files import write_tensors
+from quorate.core.trees import branch, leaf
+from quorate.core.version import VERSION
+from quorate.engines.grpc.control_plane import ControlHandlers, Status
+from quorate.engines.grpc.listener import listening
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.loops._federation.server.measures import describe_training
+from quorate.loops._federation.server.rounds import Rounds
+from quorate.loops._federation.server.steering import change_length
+from quorate.loops._federation.server.storage import STORE, Saved
+from quorate.loops._federation.wire import TIMEOUTS
+from quorate.network.background import start_task
+from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.signals import run_until_signal
+from quorate.runs import run_folder
+from quorate.runs.federation.handshake import Log
+from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log, with_registry
+from quorate.runs.trackers.selection import track_run
+
+_LATER_WORKERS = 16  # that are expected besides those that are invited at the start
+_STATUS_SECONDS = 10.0
+
+Show = Callable[[Callable[[], Status]], AbstractContextManager[object]]
+"""Returns a context that shows the run, given a function that returns its status in any thread."""
+
+
+def serve(
+    identity: ServerIdentity, where: Path, ports: Ports, log: Log, steps: int | None = None, show: Show = nullcontext
+) -> dict[str, Any]:
+    """Serve workers until their training ends, and return the result; a run in the folder is continued.
+
+    Args:
+        steps: A new length for the run in the folder.
+
+    Raises:
+        Stopped: If an operator has stopped the server.
+        RunError: If the folder holds another kind of run, or can't be written to.
+    """
+    keep_freed_memory()  # each round allocates the same buffers
+    if not (where / "run.json").exists():
+        _create_folder(where)
+    if run_folder.read(where)["recipe"] is not None:
+        raise RunError(f"`{where}` holds the run of a recipe", "give that recipe, or name another folder with --out")
+    with run_folder.lock_folder(where), closing(ServerStore(where / STORE)) as store:
+        if steps is not None:
+            change_length(store, where, steps, log)
+        run_folder.update(where, {"id": store.run, "status": "running", "error": None})
+        with track_run(where):
+            _serve_and_record(partial(_serve, store, identity, where, ports, log, show), where)
+    return run_folder.recorded_result(where)
+
+
+def _serve_and_record(main: Callable[[], Coroutine[Any, Any, None]], where: Path) -> None:
+    """Run the server, and note in its folder why it has ended early."""
+    try:
+        try:
+            run_until_signal(main())
+        except (OSError, sqlite3.Error) as error:
+            raise RunError(
+                f"the server can't write to `{where}`: {error}",
+                "make room there, and start it again; running workers bring back the newest model",
+            ) from error
+    except (Stopped, KeyboardInterrupt) as error:
+        if not run_folder.is_over(where):
+            run_folder.record_stopped(where, error)
+            raise
+    except Exception as error:
+        with suppress(OSError):
+            run_folder.record_failed(where, error)
+        raise
+
+
+def _create_folder(where: Path) -> None:
+    run_folder.reserve_folder(where, "")
+    started = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
+    facts = {"quorate": VERSION, "engine": ENGINE, "workers": 0, "started": started, "status": "running"}
+    write_json(where / "run.json", facts | dict.fromkeys(("recipe", "recipe_folder", "data", "result")))
+
+
+async def _serve(store: ServerStore, identity: ServerIdentity, where: Path, ports: Ports, log: Log, show: Show) -> None:
+    def stop() -> None:
+        rounds.stopped = Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}")
+
+    async def describe() -> Status:
+        return with_registry(_describe_status(rounds, store.run), where, identity)
+
+    def query() -> Status:
+        return asyncio.run_coroutine_threadsafe(describe(), loop).result(_STATUS_SECONDS)
+
+    loop = asyncio.get_running_loop()
+    rounds = Rounds(where, store, identity, log)
+    connections = rounds.connections
+    address, _ = ports.resolve_addresses(identity)
+    size = len(identity.registry.clients) + _LATER_WORKERS
+    handlers = ControlHandlers(partial(_describe_status, rounds, store.run), stop)
+    questions = connections.refuse_question
+    async with (
+        listening(connections.serve, size, identity, TIMEOUTS, address, questions, may_grow=True) as port,
+        control_port(where, identity, ports, handlers, connections.disconnect_revoked, log),
+    ):
+        listening_log(identity, address, log)(port)
+        timeouts = start_task(connections.disconnect_silent(), "client timeouts", log)
+        try:
+            with show(query):
+                await _train(rounds, where, log)
+        finally:
+            timeouts.cancel()
+            await rounds.close()
+
+
+async def _train(rounds: Rounds, where: Path, log: Log) -> None:
+    await rounds.train()
+    assert rounds.saved is not None
+    await asyncio.to_thread(_write_result, rounds.saved, where)
+    log(f"the training has ended; absent workers have {TIMEOUTS.reconnect_grace:g} seconds to get the model")
+    await rounds.deliver_last_model()
+
+
+def _describe_status(rounds: Rounds, run: str) -> Status:
+    clients = rounds.connections.describe()
+    state = "running" if rounds.stopped is None else "stopping"
+    if rounds.saved is None:
+        return Status(run, state, 0, None, 0.0, None, None, clients, training=describe_training({}, 0))
+    setup, record, _, seconds = rounds.saved
+    steps = setup.settings.steps
+    total = None
+    seconds_left = None
+    if steps is not None and record.step:
+        total = record.version + math.ceil((steps - record.step) / record.pace.period)
+        seconds_left = rounds.measures.forecast_seconds(record.step, seconds, steps)
+    if record.is_over:
+        state = "over"
+    training = describe_training(rounds.measures.latest, record.step, steps)
+    return Status(run, state, record.version, total, seconds, seconds_left, None, clients, training=training)
+
+
+def _write_result(saved: Saved, where: Path) -> None:
+    model = branch(saved.state, "model")
+    write_tensors(where / run_folder.parameters_name(0), saved.setup.make_state_dict(model))
+    result = {
+        "steps": saved.record.step,
+        "rounds": saved.record.version,
+        "clock_seconds": saved.seconds,
+        "parameters_sha256": run_folder.sha256(leaf(model, "parameters")),
+        "run": str(where),
+    }
+    run_folder.update(where, {"status": "finished", "result": result})

@@ -1,0 +1,286 @@
+"""What the server and all workers must agree on: the settings, and the shape of the model."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import torch
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from torch import Tensor
+
+from quorate.core import registry
+from quorate.core.errors import RecipeError, nearest, suggestion
+from quorate.core.layout import Layout
+from quorate.core.prng import Rand
+from quorate.core.terminal import escape_line
+from quorate.core.trees import Tree, leaf
+from quorate.exchange._named_buckets import bucket_layout
+from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
+from quorate.exchange.exchange import Exchange
+from quorate.loops._federation.naming import Naming
+from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
+from quorate.network.frames import Count
+from quorate.programs._local_steps.change_buckets import require_suitable_codec
+from quorate.programs._local_steps.merges import MergeName
+from quorate.programs._rounds.method import (
+    RULES,
+    Method,
+    Weighting,
+    choose_streamed_codec,
+    complete_settings,
+    count_needed_updates,
+    make_pace,
+)
+from quorate.runs.recipe import builders
+from quorate.training.outer_optimizers import OuterOptimizer
+
+_Positive = Annotated[int, Field(ge=1, lt=1 << 53, strict=True)]
+_Table = str | dict[str, Any]
+_Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
+_COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
+_OF_METHOD = {"steps", "workers", "overlap", "merge", "keep", "weighting", "outlier_ratio"}
+_OF_RULES = {name for settings in RULES.values() for name in settings}
+
+
+class Settings(BaseModel):
+    """The arguments of `quorate.distributed` in a federation; `docs/details/loop-server.md` describes them."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    program: Literal["auto", "streaming_sgd", "local_sgd", "diloco"] = "diloco"
+    steps: _Positive | None = None
+    period: _Positive = 50
+    fragments: _Positive = 1
+    interval: _Positive = 1
+    lookahead: Annotated[float, Field(ge=0)] = 0.0
+    adaptive_rate: Annotated[bool, Field(strict=True)] = False
+    merge: MergeName = "keep_progress"
+    keep: Annotated[float, Field(ge=0, le=1)] = 0.5
+    weighting: Weighting = "samples"
+    workers: _Positive = 1
+    overlap: Count | None = None
+    codec: _Table | list[_Table] = "int8"
+    downlink: _Table | list[_Table] | None = None
+    outer_optimizer: _Table = "momentum"
+    aggregator: _Table = "mean"
+    pre_aggregator: _Table | list[_Table] = []
+    outlier_ratio: Annotated[float, Field(gt=1, allow_inf_nan=False)] | None = 10.0
+    seed: Count = 0
+    has_default_codec: bool = False
+
+    @classmethod
+    def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
+        """Read the arguments of `quorate.distributed`, or raise a `RecipeError`."""
+        values = dict(given)
+        if isinstance(program, Mapping):
+            values = {**program, **values}
+            program = values.pop("name", None)
+        if not isinstance(program, str) or program not in RULES:
+            if isinstance(program, str) and (close := nearest(program, RULES)):
+                raise RecipeError(f"a federation has no program {program!r}", f'did you mean "{close}"?')
+            names = ", ".join(f'"{each}"' for each in RULES)
+            raise RecipeError(
+                f"the workers of a federation don't wait for each other, so they can't run {program!r}",
+                f'name one of {names} as the program, as in `quorate.distributed(model, optimizer, "auto", ...)`',
+            )
+        if program == "diloco" and not values.pop("finish_rounds", True):
+            raise RecipeError("a server always finishes its rounds", "leave out `finish_rounds`")
+        if codec is not None:
+            values["codec"] = codec
+        for name, value in values.items():
+            known = [each for each in cls.model_fields if each not in ("program", "has_default_codec")]
+            if name not in known:
+                raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, known))
+            if name in _COMPONENTS and value is not None and not _is_table(value):
+                raise RecipeError(f"`{name}` is an object, which the server can't build", "give its name or its table")
+        if "outer_optimizer" in values and program != "diloco":
+            raise RecipeError(f'"{program}" has no setting `outer_optimizer`', 'leave it out, or use "diloco"')
+        try:
+            settings = cls.model_validate({**values, "program": program})
+        except ValidationError as error:
+            first = error.errors()[0]
+            raise RecipeError(f"`{first['loc'][0]}` is {first['input']!r}", first["msg"].lower()) from None
+        own = complete_settings(program, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
+        settings = settings.model_copy(update=own)
+        if settings.streams and "codec" not in values:
+            settings._require_built_in()
+            default = choose_streamed_codec(settings.build_aggregator(1))
+            settings = settings.model_copy(update={"codec": default, "has_default_codec": program == "auto"})
+        settings.require_valid()
+        return settings
+
+    @property
+    def streams(self) -> bool:
+        """Whether the rule is that of `streaming_sgd`."""
+        return "period" not in RULES[self.program]
+
+    def describe(self) -> str:
+        """Return the program and the settings that it uses, in words."""
+        own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
+        named = {"program", "period", "fragments", "codec", "has_default_codec"}
+        others = self.model_dump(exclude=named, exclude_defaults=True)
+        own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
+        return ", ".join([self.program, *own])
+
+    def require_valid(self) -> None:
+        """Raise a `RecipeError` unless all components are built in, and work with a server."""
+        self._require_built_in()
+        make_pace(self.program, dict(self))
+        for exchange in self.build_exchanges(None):
+            if exchange.runs_own_collective:
+                raise RecipeError(f"{exchange.codec} needs connections between all workers", 'codec="int4"')
+            if self.streams:
+                require_suitable_codec(exchange)
+        aggregator = self.build_aggregator(1)
+        if trusted_argument(aggregator) is not None:
+            raise RecipeError("this aggregator trusts one worker, which may leave", 'aggregator="multi_krum"')
+        if is_robust(aggregator) and self.weighting != "samples":
+            raise RecipeError("a robust aggregator takes no weights, since workers could lie", "leave out `weighting`")
+        self.build_outer_optimizer()
+        count_needed_updates(aggregator)
+
+    def _require_built_in(self) -> None:
+        for kind in _COMPONENTS:
+            for table in _to_tables(getattr(self, kind) or []):
+                if any(":" in str(each) for each in table.values()):
+                    raise RecipeError(
+                        f"`{kind}` names a file, but the server runs no user's code", "use a built-in one"
+                    )
+
+    def build_exchanges(self, layout: Layout | None) -> tuple[Exchange, Exchange]:
+        """Return the exchanges that encode the workers' updates, and the server's changes."""
+        uplink = Exchange(_build_codec("codec", self.codec))
+        downlink = replace(uplink, codec=_build_codec("codec", self.downlink or self.codec))
+        return uplink.laid_out(layout), downlink.laid_out(layout)
+
+    def build_outer_optimizer(self) -> OuterOptimizer | None:
+        """Return the server's optimizer; None for the rule of `streaming_sgd`."""
+        if self.streams:
+            return None
+        table = {"name": "momentum"} | _to_table(self.outer_optimizer if self.program == "diloco" else "sgd")
+        optimizer: OuterOptimizer = _build_part("outer_optimizer", table)
+        return optimizer
+
+    def build_aggregator(self, updates: int) -> Aggregator:
+        """Return the aggregator; a robust one without `f` withstands as many of the updates as it can, at least one."""
+        table = _to_table(self.aggregator)
+        function = registry.find("aggregator", table.get("name"))
+        if is_robust(function) and "f" in registry.settings(function) and not self.pre_aggregator:
+            table.setdefault("f", max(1, max_byzantine(function, updates)))
+        tables = {"aggregator": table, "pre_aggregator": _to_tables(self.pre_aggregator)}
+        return builders.build_aggregator(tables, Path.cwd())
+
+
+class Setup(BaseModel):
+    """A worker's description of its training.
+
+    Args:
+        parameters: The names and shapes of the trained parameters.
+        statistics: Those of the running statistics.
+        buffer_bytes: The size of all other buffers of the model's `state_dict`.
+        frozen: A checksum of the parameters that are not trained, which are never sent.
+        is_adaptive: For "auto", whether the optimizers divide by the size of past gradients, as Adam does.
+        lookahead: For "auto", the setting of `streaming_sgd` that suits the optimizers; likewise `adaptive_rate`.
+        has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
+        rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
+        naming: What else the model's `state_dict` has; it is not compared.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    settings: Settings
+    dtype: Literal["float32", "float64"]
+    parameters: Annotated[_Shapes, Field(min_length=1)]
+    statistics: _Shapes
+    buffer_bytes: Count
+    frozen: int
+    is_adaptive: bool = False
+    lookahead: Annotated[float, Field(ge=0, le=1)] = 0.0
+    adaptive_rate: bool = False
+    has_fixed_length: bool = False
+    rate_changes: tuple[Count, ...] = ()
+    naming: Naming = Naming()
+
+    def make_method(self) -> Method:
+        """Return the rule for the rounds, with its components."""
+        settings = self.settings
+        layout = self.make_layout()
+        offsets = (offset for position, (_, _, offset) in enumerate(layout.places) if position in self.rate_changes)
+        layout = replace(layout, rate_changes=tuple(offsets))
+        uplink, downlink = settings.build_exchanges(layout)
+        return Method(
+            layout=layout,
+            templates=self.make_templates(),
+            uplink=uplink,
+            downlink=downlink,
+            build_aggregator=cache(settings.build_aggregator),
+            rand=Rand(settings.seed),
+            pace=make_pace(settings.program, dict(settings)),
+            outer_optimizer=settings.build_outer_optimizer(),
+            is_adaptive=self.is_adaptive,
+            lookahead=self.lookahead or settings.lookahead,
+            adaptive_rate=self.adaptive_rate,
+            has_fixed_length=self.has_fixed_length,
+            may_coarsen=settings.has_default_codec and not is_robust(settings.build_aggregator(1)),
+            reloads=True,
+            **settings.model_dump(include=_OF_METHOD),
+        )
+
+    def count_bytes(self) -> int:
+        """Return the size of the whole model."""
+        return sum(each.nbytes for each in self.make_templates().values())
+
+    def make_layout(self, part: str = "parameters") -> Layout:
+        """Return the layout of the "parameters" or the "statistics"."""
+        shapes = [(name, torch.Size(shape)) for name, shape in getattr(self, part)]
+        return bucket_layout(shapes, getattr(torch, self.dtype))
+
+    def make_templates(self) -> dict[str, Tensor]:
+        """Return tensors like the three flat parts of the model, which take no memory."""
+        one = torch.zeros(1, dtype=getattr(torch, self.dtype), device="cpu")
+        templates = {part: one.expand(self.make_layout(part).numel) for part in ("parameters", "statistics")}
+        return templates | {"buffers": one.to(torch.uint8).expand(self.buffer_bytes)}
+
+    def make_state_dict(self, model: Tree) -> dict[str, Tensor]:
+        """Return the tensors of a flat model by the names that they have in the script."""
+        tensors: dict[str, Tensor] = {}
+        for part in ("parameters", "statistics"):
+            tensors |= self.make_layout(part).views(leaf(model, part))
+        return self.naming.complete(tensors, leaf(model, "buffers"))
+
+    def describe_difference(self, other: Setup) -> str | None:
+        """Return how a worker's setup differs from this one, which is the run's; None if it does not."""
+        for part in ("parameters", "statistics"):
+            for ours, theirs in itertools.zip_longest(getattr(self, part), getattr(other, part)):
+                if ours != theirs:
+                    return f"it has another model: {_describe(theirs)}, where the run has {_describe(ours)}"
+        if other.dtype != self.dtype:
+            return f"it has another model: its parameters are sent as {other.dtype}, the run's as {self.dtype}"
+        if other.buffer_bytes != self.buffer_bytes:
+            return f"it has another model: its buffers have {other.buffer_bytes} bytes, not {self.buffer_bytes}"
+        if other.frozen != self.frozen:
+            return "it has another model: its frozen parameters, which are never sent, have other values"
+        for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
+            if ours != theirs:
+                return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
+        if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):
+            return "it has another kind of optimizer, for which `auto` would choose other local steps"
+        if other.rate_changes != self.rate_changes:
+            return "the learning rates of its parameter groups have other ratios"
+        return None
+
+
+def _describe(tensor: tuple[str, tuple[int, ...]] | None) -> str:
+    if tensor is None:
+        return "no further tensor"
+    return f"`{escape_line(tensor[0][:200])}` of shape {list(tensor[1])}"
+
+
+def to_worker(client: int) -> int:
+    """Return the number of an invitation in the rounds, where 0 stands for the server."""
+    return client + 1

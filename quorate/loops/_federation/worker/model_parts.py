@@ -1,0 +1,162 @@
+"""A script's model as three flat parts: trained parameters, running statistics, and other buffers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core._host_copies import copy_to_device
+from quorate.core.errors import QuorateError
+from quorate.exchange.encoding._cpu_kernels import allocate_apart
+from quorate.loops._federation.naming import describe_naming
+from quorate.loops._federation.setup import Settings, Setup
+from quorate.loops.group._outside_state import Slot, is_statistic
+from quorate.loops.group.program_adapter import _is_adaptive
+from quorate.loops.group.replicas import compute_checksum
+from quorate.loops.script._model_views import ParametersView
+from quorate.loops.script._rate_changes import find_rate_changes
+from quorate.loops.script.sharding import is_sharded
+from quorate.loops.script.wrappers import _name_parameters
+from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
+from quorate.training._rate_tolerance import Tolerance, find_tolerance
+
+
+class ModelParts:
+    """Reads and writes a model, whose tensors keep their devices and dtypes."""
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], settings: Settings) -> None:
+        self._model = model
+        self._optimizers = optimizers
+        self.trained = self._find_trained()
+        if not self.trained:
+            raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
+        for name, each in self.trained.items():
+            if is_sharded(each) or each.is_complex() or nn.parameter.is_lazy(each):
+                raise QuorateError(
+                    f"`{name}` is sharded, complex or not initialised, which a loop in a federation does not support",
+                    "use DDP in place of FSDP, real parameters, and one forward pass before the `with`",
+                )
+        statistics, buffers = self._find_buffers()
+        chooses = settings.program == "auto"
+        tolerances = [find_tolerance(each) if chooses else Tolerance() for each in optimizers]
+        self.setup = Setup(
+            settings=settings,
+            dtype="float64" if any(each.dtype == torch.float64 for each in self.trained.values()) else "float32",
+            parameters=tuple((name, tuple(each.shape)) for name, each in self.trained.items()),
+            statistics=tuple((name, tuple(each.shape)) for name, each in statistics.items()),
+            buffer_bytes=sum(each.nbytes for each in buffers.values()),
+            frozen=self.compute_frozen_checksum(),
+            is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
+            lookahead=min(each.lookahead for each in tolerances),
+            adaptive_rate=all(each.adaptive_rate for each in tolerances),
+            has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),
+            rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
+            naming=describe_naming(model, self.trained | statistics, buffers),
+        )
+        self._templates = self.setup.make_templates()
+        self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
+        """The trained parameters as one vector (d,), without a copy."""
+        self.precision = max(torch.finfo(each.dtype).eps for each in self.trained.values())
+
+    def _find_trained(self) -> dict[str, Tensor]:
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        trainable = (each for group in groups for each in group["params"] if each.requires_grad)
+        return _name_parameters(self._model, trainable)
+
+    def _find_buffers(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """Return the running statistics and the other buffers of the `state_dict`, by name."""
+        statistics = {}
+        others = {}
+        for prefix, module in self._model.named_modules():
+            for name, buffer in module.named_buffers(prefix, recurse=False):
+                key = name.rpartition(".")[2]
+                if is_statistic(key, buffer) or key == "num_batches_tracked":
+                    statistics[name.replace("_orig_mod.", "")] = buffer
+                elif Slot(module, key).is_resizable and buffer.layout == torch.strided:
+                    others[name.replace("_orig_mod.", "")] = buffer
+        return statistics, others
+
+    def compute_frozen_checksum(self) -> int:
+        """Return the checksum of the parameters that are not sent."""
+        trained = {id(each) for each in self.trained.values()}
+        return compute_checksum(each for each in self._model.parameters() if id(each) not in trained)
+
+    def list_tensors(self, places: Sequence[slice]) -> list[Tensor]:
+        """Return the parameters that overlap with some slices of (d,), and all buffers that are sent."""
+        positions = sorted({piece.position for place in places for piece in self.parameters.find_pieces(place)})
+        statistics, buffers = self._find_buffers()
+        parameters = [self.parameters.parameters[each] for each in positions]
+        return [each.data for each in (*parameters, *statistics.values(), *buffers.values())]
+
+    def read(self) -> dict[str, Tensor]:
+        """Return a flat copy of each part in host memory."""
+        flat = self.parameters.read(slice(0, len(self.parameters)), allocate_apart(self.parameters, 1))
+        return {PARAMETERS: flat, **self.read_extras()}
+
+    def write(self, flat: Mapping[str, Tensor]) -> None:
+        """Load all parts."""
+        self.parameters.write(slice(0, len(self.parameters)), flat[PARAMETERS])
+        self.write_extras(flat)
+
+    def read_extras(self) -> dict[str, Tensor]:
+        """Return flat copies of the running statistics and the other buffers, or raise if the model has changed."""
+        statistics, others = self._find_buffers()
+        buffers = list(others.values())
+        new = [name for name, each in self._find_trained().items() if self.trained.get(name) is not each]
+        if new:
+            raise QuorateError(
+                f"`{new[0]}` has become trainable, but the parameters of a federation are fixed",
+                "make it trainable before the `with`, with a learning rate of 0 at first",
+            )
+        if sum(each.nbytes for each in buffers) != self.setup.buffer_bytes:
+            raise QuorateError("a buffer of the model has changed its size", "register it with `persistent=False`")
+        # They are joined on the model's device, since the host waits for each copy from or to a GPU.
+        device = self.parameters.device
+        flat = {name: torch.empty_like(self._templates[name], device=device) for name in (STATISTICS, BUFFERS)}
+        for tensor, piece in _pair(statistics, flat[STATISTICS]):
+            piece.copy_(tensor)
+        for buffer, piece in zip(buffers, flat[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
+            piece.copy_(buffer.detach().contiguous().view(-1).view(torch.uint8))
+        return {name: each.cpu() if len(each) else self._templates[name].clone() for name, each in flat.items()}
+
+    def write_extras(self, extras: Mapping[str, Tensor]) -> None:
+        """Load the running statistics, the other buffers, or both."""
+        statistics, others = self._find_buffers()
+        buffers = list(others.values())
+        if STATISTICS in extras:
+            for buffer, piece in _pair(statistics, copy_to_device(extras[STATISTICS], self.parameters.device)):
+                buffer.copy_(piece if buffer.is_floating_point() else piece.round())
+        if BUFFERS not in extras:
+            return
+        for buffer, piece in zip(buffers, extras[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
+            values = piece.clone().view(buffer.dtype).view(buffer.shape).to(buffer.device)
+            if not torch.equal(buffer, values):  # a constant may be an expanded tensor, which can't be written
+                buffer.data.copy_(values)
+
+    def reset_optimizers(self) -> None:
+        """Drop the optimizers' states, which may hold the numbers of a fault."""
+        for optimizer in self._optimizers:
+            if not isinstance(optimizer, torch.optim.Adagrad):
+                optimizer.state.clear()
+                continue
+            for state in optimizer.state.values():  # which only its constructor creates
+                for each in state.values():
+                    each.zero_()
+
+    def round_values(self, place: slice, values: Tensor) -> Tensor:
+        """Return values (n,) for a slice of the parameters, rounded as the model would hold them."""
+        pieces = self.parameters.find_pieces(place)
+        dtypes = [self.parameters.parameters[each.position].dtype for each in pieces]
+        if all(each == values.dtype for each in dtypes):
+            return values
+        parts = values.split([each.stop - each.start for each in pieces])
+        return torch.cat([part.to(dtype).to(values.dtype) for part, dtype in zip(parts, dtypes, strict=True)])
+
+
+def _pair(tensors: Mapping[str, Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield each tensor's data with its view of a flat tensor."""
+    pieces = flat.split([each.numel() for each in tensors.values()])
+    for tensor, piece in zip(tensors.values(), pieces, strict=True):
+        yield tensor.data, piece.view(tensor.shape)

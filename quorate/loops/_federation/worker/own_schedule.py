@@ -1,0 +1,164 @@
+"""A script's own learning rates and schedulers: what the script does to them between steps, and how to move them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from quorate.loops._federation.worker.schedulers import Schedulers, can_be_called, find_position
+from quorate.loops.script._shared_rates import read_rates
+from quorate.programs._rounds.messages import MOST_CALLS, Schedule
+
+
+class Record(NamedTuple):
+    """The script's schedule before a step.
+
+    Args:
+        step: The steps that the run had done.
+        made: Those that the script had made.
+        calls: For each scheduler, its calls by the script so far.
+    """
+
+    step: int
+    made: int
+    rates: tuple[float, ...]
+    numbers: Mapping[str, int | float]
+    calls: Sequence[int]
+
+
+class OwnSchedule:
+    """The rates of a script's optimizers, and its schedulers.
+
+    Args:
+        made: The steps of a checkpoint that the script has loaded.
+    """
+
+    def __init__(self, optimizers: Sequence[Optimizer], schedulers: Sequence[Any], made: int) -> None:
+        self._optimizers = optimizers
+        self._schedulers = Schedulers(schedulers)
+        self.has_schedulers = bool(schedulers)
+        self.can_be_called = all(map(can_be_called, schedulers))
+        """Whether calls without arguments take the schedulers to any later place."""
+        self.has_counted = False
+        """Whether a scheduler has counted the last step."""
+        self.has_moved_back = False
+        """Whether the script has set a scheduler to an earlier place after the last step."""
+        self.calls_per_step = [0] * len(schedulers)
+        """For each scheduler, how often the script calls it in each step; 0 if it does so less often."""
+        self.last = self._read(0, made, [0] * len(schedulers))
+        self.first_numbers = self.last.numbers
+        self._positions = self._schedulers.get_positions()
+        self._last_calls: Sequence[int | None] = [None] * len(schedulers)  # between the last two steps
+        self._last_increments: dict[str, int] = {}
+        self._step_counters: dict[str, int] = {}  # the numbers that grow equally in each step, with that increment
+        self._skipped = 0  # steps for which no scheduler has been called yet
+
+    def _read(self, step: int, made: int, calls: Sequence[int]) -> Record:
+        return Record(step, made, read_rates(self._optimizers), self._schedulers.read(), calls)
+
+    def _note_move(self) -> None:
+        """Note a change of the schedulers that is not the script's."""
+        self.last = self._read(self.last.step, self.last.made, self.last.calls)
+        self._positions = self._schedulers.get_positions()
+
+    def observe(self, step: int, made: int, is_first: bool) -> bool:
+        """Record the schedule before a step; return whether the script has set its rates or its schedulers' place."""
+        before = self.last
+        new = [now - then for now, then in zip(self._schedulers.get_positions(), self._positions, strict=True)]
+        self.last = self._read(step, made, before.calls)
+        numbers = self.last.numbers.items()
+        increments = {name: each - int(before.numbers.get(name, each)) for name, each in numbers if type(each) is int}
+        self.has_counted = max(increments.values(), default=0) > 0
+        self.has_moved_back = min(new, default=0) < 0
+        is_set = (self.last.rates != before.rates and not self.has_counted) or self.has_moved_back
+        if not is_first:
+            self._count_calls(new)
+            self._step_counters = dict(increments.items() & self._last_increments.items())
+            self._last_increments = increments
+            self._skipped += max(0, step - before.step - 1)
+        self._positions = self._schedulers.get_positions()
+        return is_set
+
+    def _count_calls(self, new: list[int]) -> None:
+        for number, (count, before) in enumerate(zip(new, self._last_calls, strict=True)):
+            if count == before:  # a scheduler that is called in each epoch has no calls for a skipped step
+                self.calls_per_step[number] = min(max(0, count), MOST_CALLS)
+        if not any(new) and new == self._last_calls:
+            self._skipped = 0
+        self._last_calls = new
+        calls = [before + max(0, count) for before, count in zip(self.last.calls, new, strict=True)]
+        self.last = self.last._replace(calls=calls)
+
+    def make_up_skipped_steps(self) -> None:
+        """Call the schedulers that the script calls in each step for those that the worker has skipped."""
+        if self._skipped and any(self.calls_per_step):
+            self._schedulers.call([self._skipped * each for each in self.calls_per_step])
+            self._skipped = 0
+            self._note_move()
+
+    def take_over(self, common: Schedule, then: Record) -> None:
+        """Continue from the run's schedulers and rates, and repeat the calls since their step, which `then` has."""
+        since = self.last.step - common.step
+        numbers = dict(common.numbers)
+        for name in self._schedulers.list_foreign_numbers():  # which compute their rates from these at the next call
+            if name in numbers:
+                numbers[name] += since * max(0, self._step_counters.get(name, 0))
+        self._schedulers.write(numbers)
+        self._write_rates(common.rates)
+        counts = []
+        for number, (before, after) in enumerate(zip(then.calls, self.last.calls, strict=True)):
+            per_step = common.calls[number] if number < len(common.calls) else 0
+            counts.append(per_step * since if per_step else after - before)
+            self.calls_per_step[number] = int(per_step) or self.calls_per_step[number]
+        self._schedulers.call(counts)
+        self._skipped = 0
+        self._note_move()
+
+    def catch_up(self, common: Schedule) -> None:
+        """Reach the place of schedulers that are called more or less often in each step than the script's."""
+        since = self.last.step - common.step
+        counts = []
+        for number, position in enumerate(self._positions):
+            theirs = common.calls[number] if number < len(common.calls) else 0
+            reached = find_position(common.numbers, number) / theirs + since if theirs else 0
+            counts.append(round(reached * self.calls_per_step[number]) - position)
+        self._schedulers.call(counts)
+        self._note_move()
+
+    def reach_position(self, common: Schedule) -> None:
+        """Call the schedulers as often as the run's have been called, whose other numbers don't apply."""
+        since = self.last.step - common.step
+        for number, calls in enumerate(common.calls[: len(self.calls_per_step)]):
+            self.calls_per_step[number] = int(calls)
+        pairs = enumerate(zip(self._positions, self.calls_per_step, strict=True))
+        self._schedulers.call([find_position(common.numbers, at) + since * calls - own for at, (own, calls) in pairs])
+        self._note_move()
+
+    def _list_groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._optimizers for group in each.param_groups]
+
+    def _write_rates(self, rates: Sequence[float]) -> None:
+        groups = self._list_groups()
+        if len(groups) != len(rates):
+            return
+        for group, rate in zip(groups, rates, strict=True):
+            if isinstance(group.get("lr"), Tensor):
+                group["lr"].fill_(rate)
+            elif group.get("lr") is not None:
+                group["lr"] = rate
+
+    def hold(self) -> None:
+        """Undo the script's calls of its schedulers since the run's last step, which would take them past their end."""
+        if self.has_schedulers:
+            self._schedulers.write(self.last.numbers)
+            self._write_rates(self.last.rates)
+
+    def is_exhausted(self) -> bool:
+        """Return whether a schedule has passed its end, after which the rate would be negative, or its call fail."""
+        if not self.has_schedulers:
+            return False
+        rates = (float(group.get("lr") or 0) for group in self._list_groups())
+        return self._schedulers.have_ended() or min(rates) < 0

@@ -1,0 +1,195 @@
+"""Runs a script's own training loop on several processes, through one `with` statement around the loop."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import warnings
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial, wraps
+from numbers import Real
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+from torch import nn
+
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.extras import require
+from quorate.engines.processes.same_on_all import require_same
+from quorate.exchange.codecs import Codec
+from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
+from quorate.loops.group.split_batches import ACTIVE
+from quorate.loops.group.split_batches import split_batches as split_batches
+from quorate.loops.group.training_loop import DistributedLoop
+from quorate.loops.script._loop import Loop
+from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops.script.wrappers import unwrap_model, wrap_saving
+from quorate.loops.settings import LoopSettings, _count_processes
+
+_P = ParamSpec("_P")
+_C = TypeVar("_C")
+
+
+def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
+    """Make a function of `contextmanager` warn if its result is dropped without a `with`."""
+
+    def check(generator: Any) -> None:
+        if inspect.getgeneratorstate(generator) == inspect.GEN_CREATED:
+            warnings.warn(
+                "`quorate.distributed(...)` has no effect without `with`, so each process trains alone;"
+                " write `with quorate.distributed(...):` around the loop",
+                QuorateWarning,
+                stacklevel=3,
+            )
+
+    @wraps(function)
+    def create(*args: _P.args, **kwargs: _P.kwargs) -> _C:
+        context = function(*args, **kwargs)
+        weakref.finalize(context, check, context.gen).atexit = False  # type: ignore[attr-defined]
+        return context
+
+    return create
+
+
+def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
+    """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
+    if federation is None:
+        return LoopSettings(program, codec, settings)
+    if not isinstance(federation, str | os.PathLike):
+        raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
+    require("federations over a network", "grpc", "cryptography")
+    from quorate.loops._federation.setup import Settings
+
+    return Settings.from_arguments(program, codec, settings)
+
+
+@_warn_unless_entered
+@contextmanager
+def distributed(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
+    program: str | Mapping[str, Any] | Callable[..., Any] = "synchronous_sgd",
+    *,
+    codec: str | Mapping[str, Any] | Codec | Sequence[str | Mapping[str, Any]] | None = None,
+    device: str | None = None,
+    timeout: float | None = None,
+    accelerator: Any = None,
+    federation: str | os.PathLike[str] | None = None,
+    scheduler: Any = None,
+    sampler: Any = None,
+    scaler: Any = None,
+    **settings: Any,
+) -> Iterator[Loop | None]:
+    """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
+
+    A process group that exists is used and stays alive. Otherwise one is made for the context, and processes with equal
+    seeds draw different random numbers within it, so that each shuffles the data in an order of its own. See
+    `DistributedLoop`, also named `quorate.Driven`, for what a loop may do, and for checkpoints.
+
+    Args:
+        model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each site.
+        optimizer: The optimizer, or a list of optimizers. Each may be wrapped by a framework.
+        program: A program's name as in recipes, its table, or a program function. "auto" chooses how often and in which
+            form workers synchronise, and prints its choice.
+        codec: A codec, its name or table as in recipes, or a list of these to apply in sequence. A single name or table
+            of a codec with a considerable error is wrapped in `error_feedback`. None: no compression.
+        device: "cpu" (gloo) or "cuda" (NCCL), for a new process group; None: the model's device. The model stays
+            where it is; NCCL needs it on a different GPU in each process.
+        timeout: The seconds after which a collective call fails if some process has not joined it. None: the timeout
+            of an existing process group, or else 300.
+        accelerator: An `accelerate.Accelerator`, whose `save_state` and `save_model` then run within
+            `DistributedLoop.checkpoint`, or within `DistributedLoop.common` if not all processes call them.
+        federation: The path of an invitation or a shared secret from `quorate federation invite`, or "env:NAME" for
+            an environment variable with its text. This script, with all processes of its process group, is then one
+            worker, which connects only to the federation's server, and may join or leave at any time. The program
+            must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then compressed by default, and
+            `timeout` also limits the wait for a server.
+        scheduler: The loop's learning rate scheduler, or a list of them, which a worker in a federation keeps at the
+            run's place. None searches for those of `torch.optim.lr_scheduler`.
+        sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
+            worker in a federation has the same. None searches for samplers.
+        scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
+        settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
+            `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
+            the workers average after that step, so the script's last validation and save see the final model.
+
+    Yields:
+        The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
+
+    Raises:
+        QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
+
+    Example:
+        >>> # in a script that `torchrun --nproc-per-node 2` starts
+        >>> model = nn.Linear(1, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> with quorate.distributed(model, optimizer, "local_sgd", period=8):
+        ...     for step in range(24):
+        ...         optimizer.zero_grad()
+        ...         (model(torch.ones(1)) - 3).square().backward()
+        ...         optimizer.step()
+        >>> round(model(torch.ones(1)).item(), 2)
+        3.0
+    """
+    offload = None if federation is None else settings.pop("offload", None)  # each worker decides that for itself
+    if offload not in (None, False, True):
+        raise QuorateError(f"`offload` must be True or False, got {offload!r}", "offload=True")
+    chosen = _read_settings(program, codec, federation, settings)
+    if device not in (None, "cpu", "cuda", "auto"):
+        raise QuorateError(
+            f'`device` must be "cpu" or "cuda", got {device!r}', "leave it out to use the model's device"
+        )
+    if timeout is not None and not isinstance(timeout, Real):
+        raise QuorateError(f"`timeout` must be a number of seconds, got {timeout!r}", "timeout=300")
+    if accelerator is not None and not hasattr(accelerator, "save_state"):
+        raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
+    objects = ScriptObjects(scheduler, sampler, scaler)
+    if federation is None and not is_distributed():
+        yield None
+        return
+    with ExitStack() as stack:
+        loop: Loop
+        if federation is None:
+            loop = stack.enter_context(_run_in_group(model, optimizer, chosen, device, timeout))
+        else:
+            from quorate.loops._federation.worker.loop import FederatedLoop
+
+            group = None
+            if _count_processes() > 1:
+                synchronous = LoopSettings("synchronous_sgd", None, {})
+                group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
+            loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload)
+            stack.enter_context(loop)
+        if accelerator is not None:
+            stack.enter_context(_wrap_saving(accelerator, loop))
+        try:
+            yield loop
+        except SystemExit as error:
+            if type(error) is SystemExit and not error.code:  # the script ends as planned, as if by `break`
+                stack.close()
+            raise
+
+
+def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:
+    return wrap_saving(accelerator, loop._save_on_any, for_model=partial(loop._save_on_any, with_state=False))
+
+
+@contextmanager
+def _run_in_group(
+    model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None
+) -> Iterator[DistributedLoop]:
+    """Run a program on the processes of the script's process group."""
+    found = next((each.device for each in unwrap_model(model).parameters()), torch.device("cpu"))
+    with ExitStack() as stack:
+        node = stack.enter_context(join_processes(found, device or found.type, timeout))
+        require_same(
+            chosen.describe(), "call `quorate.distributed` with the same arguments on all workers", node.device
+        )
+        chosen.require_runnable(node.size)
+        settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
+        loop = DistributedLoop(model, optimizer, chosen.program, node, **settings)
+        stack.enter_context(loop)
+        stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
+        yield loop

@@ -1,1 +1,0 @@
-"""`quorate.distributed`: a script's own training loop with the settings of a recipe."""

@@ -1,0 +1,114 @@
+"""Random histories of failures on a virtual clock; QUORATE_ALL_CASES=1 runs a thousand."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import tempfile
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+
+from quorate.core.errors import RunError
+from tests.integrations.launch import require_cases_pass
+from tests.loops.federation import histories
+from tests.loops.federation.virtual import World
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
+SECONDS = 0.1  # of a step
+
+
+class Fleet:
+    """Starts a new process whenever one has failed."""
+
+    def __init__(self, world, settings, seed):
+        self._world = world
+        self._settings = settings
+        self._draws = random.Random(seed)
+        self._seeds = itertools.count(1000 * seed)
+        self._machines = {}
+        self._pending = {}
+        self.errors = []
+        for worker in range(histories.WORKERS):
+            self._start(worker, 0.0)
+
+    def _start(self, worker, delay):
+        link = {"latency": self._draws.choice([0.001, 0.04]), "rate": self._draws.choice([2e4, 1e6])}
+        seconds = SECONDS * self._draws.choice([1.0, 1.05, 1.5])
+        at = self._world.now + delay
+        self._machines[worker] = self._world.start(self._train, worker, at=at, seconds=seconds, **link)
+
+    def _train(self, machine, seconds, federation):
+        def before_step(model, _):
+            machine.sleep(seconds)
+            self._pending.pop(machine, lambda model: None)(model)
+
+        try:
+            return histories.train(next(self._seeds), before_step, federation=federation, **self._settings)
+        except RunError as error:
+            self.errors.append(error.problem)
+            self._start(machine.number, 2.0)
+
+    def cause(self, event):
+        machine = self._machines[event.worker]
+        seconds = SECONDS * event.length
+        if event.kind in ("restart", "lost folder"):
+            self._world.crash(seconds, keeps_folder=event.kind == "restart")
+        elif event.kind == "kill":
+            machine.kill()
+            self._start(event.worker, seconds)
+        elif event.kind == "fault":
+            self._pending[machine] = partial(histories.spoil, event=event)
+        else:
+            if event.kind != "hang":
+                machine.cut(seconds)
+            if event.kind == "hang":  # for ever, or until the run is nearly over
+                seconds = 100 if event.length < 30 else SECONDS * max(1, histories.STEPS - event.time - 5)
+            if event.kind != "cut":
+                self._pending[machine] = lambda _: machine.sleep(seconds)
+
+
+def run_history(settings, events, seed):
+    """Return the last model's loss, and the steps that it includes."""
+    with pytest.MonkeyPatch.context() as monkeypatch, tempfile.TemporaryDirectory() as folder:
+        monkeypatch.chdir(folder)
+        world = World(monkeypatch, store_every=[1, 7, 1000][seed % 3])
+        histories.record_rounds(monkeypatch, Path("rounds"))
+        fleet = Fleet(world, settings, seed)
+        for event in events:
+            world.at(SECONDS * event.time, partial(fleet.cause, event))
+        weights = [each for each in world.run() if each is not None]
+        steps = histories.count_steps_of_last_model(Path("rounds"))
+    assert world.stored[0].is_over
+    assert all(torch.equal(each, weights[0]) for each in weights)
+    assert all("holds another run" in each or "reloaded" in each for each in fleet.errors), fleet.errors
+    if not any(each.kind == "fault" for each in events):
+        assert not world.list_faults()
+    return histories.compute_loss(weights[0]), steps
+
+
+def require_loss_of_undisturbed_run(seed, loss, steps):
+    """Compare a loss with that of the same machines without failures, and with at least as many samples."""
+    if loss < 1.05:  # no model has a loss below 1
+        return
+    settings, _ = histories.draw_history(seed)
+    length = steps // histories.WORKERS
+    while (undisturbed := run_history(settings | {"steps": length}, [], seed))[1] < steps:
+        length = length * steps // undisturbed[1] + 2
+    assert loss < 1.05 * undisturbed[0], settings
+
+
+@pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 88, 580, 639])
+def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturbed_run(seed):
+    settings, events = histories.draw_history(seed)
+    require_loss_of_undisturbed_run(seed, *run_history(settings, events, seed))
+
+
+@pytest.mark.processes
+def test_the_first_histories_do_so_on_real_processes(tmp_path):
+    require_cases_pass("history_cases", tmp_path, package="loops.federation", ranks=1)
+    for seed in histories.ON_PROCESSES:
+        result = torch.load(tmp_path / "histories" / f"history-{seed}" / "result.pt")
+        require_loss_of_undisturbed_run(seed, *result)

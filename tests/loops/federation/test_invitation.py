@@ -1,0 +1,39 @@
+from __future__ import annotations
+
+import pytest
+
+from quorate.core.errors import DataError
+from quorate.loops._federation.worker.invitation import read_invitation
+from quorate.network.identity import provisioning
+from quorate.network.identity._shared_secrets import create_secret
+
+
+@pytest.fixture(params=[True, False], ids=["secret", "own"])
+def path(request, tmp_path):
+    provisioning.init(tmp_path / "net", "test", ["127.0.0.1"])
+    if request.param:
+        return create_secret(tmp_path / "net", "fleet", tmp_path / "secret", 2, 1)
+    provisioning.invite(tmp_path / "net", "anna", tmp_path / "own")
+    return tmp_path / "own"
+
+
+@pytest.mark.parametrize("mode", [0o644, 0o640, 0o440])
+def test_a_file_is_read_as_kubernetes_mounts_it(path, mode):
+    path.chmod(mode)
+    link = path.with_name("mounted")
+    link.symlink_to(path)
+    lines = []
+    assert read_invitation(link, lines.append).is_shared == (path.name == "secret")
+    assert len(lines) == (mode == 0o644)
+
+
+def test_a_variable_is_read_and_no_error_shows_its_text(path, monkeypatch):
+    with pytest.raises(DataError, match="`FLEET` is not set"):
+        read_invitation("env:FLEET", print)
+    monkeypatch.setenv("FLEET", path.read_text())
+    assert read_invitation("env:FLEET", print).identity.key == read_invitation(path, print).identity.key
+    monkeypatch.setenv("FLEET", path.read_text()[:-40])
+    for given in ("env:FLEET", path.read_text()):
+        with pytest.raises(DataError) as refusal:
+            read_invitation(given, print)
+        assert "PRIVATE" not in str(refusal.value)

@@ -1,0 +1,93 @@
+"""What scripts log, on its way to the lines of `metrics.jsonl` and back."""
+
+from __future__ import annotations
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+import quorate
+from quorate.core.errors import QuorateError
+from quorate.loops._federation.server.measures import Measures, split_line
+from quorate.loops._federation.server.recorded import Recorded
+from quorate.loops._federation.worker.reports import Reports
+from quorate.programs._rounds.messages import Report, Update
+from tests.loops.federation.machines import create, make_batch, take_step
+
+
+def test_a_report_has_the_means_the_steps_and_the_waiting_time_since_the_last_one():
+    clock = SimpleNamespace(now=0.0)
+    warnings = []
+    reports = Reports(lambda: clock.now, None, warnings.append)
+    for loss in (1.0, torch.tensor([2.0], requires_grad=True), torch.tensor(6)):
+        assert reports.take(False) is None
+        reports.add({"loss": loss, "odd": math.nan})
+        clock.now += 0.25
+        reports.begin_exchange()
+        clock.now += 0.125
+        reports.end_exchange()
+    assert reports.take(False) == Report(steps=3, seconds=1.125, waited=0.375, values={"loss": 3.0})
+    assert reports.take(True) is None
+    assert "`odd` that is not finite" in warnings[0]
+
+
+def test_the_server_learns_the_mean_of_all_that_a_script_logs(world):
+    reports = []
+
+    def note(packet):
+        if isinstance(packet.header, Update) and packet.header.report:
+            reports.append(packet.header.report)
+        return packet
+
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "local_sgd", period=4, steps=10, **settings):
+            for step in range(10):
+                machine.sleep(0.1)
+                quorate.log(loss=step)
+                take_step(model, optimizer, make_batch(0, step))
+
+    world.start(script, 0).tamper = note
+    world.run()
+    assert [(each.steps, each.values["loss"]) for each in reports] == [(4, 1.5), (4, 5.5), (2, 8.5)]
+
+
+@pytest.mark.parametrize("values", [{"loss": torch.ones(2)}, {"loss": "low"}, {"a\nb": 1}, {3: 1}])
+def test_log_refuses_what_a_server_could_not_show_also_without_one(values):
+    quorate.log(loss=1.0)
+    with pytest.raises(QuorateError, match=r"one number|can't use the name"):
+        quorate.log(values)
+
+
+def test_the_runs_values_count_each_step_once_and_cannot_replace_the_servers():
+    measures = Measures()
+    measures.begin(10, 5.0)
+    measures.add("a", Report(steps=3, seconds=2.0, waited=1.0, values={"loss": 1.0, "step": 7.0}), (10, 20))
+    measures.add("b", Report(steps=1, seconds=2.0, waited=0.0, values={"loss": 5.0}), (1, 2))
+    run, workers = split_line(measures.take_columns(13, 7.0, (11, 22), False))
+    measured = {"waiting_share": 0.25, "steps_per_second": 1.5, "bytes_up": 11, "bytes_down": 22}
+    assert run == {"loss": 2.0, "script/step": 7.0} | measured
+    assert workers["b"] == {"loss": 5.0, "waiting_share": 0.0, "steps_per_second": 0.5, "bytes_up": 1, "bytes_down": 2}
+
+
+def test_a_curve_is_limited_keeps_its_ends_and_follows_a_return():
+    recorded = Recorded()
+    for step in range(1, 5001):
+        recorded.add({"step": step, "loss": 1 / step})
+    steps = [step for step, _ in recorded.curves["loss"]]
+    assert (steps[0] < 20, steps[-1], 400 < len(steps) <= 1000) == (True, 5000, True)
+    recorded.add({"step": 100, "loss": 9.0})
+    assert max(recorded.curves["loss"]) == (100, 9.0)
+
+
+def test_the_time_left_follows_this_servers_speed_and_a_report_has_the_mean_one(tmp_path):
+    measures = Measures()
+    measures.begin(10, 500.0)
+    assert [measures.forecast_seconds(step, 505.0, 100) for step in (10, 20)] == [None, 40.0]
+    recorded = Recorded()
+    for step, seconds, speed in ((90, 9.0, 10.0), (91, 10.0, 1.0)):
+        recorded.add({"step": step, "clock_seconds": seconds, "steps_per_second": speed})
+    status = recorded.describe(tmp_path, {"status": "stopped", "result": None, "error": None})
+    assert status.training.steps_per_second == 9.1
