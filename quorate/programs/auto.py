@@ -75,7 +75,7 @@ async def _model(
         return mean.to(parameters)
     average = find_ending(partial(local_sgd, batch=batch))
     if way.streams:
-        average = find_ending(partial(streaming_sgd, batch=batch, **asdict(way.stream)))
+        average = find_ending(partial(streaming_sgd, batch=batch, **asdict(way.rounds)))
     assert average is not None
     averaged: Tensor = await average(node, training, way.exchange(exchange, training.layout), step, shared, own)
     return averaged
@@ -187,11 +187,10 @@ async def _train(
         )
         node.own.pop(LOAD, None)
     boost = chooser.find_boost(choice)
-    if training.in_loop:
-        training.boost = boost
-        training.stretch = 1.0
-        training.adapts_rate = False
-        training.streams = way.streams
+    script = chooser.training.script
+    if script is not None:
+        script.set_factors(boost)
+        script.streams = way.streams
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)
@@ -199,7 +198,7 @@ async def _train(
         await synchronous_sgd(node, training, exchange, **settings)
     elif way.streams:
         node.hands_over = until < chooser.steps
-        await streaming_sgd(node, training, exchange, offload=offload, **asdict(way.stream), **settings)
+        await streaming_sgd(node, training, exchange, offload=offload, **asdict(way.rounds), **settings)
     else:
         period = partial(every, tau=way.period)
         await local_sgd(node, training, exchange, period=period, overlap=way.overlap, offload=offload, **settings)

@@ -232,8 +232,8 @@ async def diloco(
     loss = float("nan")
     for step in range(start, steps):
         done = step + 1
-        if finish_rounds and overlap and training.in_loop:  # which may end after any step
-            training.offer_average(partial(finish_now, step))  # type: ignore[attr-defined]
+        if finish_rounds and overlap and training.script is not None:  # which may end after any step
+            training.script.offer_average(partial(finish_now, step))
         factor = learning_rate(step, node.size)
         balancer.begin_step()
         samples = balancer.batch(step)

@@ -24,7 +24,7 @@ Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 from torch import Tensor
 
@@ -39,7 +39,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
-from quorate.programs._local_steps.stream_averager import Stream, StreamAverager
+from quorate.programs._local_steps.settings import Rounds
+from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
@@ -62,22 +63,7 @@ def _plan(
     **_: object,
 ) -> Plan:
     """Validate the settings and the exchange, and return a `Plan` in which all ranks train."""
-    if fragments < 1:
-        raise RecipeError(f"`fragments` is a number of parts, at least 1; got {fragments}", "fragments = 4")
-    if interval < 1:
-        raise RecipeError(f"`interval` is a number of steps, at least 1; got {interval}", "interval = 1")
-    cycle = fragments * interval
-    limit = "`fragments`" if interval == 1 else "`fragments` times `interval`"
-    if not 1 <= overlap <= cycle:
-        raise RecipeError(
-            f"`overlap` is a number of steps from 1 to {limit}, which is {cycle}; got {overlap}", "overlap = 1"
-        )
-    if not 0 <= lookahead <= cycle + overlap:
-        raise RecipeError(
-            f"`lookahead` is a number of steps from 0 to {limit} + `overlap`, which is {cycle + overlap};"
-            f" got {lookahead}",
-            "lookahead = 1",
-        )
+    Rounds(fragments, interval, overlap, lookahead).require_valid()
     if exchange is not None:
         if not is_mean(exchange.aggregator):
             raise RecipeError("`streaming_sgd` takes the mean of the changes", "use `local_sgd` for another aggregator")
@@ -88,13 +74,6 @@ def _plan(
                 'use the codec "sparse_sign", "int2" or "int4"',
             )
     return Plan(size, sends_gradients=False, exchange_use=ExchangeUse.ENCODE)
-
-
-def _read_rate(training: Any, factor: float) -> float | None:
-    """Return a number that is proportional to the user's learning rate; None if not all workers train."""
-    if not training.in_loop:
-        return factor
-    return None if training.is_uneven else float(training.largest_lr)
 
 
 async def _average(
@@ -114,8 +93,8 @@ async def _average(
     adaptive_rate: bool,
 ) -> Tensor:
     """Return the average (d,) of the workers' parameters; it includes the changes that are in transit."""
-    stream = Stream(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
-    averager = StreamAverager(node, training, exchange, stream, own, leaf(shared, "average"))
+    rounds = Rounds(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
+    averager = StreamAverager(node, training, exchange, rounds, own, leaf(shared, "average"))
     averager.weights = weights_at(training, shared, batch, node.size)
     await averager.finish(step, ())
     return averager.local
@@ -179,11 +158,12 @@ async def streaming_sgd(
         The averaged parameters (d,), bitwise equal on all workers.
     """
     update = optimizer.update(training.layout)
+    script = training.script
     initial = training.initial()
     start, shared, own = node.restore({"average": initial, "coming": {}}, {"parameters": initial, "optimizer": {}})
     average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
-    stream = Stream(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
-    averager = StreamAverager(node, training, exchange, stream, own, average)
+    rounds = Rounds(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
+    averager = StreamAverager(node, training, exchange, rounds, own, average)
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
@@ -205,20 +185,20 @@ async def streaming_sgd(
         averager.weights = balancer.weights
         if step % interval == 0 and (step or interval == 1):  # a slow link is spared the empty first round
             await worker.begin_round(step // interval % fragments, step)
-        if training.in_loop:  # which may end after any step, and has its own learning rates
-            training.offer_average(partial(average_now, step), is_mean=True)  # type: ignore[attr-defined]
-            training.stretch = averager.control.stretch  # type: ignore[attr-defined]
-            if adaptive_rate:
-                training.boost = averager.control.boost  # type: ignore[attr-defined]
-                training.adapts_rate = True  # type: ignore[attr-defined]
+        if script is not None:  # which may end after any step, and has its own learning rates
+            script.offer_average(partial(average_now, step), is_mean=True)
+            boost = averager.control.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
+            script.set_factors(boost, averager.control.stretch, adapts_rate=adaptive_rate)
 
         balancer.begin_step()
         boost = averager.control.boost
         factor = boost * averager.control.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
-        if adaptive_rate or training.in_loop:
-            averager.rate = _read_rate(training, learning_rate(step, node.size))
+        if script is not None:
+            averager.rate = None if script.is_uneven else float(script.largest_lr)
+        elif adaptive_rate:
+            averager.rate = learning_rate(step, node.size)
         averager.local, optimizer_state = await node.compute(
             update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True
         )

@@ -87,8 +87,8 @@ async def synchronous_sgd(
         samples = balancer.batch(step)
         samples = await whole.join(parameters, samples, balancer.weights, balancer.sizes)
         context = StepContext(step, node.rank, node.size, training.rand)
-        if training.in_loop:  # whose backward pass can begin the exchange
-            training.announce_exchange(exchange, codec_state, context)  # type: ignore[attr-defined]
+        if training.script is not None:  # whose backward pass can begin the exchange
+            training.script.announce_exchange(exchange, codec_state, context)
         balancer.begin_step()
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         balancer.end_step()

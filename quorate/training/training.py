@@ -48,6 +48,7 @@ from quorate.training.unfreezing import first_steps
 
 if TYPE_CHECKING:
     from quorate.tasks.models.identity import BaseIdentity
+    from quorate.training._script import Script
     from quorate.training.own_code import OwnCodeRunner
 
 _BUFFER_FACTORS = {"frozen": 0.0}  # of the changes of buffers, by the task's rule; 1 under the others
@@ -80,6 +81,8 @@ class Training:
     """Whether each worker can compute the gradient of the first worker's first batch, with the whole model."""
     old_rules = False
     """Whether the run began with version 0.1 or 0.2; see `quorate.runs.run_folder.has_old_rules`."""
+    script: Script | None = None
+    """The user's script, if its own loop computes the gradients and updates."""
     own_code: OwnCodeRunner | None = None
     """The runner of the user's training function, if the task has one."""
     _counted: tuple[Any, Any, Any, Normalizers] | None = None

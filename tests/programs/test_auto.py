@@ -107,7 +107,7 @@ def test_a_loop_sends_what_its_links_carry_and_nobody_waits(bits):
     machines = cluster(bits * LARGE / 8 / step_seconds, 20e-3, speeds=[step_seconds / 16] * 4)
     short, long = (run(machines, steps, as_loop=True) for steps in (70, 140))
     way = long[2][-1]
-    assert (way.streams, way.stream.scatter, way.adaptive_rate) == (True, True, True)
+    assert (way.streams, way.rounds.scatter, way.adaptive_rate) == (True, True, True)
     # Each worker sends 1.5 times its message, of one or two bits an entry.
     assert 1.5 / bits <= way.period <= 3.5 / bits + 2
     assert long[0] - short[0] <= (70 + way.interval) * step_seconds * 1.1

@@ -23,6 +23,7 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.loops.script._shared_rates import SharedRates, read_rates
 from quorate.loops.script.sharding import get_local
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
+from quorate.training._script import Script
 from quorate.training.gradient import Batch
 
 UNLIMITED = 1 << 62
@@ -191,6 +192,8 @@ class LoopTraining:
         """A further such factor, which lengthens the whole step, including decoupled weight decay."""
         self.adapts_rate = False
         """Whether the program measures these factors, which then may differ between workers."""
+        self.undoes_merges = False
+        """Whether the optimizer keeps its own copy of the weights, and overwrites an average; equal on all ranks."""
         self.streams = False
         """Whether a program that chooses its strategy keeps the link busy."""
         self.all_of_loop: Sequence[LoopTraining] = [self]
@@ -203,13 +206,22 @@ class LoopTraining:
         self.smallest_batch = UNLIMITED
         """The least share that a worker can get. The shares stay equal until the loop divides its batches by them."""
 
+    @property
+    def script(self) -> Script:
+        """This object, as far as a program may use it beyond the interface of `Training`."""
+        return self
+
     def begin(self, layout: Layout, initial: Tensor) -> None:
         """Set the layout and the parameters (d,) with which a program starts."""
         self.layout, self._initial = layout, initial
         self.average = None
-        self.boost = 1.0
-        self.stretch = 1.0
-        self.adapts_rate = False
+        self.set_factors(1.0)
+
+    def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
+        """Multiply the learning rates of the next steps."""
+        self.boost = boost
+        self.stretch = stretch
+        self.adapts_rate = adapts_rate
 
     def time_program(self) -> AbstractContextManager[None]:
         """Return a context whose time counts as the program's; such contexts may be nested."""
@@ -235,7 +247,7 @@ class LoopTraining:
 
     def batch(self, rank: int, step: int, size: Any) -> Batch:
         """Return an empty placeholder batch, since the user's loop loads the data."""
-        return Batch(torch.empty(0, dtype=torch.int64), 0, ("forward", rank, step), self.rand)
+        return Batch(torch.empty(0, dtype=torch.int64, device="cpu"), 0, ("forward", rank, step), self.rand)
 
     def divided_batch(self, rank: int, step: int, sizes: Sequence[int], drawn: Sequence[int]) -> Batch:
         """Record the batch size that each worker should get, and return a placeholder batch."""

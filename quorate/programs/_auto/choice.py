@@ -141,7 +141,7 @@ class Chooser:
 
     @property
     def _follows_stream(self) -> bool:
-        return self.training.in_loop and self.training.follows_stream  # type: ignore[attr-defined]
+        return self.training.script is not None and self.training.script.follows_stream
 
     async def check(self, before: Choice) -> Choice:
         """Take the drift and speed measurements that are due after a synchronisation, and choose the next strategy."""

@@ -48,7 +48,7 @@ class GpuRounds:
         delay = _MEMORY * self.seconds.delay
         if waiting > _NOTICEABLE * computing:
             measured = (computing + waiting) * way.period
-            unexplained = measured - forecast.transfer - forecast.latency * way.stream.fragments
+            unexplained = measured - forecast.transfer - forecast.latency * way.rounds.fragments
             delay = max(0.0, self.seconds.delay + unexplained / self._training.layout.numel)
         self.seconds = self.seconds._replace(delay=delay)
 

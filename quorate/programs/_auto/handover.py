@@ -338,7 +338,7 @@ class HandoverNode:
         training, way = self._training, self._way
         exchange = way.exchange(Exchange(), training.layout)
         average = leaf(self.shared, "average")
-        averager = StreamAverager(self.worker, training, exchange, way.stream, self.own, average)
+        averager = StreamAverager(self.worker, training, exchange, way.rounds, self.own, average)
         group: Any = GroupTraining(training, way.members(self.worker.size), self._total)
         averager.weights = weights_at(group, self.shared, "full", self.worker.size)
         await averager.finish(self.done, ())
@@ -374,8 +374,8 @@ class HandoverNode:
             rounds_moments: whether running means of gradients and their squares are sent as bfloat16.
         """
         training = self._training
-        if training.in_loop:
-            await training.average_optimizer(node)  # type: ignore[attr-defined]
+        if training.script is not None:
+            await training.script.average_optimizer(node)
             return
         update, zeros = self._optimizer.update(training.layout).at(self.done), torch.zeros_like(self.parameters)
         _, like = await node.compute(update, self.parameters.clone(), zeros, {}, 1.0, donate=True)

@@ -19,7 +19,7 @@ from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.stream_averager import Stream
+from quorate.programs._local_steps.settings import Rounds
 
 CHOICE: Final = "choice"
 """The key of the committed state that holds the current strategy."""
@@ -158,11 +158,11 @@ class Way:
         return self.period == 1 and not self.streams
 
     @property
-    def stream(self) -> Stream:
+    def rounds(self) -> Rounds:
         """The settings of `streaming_sgd`."""
         fragments = self.period // self.interval
         scatter = self.collective == SCATTERED
-        return Stream(fragments, self.interval, self.overlap, self.lookahead, scatter, self.adaptive_rate)
+        return Rounds(fragments, self.interval, self.overlap, self.lookahead, scatter, self.adaptive_rate)
 
     @property
     def is_exact(self) -> bool:
@@ -242,7 +242,7 @@ class Way:
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
         overlap = "with overlap" if self.overlap else ""
         if self.streams:
-            program = describe_stream(self.stream.fragments, self.interval)
+            program = describe_stream(self.rounds.fragments, self.interval)
             overlap = f"overlap {self.overlap}"
             if self.lookahead:
                 overlap += f", lookahead {self.lookahead:g}"

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,33 +21,12 @@ from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment, join_buckets
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
+from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.step_lengths import RateControl
 from quorate.training.training import Training
 
 OWN_STATE = ("sent", "residuals", "rate_control")
 """The keys of a worker's state that are missing before the first step."""
-
-
-@dataclass(frozen=True)
-class Stream:
-    """The settings of `streaming_sgd`."""
-
-    fragments: int = 4
-    interval: int = 1
-    overlap: int = 1
-    lookahead: float = 0.0
-    scatter: bool = False
-    adaptive_rate: bool = False
-
-
-class Rates(Protocol):
-    """The learning rates of workers whose scripts set them."""
-
-    def write(self) -> Tensor:
-        """Return this worker's (groups,)."""
-
-    def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
-        """Take those of all workers, by rank."""
 
 
 class _InTransit(NamedTuple):
@@ -73,12 +52,12 @@ class StreamAverager:
     """
 
     def __init__(
-        self, node: Node, training: Training, exchange: Exchange, stream: Stream, own: Tree, average: Tensor
+        self, node: Node, training: Training, exchange: Exchange, rounds: Rounds, own: Tree, average: Tensor
     ) -> None:
         self.local = leaf(own, "parameters")
         require_own_memory(self.local)
         self._node = node
-        self._stream = stream
+        self._rounds = rounds
         self._rand = training.rand
         self.average = widen(materialize(average))
         load_cpu_kernels(exchange.codec, self.local)
@@ -90,16 +69,16 @@ class StreamAverager:
         """The workers' weights in the rounds that begin next."""
         self.rate: float | None = 1.0
         """A number that is proportional to the user's present learning rate; None while not all workers train."""
-        self._rates: Rates | None = training.rates if training.in_loop else None  # type: ignore[attr-defined]
+        self._rates = None if training.script is None else training.script.rates
         self.control = RateControl()
-        if stream.adaptive_rate and "rate_control" in own:
+        if rounds.adaptive_rate and "rate_control" in own:
             self.control.load_state(leaf(own, "rate_control"))
-        self.control.set_rounds(stream.fragments, stream.interval, stream.overlap, stream.lookahead)
+        self.control.set_rounds(rounds.fragments, rounds.interval, rounds.overlap, rounds.lookahead)
         self._residuals: dict[str, Tensor] = {}
-        self._route: Route = AllGather(node, stream.adaptive_rate)
-        if stream.scatter:
+        self._route: Route = AllGather(node, rounds.adaptive_rate)
+        if rounds.scatter:
             load_cpu_kernels(exchange.codec, get_template(self.local, torch.device("cpu")))  # the host averages shards
-            self._route = ReduceScatter(node, self._layout, exchange.on_coding, stream.adaptive_rate)
+            self._route = ReduceScatter(node, self._layout, exchange.on_coding, rounds.adaptive_rate)
             # With other fragments or workers, this worker owns other shards, and the rounding errors are lost.
             names = self._route.list_residuals([each for buckets in self._fragments for each in buckets])
             self._residuals = {name: each for name, each in leaves(branch(own, "residuals")) if name in names}
@@ -107,7 +86,7 @@ class StreamAverager:
     def _make_fragments(self, exchange: Exchange) -> list[Fragment]:
         like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
         layout = self._layout
-        fragments = make_fragments(layout, self._stream.fragments, exchange, like)
+        fragments = make_fragments(layout, self._rounds.fragments, exchange, like)
         if layout.buffers:
             fragments[-1].append(make_bucket(slice(layout.parameters.numel, layout.numel), layout, exchange, like))
         if not hasattr(self._node, "between_gpus"):  # a simulated worker's messages may stay on its device
@@ -173,8 +152,8 @@ class StreamAverager:
         """Return the state that is equal on all workers: the average, and which fragments are in transit."""
         coming = {}
         for fragment, exchange in self._in_transit.items():
-            shares = torch.tensor(exchange.shares, dtype=torch.float64)
-            coming[str(fragment)] = {"step": torch.tensor(exchange.step), "shares": shares}
+            shares = torch.tensor(exchange.shares, dtype=torch.float64, device="cpu")
+            coming[str(fragment)] = {"step": torch.tensor(exchange.step, device="cpu"), "shares": shares}
         return {"average": self.average, "coming": coming}
 
     def own_state(self) -> Tree:
@@ -183,12 +162,12 @@ class StreamAverager:
         for fragment, exchange in self._in_transit.items():
             for number, message in enumerate(exchange.sent):
                 sent[f"{fragment}_{number}"] = {str(index): tensor for index, tensor in enumerate(message)}
-            if self._stream.adaptive_rate:
-                sent[f"{fragment}_stretch"] = torch.tensor(exchange.stretch, dtype=torch.float64)
+            if self._rounds.adaptive_rate:
+                sent[f"{fragment}_stretch"] = torch.tensor(exchange.stretch, dtype=torch.float64, device="cpu")
         state: dict[str, Tensor | Tree] = {"parameters": self.local, "sent": sent}
-        if self._stream.scatter:
+        if self._rounds.scatter:
             state["residuals"] = dict(self._residuals)
-        if self._stream.adaptive_rate:
+        if self._rounds.adaptive_rate:
             state["rate_control"] = self.control.state()
         return state
 

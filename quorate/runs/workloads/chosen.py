@@ -114,7 +114,7 @@ def _equivalent_fixed_recipe(recipe: Recipe, size: int, training: PreparedTask) 
         chosen["collective"] = {"name": way.collective}
     program["load_balancing"] = True
     if way.streams:
-        program |= {"name": "streaming_sgd", **asdict(way.stream)}
+        program |= {"name": "streaming_sgd", **asdict(way.rounds)}
     elif way.period > 1:
         program |= {"name": "local_sgd", "overlap": way.overlap}
         chosen["period"] = {"name": "every", "tau": way.period}

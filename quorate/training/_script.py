@@ -1,0 +1,77 @@
+"""The contract between a program and a user's script, whose own loop computes the gradients and updates."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, Protocol
+
+from torch import Tensor
+
+from quorate.core.node import Node
+
+
+class Rates(Protocol):
+    """The learning rates of workers whose scripts set them."""
+
+    def write(self) -> Tensor:
+        """Return this worker's (groups,)."""
+
+    def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
+        """Take those of all workers, by rank."""
+
+
+class Script(Protocol):
+    """One optimizer of a script, as a program sees it in `training.script`."""
+
+    streams: bool
+    """Whether a program that chooses its strategy keeps the link busy; that program sets it."""
+
+    @property
+    def undoes_merges(self) -> bool:
+        """Whether the optimizer keeps its own copy of the weights, and overwrites an average; equal on all ranks."""
+
+    @property
+    def follows_stream(self) -> bool:
+        """Whether another optimizer of the script, with more parameters, streams."""
+
+    @property
+    def is_uneven(self) -> bool:
+        """Whether some workers have run out of inputs."""
+
+    @property
+    def rates(self) -> Rates:
+        """The workers' learning rates, which a program may compare within its own messages."""
+
+    @property
+    def largest_lr(self) -> float:
+        """The largest learning rate of any parameter group; 0 if the optimizer chooses them itself."""
+
+    @property
+    def boost(self) -> float:
+        """The last `boost` of `set_factors`."""
+
+    @property
+    def program_seconds(self) -> float:
+        """The time that the script has spent in the program so far."""
+
+    @property
+    def announce_exchange(self) -> Callable[..., None]:
+        """Takes the exchange, its state and the step's context before the gradient that they will exchange."""
+
+    def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
+        """Multiply the learning rates of the next steps.
+
+        Args:
+            boost: A factor that leaves decoupled weight decay as it is.
+            stretch: A factor of the whole step.
+            adapts_rate: Whether the program measures the factors, which then may differ between workers.
+        """
+
+    def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]], is_mean: bool = False) -> None:
+        """Let the script average the workers by this function, until it computes the next gradient."""
+
+    async def average_optimizer(self, node: Node) -> None:
+        """Give all workers the same state of the optimizer."""
+
+    def report(self, text: str) -> None:
+        """Print a note on the program's strategy."""
