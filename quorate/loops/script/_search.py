@@ -1,7 +1,6 @@
 """Searches the heap for objects that a script has not passed on, since models and optimizers don't know their users.
 
-The search can't see objects that `gc.freeze()` has hidden. Whoever needs one notices the effect, and names the argument
-that replaces the search.
+The garbage collector does not list objects that are older than a `gc.freeze()`. The script's variables lead to those.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Sampler
 
 from quorate.core.errors import QuorateWarning
+from quorate.loops.script._reachable import list_reachable
 
 INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer")
 """The attributes in which wrappers keep an optimizer."""
@@ -28,7 +28,11 @@ def _list_instances(base: type) -> list[Any]:
     classes = [base]
     for each in classes:
         classes += type.__subclasses__(each)
-    return [each for each in gc.get_referrers(*classes) if issubclass(type(each), base)]
+    candidates = gc.get_referrers(*classes)
+    is_frozen = all(each is not base.__mro__ for each in candidates)  # that tuple is older than any instance
+    if is_frozen:
+        candidates = candidates + list_reachable()
+    return list({id(each): each for each in candidates if issubclass(type(each), base)}.values())
 
 
 def _find(base: type, is_wanted: Callable[[Any], bool], remedy: str) -> list[Any]:
