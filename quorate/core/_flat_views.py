@@ -26,6 +26,8 @@ class FlatView(Tensor):
 
     has_shared_entries = False
     """Whether two slices may have the same memory, so that all must be read before one is written."""
+    has_narrow_entries = False
+    """Whether some of its tensors have fewer than 32 bits, whatever the vector's dtype."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         return torch.empty(0, device="cpu").as_subclass(cls)
@@ -90,6 +92,13 @@ def get_template(vector: Tensor, device: torch.device | None = None) -> Tensor:
     if isinstance(vector, FlatView) or vector.device != device:
         return make_template(len(vector), vector.dtype, device)
     return vector
+
+
+def is_narrow(vector: Tensor) -> bool:
+    """Return whether a real vector holds any of its entries in fewer than 32 bits."""
+    if isinstance(vector, FlatView):
+        return vector.has_narrow_entries and not vector.is_complex()
+    return vector.element_size() < 4
 
 
 def materialize(vector: Tensor, device: torch.device | None = None) -> Tensor:

@@ -146,6 +146,7 @@ class ParametersView(TensorsView):
         super().__init__(layout, parameters, get_buffer)
         addresses = [get_local(each).data_ptr() for each in parameters if get_local(each).numel()]
         self.has_shared_entries = len(set(addresses)) < len(addresses)
+        self.has_narrow_entries = any(each.element_size() < 4 for each in parameters)
         self._is_sharded = any(map(is_sharded, parameters))
         self.was_written = False
         """Whether the program has changed the parameters since `begin_step`."""

@@ -20,12 +20,13 @@ from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernel
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment, join_buckets
+from quorate.programs._local_steps.remainders import REMAINDER, restore_rounding, view_unrounded
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.step_lengths import RateControl
 from quorate.training.training import Training
 
-OWN_STATE = ("sent", "residuals", "rate_control")
+OWN_STATE = ("sent", "residuals", "rate_control", REMAINDER)
 """The keys of a worker's state that are missing before the first step."""
 
 
@@ -60,6 +61,7 @@ class StreamAverager:
         self._rounds = rounds
         self._rand = training.rand
         self.average = widen(materialize(average))
+        self._rounding = restore_rounding(self.local, own, self.average.device)
         load_cpu_kernels(exchange.codec, self.local)
         self._layout = training.layout
         self._exchange = exchange
@@ -104,7 +106,8 @@ class StreamAverager:
         node, buckets = self._node, self._fragments[fragment]
         rands = [self._rand.fold("bucket", each.place.start) for each in buckets]
         contexts = [StepContext(step, node.rank, node.size, each) for each in rands]
-        change = buckets.take_messages(messages) if messages else buckets.encode(self.local, self.average, contexts)
+        local = view_unrounded(self.local, self._rounding)
+        change = buckets.take_messages(messages) if messages else buckets.encode(local, self.average, contexts)
         note = None if self._rates is None else self._rates.write()
         outcome = self._route.start(fragment, Sent(buckets, change, contexts, stretch), shares, self._residuals, note)
         self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
@@ -121,13 +124,15 @@ class StreamAverager:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""
         outcome = await self._in_transit.pop(fragment).outcome
 
-        def apply(local: Tensor, average: Tensor) -> tuple[Tensor, Tensor]:
-            outcome.merge(local, average)
+        def apply(local: Tensor, average: Tensor, rounding: Tree) -> tuple[Tensor, Tensor, Tree]:
+            unrounded = view_unrounded(local, rounding)
+            outcome.merge(unrounded, average)
             for bucket in self._fragments[fragment] if resets else ():
-                write_slice(local, bucket.place, average[bucket.place])
-            return local, average
+                write_slice(unrounded, bucket.place, average[bucket.place])
+            return local, average, rounding
 
-        self.local, self.average = await self._node.compute(apply, self.local, self.average, donate=True)
+        merged = await self._node.compute(apply, self.local, self.average, self._rounding, donate=True)
+        self.local, self.average, self._rounding = merged
         self._residuals |= outcome.residuals
         return outcome
 
@@ -164,7 +169,7 @@ class StreamAverager:
                 sent[f"{fragment}_{number}"] = {str(index): tensor for index, tensor in enumerate(message)}
             if self._rounds.adaptive_rate:
                 sent[f"{fragment}_stretch"] = torch.tensor(exchange.stretch, dtype=torch.float64, device="cpu")
-        state: dict[str, Tensor | Tree] = {"parameters": self.local, "sent": sent}
+        state: dict[str, Tensor | Tree] = {"parameters": self.local, "sent": sent, **self._rounding}
         if self._rounds.scatter:
             state["residuals"] = dict(self._residuals)
         if self._rounds.adaptive_rate:

@@ -487,7 +487,7 @@ class ServerAverager:
     def _load_common(self) -> None:
         """Replace this worker's model by the common one."""
         whole = slice(0, len(self._replica.common))
-        write_slice(self._model.parameters, whole, self._replica.common)
+        write_slice(self._replica.local, whole, self._replica.common)
         self._model.write_extras({name: self.common[name] for name in (STATISTICS, BUFFERS)})
         self.changed.append(whole)
 

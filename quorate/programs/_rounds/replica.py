@@ -8,7 +8,7 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import add_to_slice, read_slice, write_slice
+from quorate.core._flat_views import add_to_slice, move_state, read_slice, write_slice
 from quorate.core.messages import Message
 from quorate.core.prng import StepContext
 from quorate.core.trees import leaves
@@ -19,6 +19,7 @@ from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment
 from quorate.programs._local_steps.merges import Blend
+from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
 from quorate.programs._local_steps.worker import divide
 from quorate.programs._rounds.coding import HOST, Change, locate_context
 from quorate.programs._rounds.method import Method
@@ -39,9 +40,6 @@ class OwnModel(Protocol):
     def write_extras(self, extras: dict[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
 
-    def round_values(self, place: slice, values: Tensor) -> Tensor:
-        """Return values (n,) for a slice of the parameters, rounded as the model would hold them."""
-
 
 class Replica(ABC):
     """Encodes a worker's changes, and merges the server's.
@@ -55,6 +53,16 @@ class Replica(ABC):
         self.common = common
         self.device = HOST
         """Where its buckets work."""
+        self._rounding = restore_rounding(model.parameters, {}, common.device)
+
+    @property
+    def local(self) -> Tensor:
+        """This worker's parameters (d,), with what rounding has taken off their merges."""
+        return view_unrounded(self._model.parameters, self._rounding)
+
+    def _move_copies(self) -> None:
+        self.common = self.common.to(self.device)
+        self._rounding = move_state(self._rounding, self.device)
 
     @abstractmethod
     def use_gpu(self, offload: bool) -> None:
@@ -93,7 +101,7 @@ class Replica(ABC):
 
     def _shift(self, place: slice, change: Tensor) -> None:
         """Add a change (n,) of the common model to this worker's parameters."""
-        add_to_slice(self._model.parameters, place, change)
+        add_to_slice(self.local, place, change)
 
 
 class StreamingReplica(Replica):
@@ -107,21 +115,21 @@ class StreamingReplica(Replica):
         """Work on the GPU, to which an offloaded common model is copied piece by piece."""
         self.device = self._model.parameters.device
         if not offload:
-            self.common = self.common.to(self.device)
+            self._move_copies()
 
     def count_copies(self) -> int:
-        """Return 1, for the common model."""
-        return 1
+        """Count the common model and the remainder."""
+        return 1 + len(self._rounding)
 
     def encode(self, fragment: Fragment, context: StepContext) -> Change:
         """Return the difference between both models. From a GPU, NaN is sent, which the server leaves out."""
         contexts = [locate_context(context, each) for each in fragment]
-        outgoing = fragment.encode(self._model.parameters, self.common, contexts)
+        outgoing = fragment.encode(self.local, self.common, contexts)
         return Change(fragment, outgoing.messages, context, outgoing)
 
     def merge(self, answer: Change | None, own: Change | None, is_late: bool) -> None:
         """Add the answer to both models, and take this worker's change off its own."""
-        local = self._model.parameters
+        local = self.local
         if answer is not None and (own is None or _have_same_kernel(answer.fragment, own.fragment)):
             contexts = [context for _, _, context in answer.iterate()]
             answer.fragment.merge_answer(local, self.common, answer.messages, own and own.outgoing, contexts)
@@ -137,7 +145,7 @@ class StreamingReplica(Replica):
                 self._shift(bucket.place, sent.neg_())
             else:
                 theirs, message, at = answer.select(number)
-                theirs.merge_change(self._model.parameters, self.common, theirs.decode(message, at), sent, at)
+                theirs.merge_change(self.local, self.common, theirs.decode(message, at), sent, at)
 
     def take_back(self, own: Change, is_late: bool) -> None:
         """Do nothing, since a change stays in the worker's model until its merge."""
@@ -168,12 +176,12 @@ class DilocoReplica(Replica):
         """Work wherever the copies are; this must precede the first change."""
         if not offload:
             self.device = self._model.parameters.device
-            self.common = self.common.to(self.device)
+            self._move_copies()
             self._sent = torch.empty_like(self.common)
 
     def count_copies(self) -> int:
-        """Count the common model, the values that were sent, and the residual."""
-        return 2 + self._has_residual
+        """Count the common model, the values that were sent, the residual and the remainder."""
+        return 2 + self._has_residual + len(self._rounding)
 
     def encode(self, fragment: Fragment, context: StepContext) -> Change:
         """Return the outer gradient."""
@@ -182,14 +190,8 @@ class DilocoReplica(Replica):
 
     def _encode(self, bucket: ChangeBucket, context: StepContext) -> Message:
         place = bucket.place
-        local = self._model.parameters
         state = self._codec_states.get(place.start, {})
-        common = self.common[place]
-        rounded = self._model.round_values(place, common)  # the rounding of a model with few bits is no progress
-        if rounded is common:
-            message, state = bucket.encode_gradient(local, self.common, self._sent, state, context)
-        else:
-            message, state = bucket.encode_change(rounded - read_slice(local, place, self._sent[place]), state, context)
+        message, state = bucket.encode_gradient(self.local, self.common, self._sent, state, context)
         self._codec_states[place.start] = state
         return message
 
@@ -206,7 +208,7 @@ class DilocoReplica(Replica):
                 common.add_(change)
                 self._shift(bucket.place, change)
             elif is_late and self._blend is None:
-                bucket.follow_step(self._model.parameters, self.common, self._sent, message, context)
+                bucket.follow_step(self.local, self.common, self._sent, message, context)
             else:
                 bucket.add(common, [(message, -1.0, context)])
                 self._continue_from(bucket.place, common, is_late)
@@ -223,7 +225,7 @@ class DilocoReplica(Replica):
 
     def _continue_from(self, place: slice, values: Tensor, is_late: bool) -> None:
         """Load read-only values (n,) of a bucket, merged with the worker's progress since it was sent."""
-        local = self._model.parameters
+        local = self.local
         sent = self._sent[place]
         if not is_late:
             write_slice(local, place, values)

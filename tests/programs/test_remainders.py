@@ -1,0 +1,59 @@
+"""Merges into weights of 16 bits, in the simulator."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+
+from quorate.exchange.exchange import Exchange
+from quorate.loops.settings import _build_program
+from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
+from quorate.tasks import Data, Task
+from quorate.training.optimizer import Optimizer
+from tests.tiny import simulate, training
+
+PROGRAMS = [
+    ("streaming_sgd", {"fragments": 1}),
+    ("streaming_sgd", {"fragments": 2, "scatter": True}),
+]
+STEPS = 8
+
+
+def create(dtype):
+    model = nn.Linear(4, 1, bias=False, dtype=dtype)
+    nn.init.constant_(model.weight, 1.5)
+    return model
+
+
+def make_program(name, settings, dtype, exchange):
+    """Return a program for four workers, each of which moves one of the weights to its next value in each step."""
+    data = Data(torch.eye(4, dtype=dtype), torch.zeros(4, 1, dtype=dtype))
+    made = training(Task(lambda: create(dtype), lambda output, _: output.mean(), data, data), size=4)
+    optimizer = Optimizer("sgd", {"lr": torch.finfo(dtype).eps})
+    program = _build_program(name, settings)
+    return lambda node: program(node, made, exchange.laid_out(made.layout), optimizer=optimizer, steps=STEPS, batch=1)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize(("name", "settings"), PROGRAMS)
+def test_means_below_the_resolution_add_up_as_in_a_plain_float32_loop(name, settings, dtype):
+    model = create(torch.float32)
+    optimizer = torch.optim.SGD(model.parameters(), torch.finfo(dtype).eps)
+    for _ in range(STEPS):
+        optimizer.zero_grad()
+        model(torch.eye(4)).mean().backward()
+        optimizer.step()
+    for end in simulate(make_program(name, settings, dtype, Exchange()), 4):
+        torch.testing.assert_close(end, model.weight[0].to(dtype), rtol=0, atol=0)
+
+
+def test_a_value_that_has_shrunk_since_its_merge_keeps_its_sign():
+    weights = torch.zeros(3, dtype=torch.bfloat16)
+    view = view_unrounded(weights, restore_rounding(weights, {}, weights.device))
+    view.write(slice(0, 3), torch.full((3,), 0.999))
+    weights[1:] = torch.tensor([0, 1e-5])
+    kept, pruned, variance = view.read(slice(0, 3), torch.empty(3))
+    assert kept == 0.999
+    assert pruned == 0
+    assert variance > 0
