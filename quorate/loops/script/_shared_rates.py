@@ -7,12 +7,15 @@ within `optimizer.step()` alone.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cached_property
 from math import inf, isclose
+from typing import Any
 
 import torch
 from torch import Tensor
 
+from quorate.core._host_copies import copy_to_host, mark_copies
 from quorate.core.errors import QuorateWarning
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
@@ -21,10 +24,63 @@ _STEPS_BETWEEN = 8  # comparisons that need a message of their own, as long as t
 _MOST_STEPS_BETWEEN = 256  # the same if that message must wait behind others
 
 
+def _list_rates(optimizers: Sequence[torch.optim.Optimizer]) -> list[Any]:
+    return [0 if group.get("lr") is None else group["lr"] for each in optimizers for group in each.param_groups]
+
+
+def _keep_valid(rates: Iterable[float]) -> tuple[float, ...]:
+    return tuple(rate if 0 < rate < inf else 0.0 for rate in rates)
+
+
+def _find_gpu(optimizers: Sequence[torch.optim.Optimizer]) -> torch.device | None:
+    """Return the GPU of the rates that are tensors, if they are all on one."""
+    devices = [each.device for each in _list_rates(optimizers) if isinstance(each, Tensor)]
+    if len(set(devices)) == 1 and devices[0].type == "cuda":
+        return devices[0]
+    return None
+
+
+def _queue_copy(optimizers: Sequence[torch.optim.Optimizer], gpu: torch.device) -> Tensor:
+    """Queue a copy (groups,) of the rates to the host; see `copy_to_host`."""
+    tensors = []
+    for rate in _list_rates(optimizers):
+        if isinstance(rate, Tensor):
+            tensors.append(rate.reshape(()))
+        else:
+            tensors.append(torch.full((), rate, dtype=torch.float64, device=gpu))
+    return copy_to_host(torch.stack(tensors).detach().double())
+
+
+class QueuedRates(Sequence[float]):
+    """Learning rates on their way from a GPU, for which the host waits when it first looks at one."""
+
+    def __init__(self, optimizers: Sequence[torch.optim.Optimizer], gpu: torch.device) -> None:
+        self._copy = _queue_copy(optimizers, gpu)
+        self._wait = mark_copies(gpu)
+
+    @cached_property
+    def _values(self) -> tuple[float, ...]:
+        self._wait()
+        return _keep_valid(self._copy.tolist())
+
+    def __len__(self) -> int:
+        return len(self._copy)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._values[index]
+
+
+def queue_rates(optimizers: Sequence[torch.optim.Optimizer]) -> Sequence[float]:
+    """Return the rates of `read_rates`, without waiting for a GPU yet."""
+    gpu = _find_gpu(optimizers)
+    if gpu is None:
+        return _keep_valid(map(float, _list_rates(optimizers)))
+    return QueuedRates(optimizers, gpu)
+
+
 def read_rates(optimizers: Sequence[torch.optim.Optimizer]) -> tuple[float, ...]:
     """Return the learning rate of each parameter group; 0 if it has no positive, finite one."""
-    rates = (float(group.get("lr") or 0) for each in optimizers for group in each.param_groups)
-    return tuple(rate if 0 < rate < inf else 0.0 for rate in rates)
+    return tuple(queue_rates(optimizers))
 
 
 def are_equal(first: Sequence[float], second: Sequence[float], tolerance: float = _ROUNDING) -> bool:
@@ -46,7 +102,7 @@ def follow_rates(now: Sequence[float], own: Sequence[float], common: Sequence[fl
     """
     if len(now) != len(common) or are_equal(own, common):
         return now
-    if now == own or not are_near(own, common):
+    if not are_near(own, common) or tuple(now) == tuple(own):
         return common
     return [rate * wanted / had if had else wanted for rate, had, wanted in zip(now, own, common, strict=True)]
 
@@ -74,13 +130,31 @@ class SharedRates:
         """Whether there has been any comparison."""
         return bool(self._common)
 
+    @property
+    def are_on_gpu(self) -> bool:
+        """Whether the host would have to wait for the script's present rates."""
+        return _find_gpu([self._optimizer]) is not None
+
+    @property
+    def largest(self) -> float:
+        """The largest rate of the next step; for rates on a GPU, of the last comparison."""
+        if self.are_on_gpu and self.were_compared:
+            return max(self._common)
+        return max(self.choose() or read_rates([self._optimizer]))
+
+    def queue(self, device: torch.device) -> Tensor:
+        """Return the result of `write`, which may be read when a later copy from the device has arrived."""
+        if _find_gpu([self._optimizer]) == device:
+            return _queue_copy([self._optimizer], device)
+        return self.write()
+
     def write(self) -> Tensor:
         """Return the script's rates (groups,), for a comparison."""
         return torch.tensor(read_rates([self._optimizer]), dtype=torch.float64, device="cpu")
 
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take all workers' results of `write`, by rank."""
-        rows = [tuple(each.tolist()) for each in gathered]
+        rows = [_keep_valid(each.tolist()) for each in gathered]
         self._own = rows[rank]
         self._common = rows[0]
         self._age = 0
@@ -112,4 +186,5 @@ class SharedRates:
         """Return the rates for the next step; None if they are the script's."""
         if not self.have_differed:
             return None
-        return follow_rates(read_rates([self._optimizer]), self._own, self._common)
+        rates = follow_rates(queue_rates([self._optimizer]), self._own, self._common)
+        return None if isinstance(rates, QueuedRates) else rates

@@ -46,6 +46,8 @@ class Sent(NamedTuple):
         """Block until the messages are complete; any thread may call this."""
         if self.contexts:
             self.fragment.wait_and_check(self.change, self.contexts[0])
+        else:  # a fragment without entries still carries a note
+            self.change.wait()
 
 
 class Outcome(NamedTuple):
@@ -74,6 +76,7 @@ class Route(Protocol):
 
         Args:
             note: A few numbers (k,) in float64 and in host memory, which all workers get.
+                They may be read after `sent.wait`.
         """
 
 

@@ -9,8 +9,10 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.loops._federation.worker.schedulers import Schedulers, can_be_called, find_position
-from quorate.loops.script._shared_rates import read_rates
+from quorate.loops.script._shared_rates import QueuedRates, queue_rates
 from quorate.programs._rounds.messages import MOST_CALLS, Schedule
+
+_FIRST_STEPS = 3  # in which the host waits for rates on a GPU, since they tell how a latecomer sets them
 
 
 class Record(NamedTuple):
@@ -24,7 +26,7 @@ class Record(NamedTuple):
 
     step: int
     made: int
-    rates: tuple[float, ...]
+    rates: Sequence[float]
     numbers: Mapping[str, int | float]
     calls: Sequence[int]
 
@@ -48,7 +50,11 @@ class OwnSchedule:
         """Whether the script has set a scheduler to an earlier place after the last step."""
         self.calls_per_step = [0] * len(schedulers)
         """For each scheduler, how often the script calls it in each step; 0 if it does so less often."""
+        self._first_made = made
         self.last = self._read(0, made, [0] * len(schedulers))
+        self._previous = self.last
+        self._earlier = self.last  # the record before the previous one
+        self._unread: list[tuple[Record, Record]] = []  # consecutive records between which no scheduler has counted
         self.first_numbers = self.last.numbers
         self._positions = self._schedulers.get_positions()
         self._last_calls: Sequence[int | None] = [None] * len(schedulers)  # between the last two steps
@@ -57,23 +63,38 @@ class OwnSchedule:
         self._skipped = 0  # steps for which no scheduler has been called yet
 
     def _read(self, step: int, made: int, calls: Sequence[int]) -> Record:
-        return Record(step, made, read_rates(self._optimizers), self._schedulers.read(), calls)
+        rates = queue_rates(self._optimizers)
+        if made < self._first_made + _FIRST_STEPS:
+            rates = tuple(rates)
+        return Record(step, made, rates, self._schedulers.read(), calls)
+
+    @property
+    def known(self) -> Record:
+        """The last record whose rates can be read without waiting for a GPU's present step."""
+        return self._previous if isinstance(self.last.rates, QueuedRates) else self.last
 
     def _note_move(self) -> None:
         """Note a change of the schedulers that is not the script's."""
         self.last = self._read(self.last.step, self.last.made, self.last.calls)
         self._positions = self._schedulers.get_positions()
 
+    def _note_jump(self) -> None:
+        """Note a move to the run's place, which makes the previous record useless."""
+        self._note_move()
+        self._previous = self.last
+
     def observe(self, step: int, made: int, is_first: bool) -> bool:
         """Record the schedule before a step; return whether the script has set its rates or its schedulers' place."""
         before = self.last
+        self._earlier = self._previous
+        self._previous = before
         new = [now - then for now, then in zip(self._schedulers.get_positions(), self._positions, strict=True)]
         self.last = self._read(step, made, before.calls)
         numbers = self.last.numbers.items()
         increments = {name: each - int(before.numbers.get(name, each)) for name, each in numbers if type(each) is int}
         self.has_counted = max(increments.values(), default=0) > 0
         self.has_moved_back = min(new, default=0) < 0
-        is_set = (self.last.rates != before.rates and not self.has_counted) or self.has_moved_back
+        is_set = self._were_rates_set() or self.has_moved_back
         if not is_first:
             self._count_calls(new)
             self._step_counters = dict(increments.items() & self._last_increments.items())
@@ -81,6 +102,15 @@ class OwnSchedule:
             self._skipped += max(0, step - before.step - 1)
         self._positions = self._schedulers.get_positions()
         return is_set
+
+    def _were_rates_set(self) -> bool:
+        """Return whether the rates have changed without a scheduler; on a GPU, that shows one step later."""
+        pairs = self._unread
+        self._unread = []
+        if not self.has_counted:
+            queue = pairs if self.known is self.last else self._unread
+            queue.append((self._previous, self.last))
+        return any(tuple(before.rates) != tuple(after.rates) for before, after in pairs)
 
     def _count_calls(self, new: list[int]) -> None:
         for number, (count, before) in enumerate(zip(new, self._last_calls, strict=True)):
@@ -115,7 +145,7 @@ class OwnSchedule:
             self.calls_per_step[number] = int(per_step) or self.calls_per_step[number]
         self._schedulers.call(counts)
         self._skipped = 0
-        self._note_move()
+        self._note_jump()
 
     def catch_up(self, common: Schedule) -> None:
         """Reach the place of schedulers that are called more or less often in each step than the script's."""
@@ -126,7 +156,7 @@ class OwnSchedule:
             reached = find_position(common.numbers, number) / theirs + since if theirs else 0
             counts.append(round(reached * self.calls_per_step[number]) - position)
         self._schedulers.call(counts)
-        self._note_move()
+        self._note_jump()
 
     def reach_position(self, common: Schedule) -> None:
         """Call the schedulers as often as the run's have been called, whose other numbers don't apply."""
@@ -135,7 +165,7 @@ class OwnSchedule:
             self.calls_per_step[number] = int(calls)
         pairs = enumerate(zip(self._positions, self.calls_per_step, strict=True))
         self._schedulers.call([find_position(common.numbers, at) + since * calls - own for at, (own, calls) in pairs])
-        self._note_move()
+        self._note_jump()
 
     def _list_groups(self) -> list[dict[str, Any]]:
         return [group for each in self._optimizers for group in each.param_groups]
@@ -160,5 +190,15 @@ class OwnSchedule:
         """Return whether a schedule has passed its end, after which the rate would be negative, or its call fail."""
         if not self.has_schedulers:
             return False
-        rates = (float(group.get("lr") or 0) for group in self._list_groups())
-        return self._schedulers.have_ended() or min(rates) < 0
+        if self._schedulers.have_ended():
+            return True
+        return self._may_be_negative() and any(float(group.get("lr") or 0) < 0 for group in self._list_groups())
+
+    def _may_be_negative(self) -> bool:
+        """Return False for rates on a GPU whose course keeps them far from 0, so that they are not worth a wait."""
+        known = self.known
+        if known is self.last or not any(known.rates):
+            return True
+        steps = self.last.step - known.step
+        pairs = zip(self._earlier.rates, known.rates, strict=False)
+        return any(rate < 2 * steps * (before - rate) for before, rate in pairs)

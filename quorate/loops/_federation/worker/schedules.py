@@ -80,17 +80,17 @@ class Schedules:
         self.own = OwnSchedule(optimizers, list_schedulers(), self.loaded_steps)
 
     def describe(self) -> Schedule:
-        """Return the schedule before the script's last step."""
+        """Return the schedule before the script's last step; with rates on a GPU, one step earlier."""
         if self._doubted is not None:  # this worker may be the only one, and must not replace the run's rates yet
             return self._doubted
-        last = self.own.last
+        last = self.own.known
         return Schedule(
             step=last.step,
             made=last.made,
             origin=self._first_step - self.loaded_steps,
             is_by_hand=self._is_by_hand,
             is_computed=self._uses_runs_step,
-            rates=last.rates,
+            rates=tuple(last.rates),
             numbers=dict(last.numbers),
             processes=self._processes,
             calls=tuple(self.own.calls_per_step),
@@ -226,7 +226,7 @@ class Schedules:
                 "the script sets its learning rate by its own counter, but no worker's has kept up with the run, so the"
                 f" rate stays at the last one that any script has reached; {_REMEDY}"
             )
-        elif not self._has_warned and not are_near(own, rates) and self.own.last.made - self.loaded_steps > 2:
+        elif rates is not own and not self._has_warned and self._is_far_from(rates):
             self._has_warned = True
             its, common = describe_difference(own, rates)
             self._warn(
@@ -234,3 +234,7 @@ class Schedules:
                 f" if that follows the script's own counter, {_REMEDY}"
             )
         return None if rates == own else rates
+
+    def _is_far_from(self, rates: Sequence[float]) -> bool:
+        last = self.own.last
+        return last.made - self.loaded_steps > _OBSERVED and not are_near(last.rates, rates)
