@@ -89,7 +89,7 @@ class LoadBalancer:
 
     def _mark(self) -> Mark:
         """Return the present time; a loop only queues work on a GPU, so events tell when that is done."""
-        if self._training.in_loop and self._training.initial().is_cuda:
+        if self._training.script is not None and self._training.initial().is_cuda:
             return mark(self._training.initial().device)
         return self._node.now()
 

@@ -13,6 +13,6 @@ def align_scheduler(training: Training, update: Update, state: Tree, step: int) 
     By itself, a scheduler counts the optimizer's updates. A program needs this function if it resets the optimizer,
     skips steps, or makes several updates in a step.
     """
-    if training.in_loop or training.task.rules.before_0_6:  # a user's loop calls its scheduler itself
+    if training.script is not None or training.task.rules.before_0_6:  # a user's loop calls its scheduler itself
         return state
     return update.state_at_step(state, step)

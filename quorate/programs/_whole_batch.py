@@ -51,7 +51,7 @@ class WholeBatch:
     ) -> None:
         """Decide whether each worker's loss is normalised by the combined batch of all workers."""
         self._node, self._training, self._size, self._gathers = node, training, size, gathers
-        self._active = active and not training.in_loop and training.joins_batches
+        self._active = active and training.script is None and training.joins_batches
         self._weighs = self._active and takes_mean(exchange)
 
     async def join(

@@ -17,6 +17,8 @@ rises, by a factor of up to the square root of the number of workers (Malladi, L
 and scaling rules for adaptive gradient algorithms", NeurIPS 2022). In a user's own loop, the factor is at most 1.42,
 and `streaming_sgd` has `adaptive_rate` instead. With Adam and AdamW, it also gets a `lookahead` of one step.
 
+An optimizer that keeps its own copy of the weights would undo their averages, so it takes no local steps.
+
 `quorate advise` tries more programs, in simulations with real training runs; `auto` only estimates how many steps each
 needs.
 """
@@ -35,10 +37,12 @@ from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Plan, Traits, find_ending, with_ending, with_plan, with_traits
-from quorate.programs._auto.choice import Choice, Chooser
+from quorate.programs._auto.choice import Chooser
+from quorate.programs._auto.for_recipe import RecipeChooser
 from quorate.programs._auto.gpu_rounds import find_gpu_rounds
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
 from quorate.programs._auto.loop_report import LoopReport
+from quorate.programs._auto.policy import Choice, Policy
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
@@ -125,21 +129,28 @@ async def auto(
     """
     done, shared, own = node.restore({}, {"parameters": training.initial()})
     total = training.samples if batch == "full" else batch * node.size
-    if as_loop and not training.as_loop:
+    script = training.script
+    policy: type[Policy] = RecipeChooser
+    if script is not None:
+        policy = Chooser
+    elif as_loop or training.as_loop:
+        policy = Chooser
         training = cast("Training", LoopLikeTraining(training))
-    if not (training.any_data or training.as_loop or batch == "full"):
+    elif not training.any_data and batch != "full":
         training = cast("Training", OwnDataTraining(training, batch))
     handover = HandoverNode(node, training, optimizer, total, done, shared, own)
-    # Momentum already delays the effect of a gradient. If averages arrive late, too, the training tends to oscillate.
-    overlaps = not training.as_loop and not optimizer.has_momentum(training.layout)
     gpu = await find_gpu_rounds(node, training, offload)
-    chooser = Chooser(handover, training, exchange, total, steps, optimizer.adaptive, overlaps, optimizer, gpu)
+    chooser = policy(handover, training, exchange, total, steps, optimizer, gpu)
     choice = Choice.from_state(branch(shared, CHOICE), done, node.size, training.any_data)
     if done and choice.timings is None and Way.from_state(branch(shared, CHOICE)).left_out:  # the workers have changed
         await handover.average_all()
     del shared, own  # their tensors are replaced
     handover.begin(choice.way, choice.state())
-    report = LoopReport(node, training, done) if training.in_loop else None
+    if chooser.undoes_merges and not choice.way.is_synchronous:  # a checkpoint's strategy
+        await handover.end_local_steps()
+        choice = Choice(Way(), choice.limits)
+        handover.begin(choice.way, choice.state())
+    report = None if script is None else LoopReport(node, script, training.initial(), done)
     try:
         while handover.done < steps:
             if handover.done >= choice.way.until:
@@ -164,7 +175,7 @@ async def auto(
 
 
 async def _train(
-    chooser: Chooser,
+    chooser: Policy,
     choice: Choice,
     optimizer: Optimizer,
     batch: int | Literal["full"],

@@ -199,7 +199,7 @@ async def parameter_server(
 
         clip = None
         first_buffers = 0
-        if not training.in_loop and not training.task.rules.before_0_6:
+        if training.script is None and not training.task.rules.before_0_6:
             clip = update._clip_flat
             if training.task.buffers.name == "first":
                 first_buffers = update.layout.buffers

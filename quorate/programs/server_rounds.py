@@ -22,7 +22,6 @@ from torch import Tensor
 from quorate.core.errors import RecipeError, RunError
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf, map_tree
-from quorate.exchange.aggregators import is_robust
 from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
@@ -33,10 +32,10 @@ from quorate.programs._rounds.choice import Chooser
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
 from quorate.programs._rounds.method import (
     Method,
+    build_method,
     choose_streamed_codec,
     complete_settings,
     count_needed_updates,
-    make_pace,
 )
 from quorate.programs._rounds.over_node import NodeLink, NodeServer
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
@@ -87,8 +86,13 @@ def _plan(size: int, *, steps: int = 1, rule: str = "auto", exchange: Exchange |
     )
 
 
-def _check_model(training: Training, **_: Any) -> None:
+def _check_model(training: Training, *, optimizer: Optimizer | None = None, **_: Any) -> None:
     """Refuse what a federation of loops refuses, too."""
+    if optimizer is not None and optimizer._tolerance.undoes_merges:
+        raise RecipeError(
+            "the optimizer keeps its own copy of the weights, which would undo the averages of `server_rounds`",
+            'name = "auto" in [program], or another optimizer',
+        )
     if training.layout.first_steps:
         raise RecipeError("the parameters of `server_rounds` are fixed", "leave out [unfreeze]")
     if training.layout.dtype.is_complex:
@@ -149,7 +153,7 @@ async def server_rounds(
         zip(_OF_RULES, (period, fragments, overlap, lookahead, merge, keep, interval, adaptive_rate), strict=True)
     )
     _plan(node.size, steps=steps, rule=rule, exchange=exchange, **given)
-    _check_model(training)
+    _check_model(training, optimizer=optimizer)
     settings = complete_settings(rule, given)
     start, shared, own = node.restore({"parameters": training.initial()}, {"optimizer": {}, "server": {}})
     model = _FlatModel(leaf(shared, "parameters"), training.layout.buffers)
@@ -158,26 +162,19 @@ async def server_rounds(
     chooses_codec = rule == "auto" and isinstance(exchange.codec, Identity)
     if chooses_codec:
         exchange = replace(exchange, codec=build_candidate(choose_streamed_codec(exchange.aggregator)))
-    method = Method(
+    settings |= {"steps": steps, "workers": node.size - 1, "weighting": weighting, "has_default_codec": chooses_codec}
+    method = build_method(
+        rule,
+        settings,
         layout=training.layout.parameters,
         templates=model.read_parts(),
-        uplink=replace(exchange, layout=None).laid_out(training.layout.parameters),
-        downlink=Exchange(exchange.codec, on_coding=exchange.on_coding).laid_out(training.layout.parameters),
+        exchanges=(replace(exchange, layout=None), Exchange(exchange.codec, on_coding=exchange.on_coding)),
         build_aggregator=lambda _: exchange.aggregator,
-        rand=training.rand,
-        pace=make_pace(rule, settings),
         outer_optimizer={"diloco": outer_optimizer, "local_sgd": Sgd()}.get(rule),
-        steps=steps,
-        workers=node.size - 1,
-        weighting=weighting,
+        rand=training.rand,
+        tolerance=optimizer._tolerance,
         is_adaptive=optimizer.adaptive,
-        lookahead=settings.get("lookahead", optimizer._tolerance.lookahead),
-        adaptive_rate=optimizer._tolerance.adaptive_rate,
-        has_fixed_length=optimizer._tolerance.has_fixed_length,
-        may_coarsen=chooses_codec and not is_robust(exchange.aggregator),
-        server=node.size - 1,
         size=node.size,
-        **{name: settings[name] for name in ("overlap", "merge", "keep") if name in settings},
     )
     if node.rank == method.server:
         return await _serve(node, method, model, start, branch(own, "server"))

@@ -15,7 +15,10 @@ from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.timings import Forecaster, Timings
-from quorate.programs._auto.ways import DIFFERENT_DATA, Way
+from quorate.programs._auto.ways import DIFFERENT_DATA, OWN_WEIGHTS, Way
+from quorate.programs._local_steps.planner import (
+    Workers,
+)
 from quorate.programs.auto import CHOICE, auto
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
@@ -24,6 +27,7 @@ from quorate.tasks.digits import digits
 from quorate.tasks.partitions.by_size import by_size
 from quorate.tasks.partitions.iid import iid
 from quorate.tasks.partitions.shards import shards
+from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
 from quorate.training.training import Training
@@ -166,6 +170,29 @@ def test_a_streaming_run_resumes_exactly(step):
     assert torch.equal(run(SLOW_LINK, 40, Memory(whole, step))[1], end)
 
 
+@pytest.mark.parametrize("as_loop", [False, True])
+def test_an_optimizer_with_its_own_weights_exchanges_compressed_gradients(monkeypatch, as_loop):
+    monkeypatch.setattr(Optimizer, "_tolerance", Tolerance(undoes_merges=True))
+    ways = run(cluster(3e4, speeds=[0.02] * 2), 16, as_loop=as_loop)[2]
+    assert all(each.is_synchronous and each.uses_all for each in ways)
+    assert ways[0].codec == "int4"
+    assert "keeps its own copy of the weights" in str(ways[4])
+    fast = run(cluster(1.25e9, 1e-4), 5, as_loop=as_loop)[2][-1]
+    assert fast.codec == "dense"
+    assert fast.reason != OWN_WEIGHTS
+
+
+@pytest.mark.parametrize(("as_loop", "streams"), [(True, True), (False, True), (False, False)])
+def test_an_optimizer_with_its_own_weights_leaves_the_local_steps_of_a_checkpoint(monkeypatch, as_loop, streams):
+    monkeypatch.setattr("quorate.programs._auto.timings.can_stream", lambda _: streams)
+    whole = Memory()
+    saved = run(cluster(2e4, speeds=[0.02] * 2), 8, whole, as_loop=as_loop)[2][5]
+    assert (saved.is_synchronous, saved.streams) == (False, streams)
+    monkeypatch.setattr(Optimizer, "_tolerance", Tolerance(undoes_merges=True))
+    ways = run(cluster(4e4, speeds=[0.02] * 2), 12, Memory(whole, 6), as_loop=as_loop)[2]  # whose models must end equal
+    assert all(each.is_synchronous and each.uses_all for each in ways)
+
+
 def test_only_a_strategy_with_exact_steps_has_a_speed_up_and_none_prints_it():
     _, _, ways = run(cluster(1.25e9, 1e-4), 8)
     assert ways[-1].gain == pytest.approx(2, rel=0.05)
@@ -177,7 +204,8 @@ def test_a_long_exchange_is_timed_once(rate, trials):
     made, trace = training(classes(model, n=400), 2), Trace(2)
 
     async def measure(node):
-        forecaster = Forecaster(made, Exchange(), 32, Timings((1e3, 1e3), 0.0, latency=1e-3, rate=rate), False)
+        forecaster = Forecaster(made, Exchange(), Workers(2, 0.016), Timings((1e3, 1e3), 0.0, latency=1e-3, rate=rate))
+        forecaster.options = replace(forecaster.options, streams=())
         await forecaster.time_exchanges(node, 4, 0, 0, 1000)
         return [each for each in forecaster.timings.timed if each >= 0]
 

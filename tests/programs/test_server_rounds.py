@@ -11,13 +11,14 @@ from torch import nn
 
 import quorate
 from quorate.core.cluster import Cluster
-from quorate.core.errors import RecipeError
+from quorate.core.errors import RecipeError, RunError
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
-from quorate.programs import make_plan
+from quorate.programs import make_plan, require_trainable
 from quorate.programs.server_rounds import server_rounds
+from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer
 from tests.programs.recorders import Memory
 from tests.tiny import classes, training
@@ -46,6 +47,15 @@ def simulate(workers, steps, model=build, **machines):
     recorder = Steps()
     simulator = Simulator(workers + 1, cluster, recorder=recorder, schedule=FaultSchedule(cluster, workers + 1))
     return simulator.run(partial(server_rounds, training=made, **settings)), simulator.clock, recorder
+
+
+def test_check_and_run_refuse_an_optimizer_with_its_own_weights(monkeypatch):
+    monkeypatch.setattr(Optimizer, "_tolerance", Tolerance(undoes_merges=True))
+    program = partial(server_rounds, optimizer=Optimizer("adam", {}))
+    with pytest.raises(RecipeError, match="own copy of the weights"):
+        require_trainable(program, training(classes(build, n=8), 2))
+    with pytest.raises(RunError, match="own copy of the weights"):
+        simulate(2, 4)
 
 
 def test_stragglers_and_crashes_delay_nobody():

@@ -31,19 +31,20 @@ from quorate.programs._rounds.method import (
     RULES,
     Method,
     Weighting,
+    build_method,
     choose_streamed_codec,
     complete_settings,
     count_needed_updates,
     make_pace,
 )
 from quorate.runs.recipe import builders
+from quorate.training._rate_tolerance import Tolerance
 from quorate.training.outer_optimizers import OuterOptimizer
 
 _Positive = Annotated[int, Field(ge=1, lt=1 << 53, strict=True)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
-_OF_METHOD = {"steps", "workers", "overlap", "merge", "keep", "weighting", "outlier_ratio"}
 _OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
@@ -131,7 +132,7 @@ class Settings(BaseModel):
         """Raise a `RecipeError` unless all components are built in, and work with a server."""
         self._require_built_in()
         make_pace(self.program, dict(self))
-        for exchange in self.build_exchanges(None):
+        for exchange in self.build_exchanges():
             if exchange.runs_own_collective:
                 raise RecipeError(f"{exchange.codec} needs connections between all workers", 'codec="int4"')
             if self.streams:
@@ -152,11 +153,11 @@ class Settings(BaseModel):
                         f"`{kind}` names a file, but the server runs no user's code", "use a built-in one"
                     )
 
-    def build_exchanges(self, layout: Layout | None) -> tuple[Exchange, Exchange]:
+    def build_exchanges(self) -> tuple[Exchange, Exchange]:
         """Return the exchanges that encode the workers' updates, and the server's changes."""
         uplink = Exchange(_build_codec("codec", self.codec))
         downlink = replace(uplink, codec=_build_codec("codec", self.downlink or self.codec))
-        return uplink.laid_out(layout), downlink.laid_out(layout)
+        return uplink, downlink
 
     def build_outer_optimizer(self) -> OuterOptimizer | None:
         """Return the server's optimizer; None for the rule of `streaming_sgd`."""
@@ -211,24 +212,17 @@ class Setup(BaseModel):
         settings = self.settings
         layout = self.make_layout()
         offsets = (offset for position, (_, _, offset) in enumerate(layout.places) if position in self.rate_changes)
-        layout = replace(layout, rate_changes=tuple(offsets))
-        uplink, downlink = settings.build_exchanges(layout)
-        return Method(
-            layout=layout,
+        return build_method(
+            settings.program,
+            dict(settings),
+            layout=replace(layout, rate_changes=tuple(offsets)),
             templates=self.make_templates(),
-            uplink=uplink,
-            downlink=downlink,
+            exchanges=settings.build_exchanges(),
             build_aggregator=cache(settings.build_aggregator),
-            rand=Rand(settings.seed),
-            pace=make_pace(settings.program, dict(settings)),
             outer_optimizer=settings.build_outer_optimizer(),
+            rand=Rand(settings.seed),
+            tolerance=Tolerance(self.adaptive_rate, self.lookahead, self.has_fixed_length),
             is_adaptive=self.is_adaptive,
-            lookahead=self.lookahead or settings.lookahead,
-            adaptive_rate=self.adaptive_rate,
-            has_fixed_length=self.has_fixed_length,
-            may_coarsen=settings.has_default_codec and not is_robust(settings.build_aggregator(1)),
-            reloads=True,
-            **settings.model_dump(include=_OF_METHOD),
         )
 
     def count_bytes(self) -> int:

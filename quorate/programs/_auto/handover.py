@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate.core._flat_views import FlatView
+from quorate.core._flat_views import FlatView, materialize, write_slice
 from quorate.core._precision import widen
 from quorate.core.device_time import finish
 from quorate.core.node import Node
@@ -117,7 +117,7 @@ class HandoverNode:
         self.hands_over = False
         """Whether another program follows the present one, which then needs no final average."""
         self.exchange_seconds = inf
-        """The shortest time from a gradient to its update in a loop, since the strategy began."""
+        """The shortest time from a gradient to its update, since the strategy began."""
         self._gradient_time = 0.0
         self._next_gradient: tuple[float, Tensor] | None = None
 
@@ -164,7 +164,7 @@ class HandoverNode:
         """Return the seconds of the next gradient; a loop can't repeat it, so the program that runs next gets it."""
         began = self._read_device_clock()
         batch = self._training.batch(self.worker.rank, self.done, self._total // self.worker.size)
-        if self._training.in_loop:
+        if self._training.script is not None:
             self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
         else:
             trial = batch._replace(is_trial=True)
@@ -173,7 +173,7 @@ class HandoverNode:
 
     def _read_device_clock(self) -> float:
         """Return the time at which a GPU has done the work that a loop has queued, for which the host waits."""
-        if self._training.in_loop:
+        if self._training.script is not None:
             finish(self.parameters.device)
         return self.worker.now()
 
@@ -181,7 +181,7 @@ class HandoverNode:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
             return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
-        if donate and self._training.as_loop and self._way.is_synchronous:
+        if donate and self._way.is_synchronous:
             self.exchange_seconds = min(self.exchange_seconds, self.worker.now() - self._gradient_time)
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
             self.monitor.add_aggregate(args[1], self.weight)
@@ -333,6 +333,14 @@ class HandoverNode:
             await self._average_optimizer(self._group, self.weight, rounds_moments=before.codec in _ROUNDING)
         self._reset_exchange()
 
+    async def end_local_steps(self) -> None:
+        """Give all workers the same parameters and optimizer state, also between two synchronisations."""
+        if self._way.streams:
+            await self.change_to(Way())
+        else:
+            await self._share_state()
+            self._reset_exchange()
+
     async def _end_stream(self) -> None:
         """Average the parameters, which `streaming_sgd` leaves different at a check."""
         training, way = self._training, self._way
@@ -364,8 +372,12 @@ class HandoverNode:
 
     async def _average_parameters(self, weight: float) -> Tensor:
         """Return the weighted mean (d,) of all workers' parameters."""
-        mean = await self.worker.all_reduce(widen(self.parameters, copy=True), weight)
-        return mean.to(self.parameters)
+        parameters = self.parameters
+        mean = await self.worker.all_reduce(widen(materialize(parameters), copy=True), weight)
+        if isinstance(parameters, FlatView):  # a script's own tensors
+            write_slice(parameters, slice(0, len(mean)), mean)
+            return parameters
+        return mean.to(parameters)
 
     async def _average_optimizer(self, node: Node, weight: float, *, rounds_moments: bool = False) -> None:
         """Replace the optimizer state by its weighted mean over a node's workers, including those that have none yet.

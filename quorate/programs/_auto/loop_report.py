@@ -5,13 +5,14 @@ It prints no speed-up over one machine. That depends on the progress of a step, 
 
 from __future__ import annotations
 
-from typing import Any
+from torch import Tensor
 
 from quorate.core.extras import install_command
 from quorate.core.node import Node
 from quorate.exchange.encoding import _cpu_kernels
-from quorate.programs._auto.choice import Choice
+from quorate.programs._auto.policy import Choice
 from quorate.programs._auto.ways import Way
+from quorate.training._script import Script
 
 _FEWEST = 8  # steps whose speed is worth reporting
 
@@ -20,13 +21,14 @@ class LoopReport:
     """Prints on rank 0.
 
     Args:
-        training: The loop's stand-in for `Training`.
+        like: A template of the parameters (d,).
         done: The number of steps done.
     """
 
-    def __init__(self, node: Node, training: Any, done: int) -> None:
+    def __init__(self, node: Node, script: Script, like: Tensor, done: int) -> None:
         self._node = node
-        self._training = training
+        self._script = script
+        self._needs_kernels = like.device.type == "cpu" and len(like) >= _cpu_kernels.LARGE
         self._way: Way | None = None
         self._boost = 1.0
         self._has_measured = False
@@ -35,18 +37,18 @@ class LoopReport:
 
     def _restart(self, done: int) -> None:
         self._first_step = done
-        self._program_seconds = self._training.program_seconds  # first, since this waits for a GPU
+        self._program_seconds = self._script.program_seconds  # first, since this waits for a GPU
         self._began = self._node.now()
         self.end_steps()
 
     def end_steps(self) -> None:
         """Read the clocks for the next report, so that it leaves out the change of strategy that may follow."""
-        self._communicating = self._training.program_seconds - self._program_seconds
+        self._communicating = self._script.program_seconds - self._program_seconds
         self._seconds = self._node.now() - self._began
 
     def _print(self, text: str) -> None:
         if self._node.rank == 0:
-            self._training.report(text)
+            self._script.report(text)
 
     def add_choice(self, choice: Choice, done: int, boost: float) -> None:
         """Print a new strategy, and the measured speed of the last one when it first is known."""
@@ -68,8 +70,7 @@ class LoopReport:
         self._boost = boost
 
     def _recommend_kernels(self) -> None:
-        like = self._training.initial()
-        if like.device.type == "cpu" and len(like) >= _cpu_kernels.LARGE and not _cpu_kernels.is_installed():
+        if self._needs_kernels and not _cpu_kernels.is_installed():
             self._print(f"hint: compiled kernels would encode several times faster: {install_command('kernels')}")
 
     def add_speed(self, done: int, alone: float) -> bool:
@@ -89,7 +90,7 @@ class LoopReport:
             f" rank 0 spent {share:.0%} of the time on communication and waiting"
         )
         if self._way is not None and self._way.adaptive_rate:
-            text += f"; the learning rate is now {self._training.boost:.1f} times yours"
+            text += f"; the learning rate is now {self._script.boost:.1f} times yours"
         if share > 1 - 1 / self._node.size and 0 < alone < seconds / steps:
             text += "; one process that reads all data would be faster"
         self._print(text)

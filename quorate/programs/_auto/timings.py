@@ -11,7 +11,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from math import inf
-from statistics import mean
 from typing import Self
 
 import torch
@@ -26,20 +25,21 @@ from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives._halves import _native_all_to_all, all_to_all
-from quorate.exchange.collectives._two_hops import open_hops
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import GIVEN, SCATTERED, STREAMED, Options, StreamSeconds, Way, candidate_exchanges
+from quorate.programs._auto.ways import SCATTERED, STREAMED, Options, Way, candidate_exchanges
 from quorate.programs._load_balancing import split_by_speed
 from quorate.programs._local_steps.change_buckets import can_stream
 from quorate.programs._local_steps.gpu_costs import GpuSeconds
+from quorate.programs._local_steps.planner import (
+    Link,
+    Workers,
+)
 from quorate.programs._transfer import Transfer, make_buckets
-from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 _SLOW = 2.0  # seconds from which on an exchange is not timed
 _ENTRIES = 1 << 12  # of the first all-reduce that measures the rate of the links
-_MOST_IN_LOOP = 1 << 21  # entries of the last one in a loop, which sends buckets
 _QUICK, _ATTEMPTS = 0.05, 3  # seconds below which something is timed again, and the largest number of attempts
 _NOTICEABLE = 0.01  # seconds that a message must add to the latency, so that the rate can be told from it
 # A transfer of at least so many seconds and latencies is timed once, since opening connections adds little to it.
@@ -48,11 +48,6 @@ _TRIAL_SHARE = 0.25  # of the time that an exchange may save, which its trial ma
 _ONE_PASS = 1e-9  # seconds per entry that a codec needs at least
 _WITHOUT_KERNELS = 4  # times the coding time of `int2`, which the other codecs of `streaming_sgd` need
 _STREAM_CALLS = 5e-4  # seconds per round and peer
-_DISTANT = 0.01  # seconds of a small all-to-all from which on a ring takes long to measure
-_LONG_PROBE = 0.1  # seconds, so that the delays of a busy processor matter little
-_FIRST_PROBE = 1 << 9  # bytes for each peer
-_PROBE_LANE = -1  # which no fragment has
-_STEADY = 4  # latencies that a transfer must take in a loop, so that TCP's slow start does not decide its time
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
 
@@ -94,6 +89,10 @@ class Timings:
             return 0.0
         return max(total / sum(rates), min(smallest, total // len(rates)) / min(rates))
 
+    def with_links(self, latency: float, per_byte: float) -> Timings:
+        """Return the timings with newly measured seconds of the links, on which no exchange has been timed."""
+        return replace(self, latency=latency, rate=1 / per_byte if per_byte else inf, timed=())
+
     def state(self) -> Mapping[str, Tensor]:
         """Return the timings as a float64 tensor under the key "timings", to be committed."""
         lengths = [len(self.rates), len(self.left_out)]
@@ -114,21 +113,23 @@ class Forecaster:
 
     Args:
         exchange: the recipe's exchange.
-        total: samples of a step, of all workers together.
         overlaps: whether `local_sgd` may continue while an average is being exchanged.
-        optimizer: the workers' optimizer; None rules out `streaming_sgd`.
         gpu: the costs of the slowest worker, if all have GPUs.
+        least_coding: seconds per entry that any codec is assumed to need before its trial.
+        knows_dense: whether the measured rate is that of the uncompressed exchange, which then needs no trial.
     """
 
     def __init__(
         self,
         training: Training,
         exchange: Exchange,
-        total: int,
+        workers: Workers,
         timings: Timings,
-        overlaps: bool,
-        optimizer: Optimizer | None = None,
+        *,
+        overlaps: bool = False,
         gpu: GpuSeconds | None = None,
+        least_coding: float = 0.0,
+        knows_dense: bool = False,
     ) -> None:
         """Estimate the communication and coding time of each candidate exchange from measured timings."""
         size, like = len(timings.members), training.initial()
@@ -152,20 +153,11 @@ class Forecaster:
             # The backend's all-reduce has been measured; other collectives may need fewer hops.
             is_measured = each.uses_all_reduce and each.collective is backend
             self._hopes.append(travelling[-1] if is_measured else rounds * timings.latency / size + transfer)
-            if training.as_loop and gpu is None and not isinstance(each.codec, Identity):
-                self._hopes[-1] += _ONE_PASS * len(like)
-        computing = timings.step_seconds(total, training.smallest_batch)
-        self.options = Options(
-            ways, computing, timings.alone, travelling if overlaps else (), training.any_data, workers=size
-        )
-        if optimizer is not None:
-            self.options = replace(
-                self.options,
-                streams=forecast_streams(training, exchange, timings, optimizer, gpu),
-                is_adaptive=optimizer.adaptive,
-                has_momentum=optimizer.has_momentum(training.layout),
-                keeps_loss=not training.as_loop,
-            )
+            if not isinstance(each.codec, Identity):
+                self._hopes[-1] += least_coding * len(like)
+        self._knows_first = knows_dense and isinstance(self._exchanges[0].codec, Identity)
+        streams = forecast_streams(training, exchange, timings, gpu)
+        self.options = Options(ways, workers, timings.alone, travelling if overlaps else (), training.any_data, streams)
 
     def _exchange_seconds(self, untimed: Sequence[float]) -> list[float]:
         """Return each exchange's measured time, or the given estimate if it has not been timed."""
@@ -189,8 +181,8 @@ class Forecaster:
             if way.streams:  # its exchanges hide behind steps, which a trial does not have
                 return
             number = next(number for number, other in enumerate(options.ways) if other.has_same_exchange(way))
-            if self._training.as_loop and not number and isinstance(self._exchanges[0].codec, Identity):
-                return  # the rate is that of this exchange
+            if self._knows_first and not number:
+                return
             if self.timings.timed[number] >= 0 or hopes[number] == inf:
                 return
             # Without a trial, only the first exchange is known, since it resembles the all-reduce that was measured.
@@ -233,8 +225,8 @@ class Forecaster:
 
 
 def forecast_streams(
-    training: Training, exchange: Exchange, timings: Timings, optimizer: Optimizer, gpu: GpuSeconds | None = None
-) -> list[StreamSeconds]:
+    training: Training, exchange: Exchange, timings: Timings, gpu: GpuSeconds | None = None
+) -> list[Link]:
     """Return the times of `streaming_sgd`; [] if the recipe's own exchange, the model or idle workers rule it out."""
     like = training.initial()
     is_default = isinstance(exchange.codec, Identity) and is_mean(exchange.aggregator)
@@ -246,21 +238,18 @@ def forecast_streams(
     hops = 2 if size > 2 else 1
     # The messages go directly, where the all-reduce passes through all workers.
     latency = hops * timings.latency / max(1, size - 1)
-    # A recipe's learning rate suits the samples of all workers, and so has no room to rise further.
-    adaptive_rate = training.as_loop and optimizer._tolerance.adaptive_rate
-    lookahead = optimizer._tolerance.lookahead if adaptive_rate or optimizer.adaptive else 0.0
-    first = Way(collective=SCATTERED if hops == 2 else GIVEN, lookahead=lookahead, adaptive_rate=adaptive_rate)
     streams = []
     for codec in STREAMED:
-        way = replace(first, codec=codec)
+        way = Way(codec=codec)
         # Either route moves as many bytes as an all-reduce of one message.
         transfer = way.exchange(exchange, training.layout).message_bytes(like) / timings.rate
-        slowdown = 1 if codec == "int2" else _WITHOUT_KERNELS
+        is_coarse = codec == STREAMED[-1]
+        slowdown = _WITHOUT_KERNELS if is_coarse else 1
         coding = 1.5 * hops * _ONE_PASS * len(like) * slowdown
         if gpu is not None:
             coding = gpu.coding * len(like)
             transfer += (gpu.delay + (gpu.copying if hops == 1 else gpu.averaging * slowdown)) * len(like)
-        streams.append(StreamSeconds(way, latency, transfer, coding, _STREAM_CALLS * (size - 1)))
+        streams.append(Link(latency, transfer, coding, _STREAM_CALLS * (size - 1), is_coarse=is_coarse))
     return streams
 
 
@@ -272,7 +261,7 @@ async def gather_scalar(node: Node, training: Training, number: float) -> list[f
 async def _gather_rows(node: Node, training: Training, numbers: Sequence[float]) -> list[list[float]]:
     """All-gather a list of numbers from each worker, and return the lists by rank."""
     mine = torch.tensor(numbers, dtype=torch.float64, device=training.initial().device)
-    if training.in_loop and hasattr(node, "_gather_numbers"):
+    if training.script is not None and hasattr(node, "_gather_numbers"):
         rows: list[list[float]] = node._gather_numbers(mine.cpu()).tolist()
         return rows
     if training.as_loop and node.size <= MAX_FULL_MESH:  # a ring would take one latency for each worker
@@ -330,78 +319,30 @@ async def measure_links(node: Node, training: Training, timings: Timings) -> Tim
     found = [0.0, 0.0]
     if node.rank in timings.members:
         group = node.among(timings.members)
-        found = await _probe_distant_links(group, training) or await _time_all_reduces(group, training)
+        found = await _time_all_reduces(group, training)
     if timings.left_out:
         found = (await _gather_rows(node, training, found))[timings.members[0]]
-    latency, per_byte = found
-    return replace(timings, latency=latency, rate=1 / per_byte if per_byte else inf, timed=())
+    return timings.with_links(*found)
 
 
-async def _probe_distant_links(node: Node, training: Training) -> list[float]:
-    """Return the result of `_time_all_reduces` from the messages that streaming would send.
-
-    The result is [] if those all-reduces are quick anyway.
-    """
-    if not training.as_loop or not 2 < node.size <= MAX_FULL_MESH:
-        return []
+async def time_all_reduce(node: Node, training: Training, count: int) -> float:
+    """Return this worker's seconds for an all-reduce of `count` elements."""
     began = node.now()
-    await gather_scalar(node, training, 0.0)
-    if min(await gather_scalar(node, training, node.now() - began)) < _DISTANT:  # the last worker waits for nobody
-        return []
-    start_hops = open_hops(node)
-    like = [(torch.empty(1, dtype=torch.float64, device="cpu"),)] * node.size
-
-    async def probe(size: int) -> float:
-        """Send `size` bytes to each worker, and return the mean of the seconds until a worker has all of its own."""
-        began = node.now()
-
-        def read_clock(_: list[Message]) -> Message:
-            return (torch.tensor([node.now() - began], dtype=torch.float64, device="cpu"),)
-
-        parts = [(torch.zeros(size, dtype=torch.uint8, device="cpu"),)] * node.size
-        return mean(float(each) for (each,) in await start_hops(parts, read_clock, like, _PROBE_LANE))
-
-    await probe(1)  # which waits for the connections
-    latency = await probe(1)
-    size = _FIRST_PROBE
-    while (taken := await probe(size)) < max(_LONG_PROBE, _STEADY * latency) and size < 4 * _MOST_IN_LOOP // node.size:
-        size *= 4
-    # A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each.
-    return [latency * (node.size - 1), 2 * max(0.0, taken - latency) / size / node.size]
+    await node.all_reduce(torch.zeros(count, device=training.initial().device))
+    return node.now() - began
 
 
 async def _time_all_reduces(node: Node, training: Training) -> list[float]:
     """Return the all-reduce latency in seconds, and the seconds per byte, measured with messages of growing size."""
-    like = training.initial()
-
-    async def time_all_reduce(count: int) -> float:
-        """Return the seconds that an all-reduce of `count` elements takes."""
-        began = node.now()
-        await node.all_reduce(torch.zeros(count, device=like.device))
-        return node.now() - began
-
-    async def slowest(*seconds: float) -> list[float]:
-        """Return the maximum of each given time over all workers."""
-        return [max(column) for column in zip(*await _gather_rows(node, training, seconds), strict=True)]
-
-    await time_all_reduce(1)  # after which all workers begin at the same time
-    most = len(like)
+    measure = partial(time_all_reduce, node, training)
+    await measure(1)  # after which all workers begin at the same time
+    most = len(training.initial())
     count = min(most, _ENTRIES)
-    if training.as_loop:  # which is long enough for measurements that no single delay can spoil
-        most = min(most, _MOST_IN_LOOP)
-        (latency,) = await slowest(min([await time_all_reduce(1) for _ in range(_ATTEMPTS)]))
-        enough = max(_STEADY * latency, _QUICK)
-        while True:
-            (taken,) = await slowest(await time_all_reduce(count))
-            if taken >= enough or count == most:
-                (taken,) = await slowest(min(taken, await time_all_reduce(count)))
-            if taken >= enough or count == most:
-                return [latency, max(0.0, taken - latency) / (4 * count)]
-            count = min(4 * count, most)
-    latency, taken = await slowest(await time_all_reduce(1), await time_all_reduce(count))
+    rows = await _gather_rows(node, training, [await measure(1), await measure(count)])
+    latency, taken = map(max, zip(*rows, strict=True))
     while taken < latency + max(_NOTICEABLE, latency / 4) and count < most:
         count = min(8 * count, most)
-        (taken,) = await slowest(await time_all_reduce(count))
+        taken = max(await gather_scalar(node, training, await measure(count)))
     return [latency, max(0.0, taken - latency) / (4 * count)]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import ceil, inf
-from typing import Final, NamedTuple, Self
+from typing import Final, Self
 
 import torch
 from torch import Tensor
@@ -19,6 +19,14 @@ from quorate.exchange.codec_candidates import DENSE, build_candidate
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.collectives.backend import backend
 from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.planner import (
+    IN_GROUP,
+    Link,
+    Workers,
+    count_stale_steps,
+    count_streamed_steps,
+    plan_rounds,
+)
 from quorate.programs._local_steps.settings import Rounds
 
 CHOICE: Final = "choice"
@@ -28,29 +36,16 @@ GIVEN = ""
 PERIODS = (1, 4, 8, 16, 32)
 LOW_RANK = ("power_sgd 16", "power_sgd 4", "power_sgd")
 """The codecs with a considerable compression error, from the smallest error to the largest."""
-STREAMED = {"int2": 1.0, "sparse_sign": 1.25}
-"""The codecs of `streaming_sgd`, which no other strategy has, each with the factor by which its error ages a change."""
+STREAMED = ("int2", "sparse_sign")
+"""The usual and the coarse codec of `streaming_sgd`, which no other strategy has."""
 SCATTERED = "reduce_scatter"
 """The collective that sums quantised gradients or streamed changes of more than two workers."""
-_FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
-_FEWEST_UNWATCHED = 3  # with fewer fragments, workers may oscillate at a rate that one machine bears
-_MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8", "int2"), 1.0)
-_MORE_STEPS |= {"int4": 1.03, "sparse_sign": 1.04}
+_MORE_STEPS = dict.fromkeys((GIVEN, DENSE, "bf16", "int8"), 1.0) | {"int4": 1.03}
 _MORE_STEPS |= dict(zip(LOW_RANK, (1.1, 1.15, 1.3), strict=True))
 _LOCAL = 1.05  # more steps that local steps need with the shortest period
-# The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
-_HALF_AGE = 20.0
-_HALF_AGE_ADAPTIVE = 8.0
-_HALF_AGE_WITH_RATE = 12.0  # beyond `_FRESH`, with `adaptive_rate`
-_FRESH = 1.5  # the age of one fragment that is merged after one step
-_DRIFT = 1e-3  # further steps for each step of age, so that no cycle is longer than it needs to be
-LOOP_STEPS = 1000
-"""The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
 _NOTICEABLE = 1.25  # times the steps, from which on a run of a given length ends with a clearly worse model
 _WORTH_LOSS = 3.0  # times as fast to the same loss, which a strategy must be to justify that
 _LOW_RANK_ADAPTIVE = 1.4  # more steps that Adam needs with low-rank gradients, compared with SGD
-RESERVE = 1.15
-"""The factor of a fragment's transfer time that is planned for, since steps and transfers vary."""
 # Checkpoints hold positions in these two tuples, so new names are appended.
 _CODECS = (GIVEN, DENSE, "bf16", "int8", "power_sgd", "power_sgd 4", "power_sgd 16", "int4", *STREAMED)
 _COLLECTIVES = (GIVEN, "backend", "direct", "halving_doubling", SCATTERED)
@@ -64,8 +59,9 @@ _REASONS = (
     "the period is limited, as local steps are unstable (squared gradient norms grow {:.1f} times)",
     "compression is limited, as stronger compression would hold back the gradients of about {:.0f} steps",
     "local steps or stronger compression would be faster, but by forecast end with a worse model",
+    "the optimizer keeps its own copy of the weights, which would undo the averages of local steps",
 )
-NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS = range(len(_REASONS))
+NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS, OWN_WEIGHTS = range(len(_REASONS))
 
 
 def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> float:
@@ -77,30 +73,6 @@ def step_overhead(codec: str = DENSE, period: int = 1, mixed: bool = False) -> f
         mixed: whether all workers draw from the same data, so that their models drift apart by noise alone.
     """
     return _MORE_STEPS[codec] * (1.0 if period == 1 else 1 + (0.015 if mixed else 0.02) * period)
-
-
-def count_stale_steps(age: float, workers: int, is_adaptive: bool) -> float:
-    """Return the forecast local steps that make the progress of one synchronous step.
-
-    It grows from 1 to the number of workers with the `age`, in steps, of what a worker knows of the others. The curve
-    is fitted to small transformers, convolutional networks and MLPs on two and eight workers.
-    """
-    half_age = _HALF_AGE_ADAPTIVE if is_adaptive else _HALF_AGE
-    return float(workers ** (age / (age + half_age)))
-
-
-def count_streamed_steps(age: float, workers: int, is_adaptive: bool, adaptive_rate: bool) -> float:
-    """Return the forecast streamed steps that make the progress of one synchronous step at the same learning rate.
-
-    Args:
-        is_adaptive: whether the optimizer is like Adam.
-        adaptive_rate: that of `streaming_sgd`.
-    """
-    steps = count_stale_steps(age, workers, is_adaptive)
-    if adaptive_rate:
-        stale = max(0.0, age - _FRESH)
-        steps = workers ** (stale / (stale + _HALF_AGE_WITH_RATE))
-    return steps * (1 + _DRIFT * age)
 
 
 @dataclass(frozen=True)
@@ -137,6 +109,19 @@ class Way:
     lookahead: float = 0.0
     interval: int = 1
     adaptive_rate: bool = False
+
+    @classmethod
+    def from_rounds(cls, rounds: Rounds, size: int, is_coarse: bool = False) -> Self:
+        """Return the strategy that streams between `size` workers; more than two scatter their changes."""
+        return cls(
+            period=rounds.cycle,
+            codec=STREAMED[is_coarse],
+            collective=SCATTERED if size > 2 else GIVEN,
+            overlap=rounds.overlap,
+            lookahead=rounds.lookahead,
+            interval=rounds.interval,
+            adaptive_rate=rounds.adaptive_rate,
+        )
 
     def members(self, size: int) -> list[int]:
         """Return the ranks that train, in a run of `size` workers."""
@@ -242,7 +227,7 @@ class Way:
         program = "synchronous_sgd" if self.period == 1 else f"local_sgd, every {self.period} steps"
         overlap = "with overlap" if self.overlap else ""
         if self.streams:
-            program = describe_stream(self.rounds.fragments, self.interval)
+            program = self.rounds.describe()
             overlap = f"overlap {self.overlap}"
             if self.lookahead:
                 overlap += f", lookahead {self.lookahead:g}"
@@ -255,14 +240,6 @@ class Way:
         ranks = "ranks" if len(self.left_out) > 1 else "rank"
         without = f"without {ranks} {format_ranks(self.left_out)} (the others read all data)" if self.left_out else ""
         return ", ".join(each for each in (program, overlap, codec, collective, without) if each) + reason
-
-
-def describe_stream(fragments: int, interval: int) -> str:
-    """Return the rounds of `streaming_sgd` in words."""
-    text = f"streaming_sgd, {fragments} fragment{'s' * (fragments > 1)}"
-    if interval > 1:
-        text += f", a round every {interval} steps"
-    return text
 
 
 def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]:
@@ -288,52 +265,27 @@ def candidate_exchanges(given: Exchange, layout: Layout, size: int) -> list[Way]
     return found
 
 
-class StreamSeconds(NamedTuple):
-    """The forecast times of `streaming_sgd` with one codec.
-
-    Args:
-        way: the settings that do not depend on the number of fragments.
-        latency: of a round that carries nothing.
-        transfer: of all fragments, without the latency.
-        coding: of all fragments.
-        per_round: of the calls in each round.
-    """
-
-    way: Way
-    latency: float
-    transfer: float
-    coding: float
-    per_round: float
-
-
 @dataclass(frozen=True)
 class Options:
     """The candidate strategies and compute times from which `auto` picks the cheapest strategy.
 
     Args:
         ways: the result of `candidate_exchanges`.
-        computing: seconds of a step whose samples the workers share.
         alone: seconds of a step that the fastest worker computes alone; 0 if they are not known.
         travelling: the seconds of each strategy's exchange that can overlap with computation; () without overlap.
         mixed: whether all workers draw from the same data.
         streams: the times of `streaming_sgd` with each codec; () if it can't be used.
-        is_adaptive: whether the optimizer is like Adam.
-        has_momentum: whether the optimizer has a `momentum`, with which late averages cause oscillation.
-        workers: the number of workers that train.
         longest_cycle: the longest period of `streaming_sgd`, if it may exceed that of other local steps.
         keeps_loss: whether a strategy that needs clearly more steps must be far faster, as the steps are fixed.
         must_stream: whether the link is busy with another stream, behind which any other exchange would wait.
     """
 
     ways: Sequence[Way]
-    computing: float
+    workers: Workers
     alone: float
     travelling: Sequence[float] = ()
     mixed: bool = False
-    streams: Sequence[StreamSeconds] = ()
-    is_adaptive: bool = False
-    has_momentum: bool = False
-    workers: int = 2
+    streams: Sequence[Link] = ()
     longest_cycle: float = 0.0
     keeps_loss: bool = True
     must_stream: bool = False
@@ -341,15 +293,12 @@ class Options:
     def count_steps(self, way: Way) -> float:
         """Return the forecast steps that a strategy needs to make the progress of one synchronous step."""
         if way.streams:
-            age = (way.period / 2 + way.overlap) * STREAMED.get(way.codec, 1.0)
-            steps = count_streamed_steps(age, self.workers, self.is_adaptive, way.adaptive_rate)
-            last_average = way.period / LOOP_STEPS
-            return _LOCAL * _MORE_STEPS[way.codec] * steps * (1 + last_average)
+            return _LOCAL * count_streamed_steps(way.rounds, way.codec == STREAMED[-1], self.workers, IN_GROUP)
         steps = step_overhead(way.codec, way.period + way.overlap, self.mixed)
         if way.period > 1:
             age = way.period / 2 + way.overlap
-            steps = max(steps * _LOCAL, count_stale_steps(age, self.workers, self.is_adaptive))
-        if way.codec in LOW_RANK and self.is_adaptive:
+            steps = max(steps * _LOCAL, count_stale_steps(age, self.workers))
+        if way.codec in LOW_RANK and self.workers.is_adaptive:
             steps *= _LOW_RANK_ADAPTIVE
         return steps
 
@@ -385,7 +334,7 @@ class Options:
 
     def _beats_one_machine(self, way: Way) -> bool:
         """Return whether a strategy is forecast to be at least twice as fast as one machine."""
-        return 2 * self.cost(way) < (self.alone or self.workers * self.computing)
+        return 2 * self.cost(way) < (self.alone or self.workers.size * self.workers.step_seconds)
 
     def _find_cheapest(self, ways: Sequence[Way]) -> Way:
         """Return the cheapest of the strategies; an earlier one wins if it is nearly as cheap."""
@@ -397,33 +346,28 @@ class Options:
 
     def _best_stream(self, longest: float) -> Way | None:
         """Return the cheapest way to stream with a period of at most `longest` steps, if there is one."""
-        if not self.computing or longest < PERIODS[1]:  # on such data, even the freshest local steps do harm
+        if longest < PERIODS[1]:  # on such data, even the freshest local steps do harm
             return None
-        ways = []
-        for way, latency, transfer, coding, per_round in self.streams:
-            fewest = 1 if way.adaptive_rate else _FEWEST_UNWATCHED
-            for fragments in (each for each in _FRAGMENTS if fewest <= each <= longest):
-                travelling = RESERVE * (latency + transfer / fragments)
-                # One round is in transit at a time, and nobody waits for it unless the period is limited.
-                interval = max(1, ceil(min(travelling / self.computing, longest // fragments)))
-                if self.has_momentum and interval > 1 and fragments < 4:  # most of a cycle would be delay
-                    continue
-                busy = self.computing + (per_round + coding / fragments) / interval
-                timing = {"interval": interval, "overlap": interval, "seconds": max(busy, travelling / interval)}
-                ways.append(replace(way, period=fragments * interval, **timing))  # type: ignore[arg-type]
-        return min(ways, key=self.cost, default=None)
+        if not self.workers.step_seconds:
+            return None
+        best = plan_rounds(self.streams, self.workers, IN_GROUP._replace(longest_cycle=longest))
+        if best is None:
+            return None
+        way = Way.from_rounds(best.rounds, self.workers.size, best.link.is_coarse)
+        return replace(way, seconds=best.seconds)
 
     def _allowed_strategies(self, exchanging: Sequence[float], longest: int, compression: int) -> Iterator[Way]:
         """Yield each allowed combination of exchange, period and overlap, with its forecast step time."""
+        computing = self.workers.step_seconds
         for number, (way, exchange) in enumerate(zip(self.ways, exchanging, strict=True)):
             if way.codec in LOW_RANK[compression:]:
                 continue
             # The errors of local steps and of strong compression would add up, so they are not combined.
             is_for_gradients = way.codec in ("int4", *LOW_RANK) or way.collective == SCATTERED
             for period in (each for each in PERIODS if each <= (1 if is_for_gradients else longest)):
-                yield replace(way, period=period, seconds=self.computing + exchange / period)
-                if self.travelling and self.computing and period > 1 and exchange < inf:
+                yield replace(way, period=period, seconds=computing + exchange / period)
+                if self.travelling and computing and period > 1 and exchange < inf:
                     hidden = min(exchange, self.travelling[number])
-                    seconds = max(self.computing + (exchange - hidden) / period, exchange / period)
-                    overlap = min(period, ceil(exchange / self.computing) + 1)
+                    seconds = max(computing + (exchange - hidden) / period, exchange / period)
+                    overlap = min(period, ceil(exchange / computing) + 1)
                     yield replace(way, period=period, seconds=seconds, overlap=overlap)

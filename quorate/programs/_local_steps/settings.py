@@ -28,6 +28,18 @@ class Rounds:
         """The mean age, in steps, of what a worker knows of the others' progress."""
         return self.cycle / 2 + self.overlap
 
+    @property
+    def stretch(self) -> float:
+        """The factor of the local steps that puts a worker `lookahead` steps ahead, on average."""
+        return 1 + self.lookahead / self.age
+
+    def describe(self) -> str:
+        """Return the fragments and the interval in words."""
+        text = f"streaming_sgd, {self.fragments} fragment{'s' * (self.fragments > 1)}"
+        if self.interval > 1:
+            text += f", a round every {self.interval} steps"
+        return text
+
     def require_valid(self) -> None:
         """Raise a `RecipeError` unless the rule of `streaming_sgd` can run these rounds."""
         if self.fragments < 1:

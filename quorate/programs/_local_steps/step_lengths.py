@@ -177,12 +177,3 @@ class RateControl:
         self._rhythm = (int(fragments), int(interval))
         self.has_fixed_length = bool(state[6])
         self._lengths = [_Length(*each) for each in state[7:].view(int(fragments), -1).tolist()]
-
-
-def find_stretch(cycle: int, overlap: int, lookahead: float) -> float:
-    """Return the factor of the local steps that puts a worker `lookahead` steps ahead, on average.
-
-    Args:
-        cycle: The steps between two rounds of one fragment.
-    """
-    return 1 + lookahead / (cycle / 2 + overlap)

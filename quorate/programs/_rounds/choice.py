@@ -8,24 +8,27 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
-from itertools import product
+from dataclasses import dataclass, field, replace
 from math import ceil
 from statistics import median
 from typing import NamedTuple
 
 from quorate.exchange.exchange import Exchange
-from quorate.programs._auto.ways import RESERVE, STREAMED, count_streamed_steps, describe_stream
-from quorate.programs._local_steps.step_lengths import find_stretch
+from quorate.programs._local_steps.planner import (
+    WITH_SERVER,
+    Forecast,
+    Link,
+    Workers,
+    forecast_rounds,
+    plan_rounds,
+)
+from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
 
-_FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32)
-_PERIODS = tuple(1 << power for power in range(16))
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
-_JITTER = 1.3  # times its delay that a result may need, since the workers don't end their steps exactly together
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
 _FIRST_FRAGMENTS = 16  # until the links have been measured
@@ -34,26 +37,13 @@ _COARSE_WORK = 4.0  # times the server's work with the usual codec, for the same
 
 
 @dataclass
-class _Link:
+class _Measurements:
     """A worker's latest measurements; transfers are in seconds for each byte."""
 
     last: Update
     uploads: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
     downloads: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
     delays: deque[float] = field(default_factory=lambda: deque(maxlen=_KEPT))
-
-
-class _Rounds(NamedTuple):
-    """The fields of a `Pace` among which `auto` chooses."""
-
-    period: int
-    fragments: int
-    is_coarse: bool
-
-    @property
-    def cycle(self) -> int:
-        """The steps between two rounds of one fragment."""
-        return self.period * self.fragments
 
 
 class _Times(NamedTuple):
@@ -87,7 +77,7 @@ class Chooser:
         self._sizes = {False: 1.0}  # of the messages, by `is_coarse`
         if method.may_coarsen:
             self._sizes[True] = Exchange(COARSE).message_bytes(like) / self._upload_bytes
-        self._links: dict[int, _Link] = {}
+        self._links: dict[int, _Measurements] = {}
         self._work: deque[float] = deque(maxlen=_KEPT)
         self._hold = 0  # the step before which no shorter cycle is tried
         self._has_sped_up = False
@@ -97,12 +87,12 @@ class Chooser:
 
     def choose_first(self) -> Pace:
         """Return the pace of the first rounds."""
-        stretch = find_stretch(_FIRST_FRAGMENTS, 1, self._method.lookahead)
+        stretch = Rounds(_FIRST_FRAGMENTS, lookahead=self._method.lookahead).stretch
         return Pace(period=1, fragments=_FIRST_FRAGMENTS, stretch=stretch, adaptive_rate=self._method.adaptive_rate)
 
     def add(self, worker: int, update: Update, arrival: Arrival, pace: Pace) -> None:
         """Note the measurements of an update."""
-        link = self._links.setdefault(worker, _Link(update))
+        link = self._links.setdefault(worker, _Measurements(update))
         link.last = update
         if size := arrival.packet.count_bytes():
             link.uploads.append(arrival.seconds / size)
@@ -129,28 +119,31 @@ class Chooser:
         times = self._measure(pace, liars) if self._rounds % _FEWEST == 0 else None
         if times is None:
             return pace
-        # With one fragment, workers may oscillate at a rate that one machine bears, which `adaptive_rate` would notice.
-        fragments = _FRAGMENTS if pace.adaptive_rate else _FRAGMENTS[1:]
-        costs = {
-            each: self._find_cost(times, each)
-            for each in map(_Rounds._make, product(_PERIODS, fragments, self._sizes))
-            if step >= self._hold or self._find_load(each) <= self._find_load(_describe_rounds(pace))
-        }
-        best = min(costs, key=costs.__getitem__)
-        if _WORTH * costs[best] < self._find_cost(times, _describe_rounds(pace)):
-            pace = self._change(pace, step, times, best)
-        return pace.model_copy(update={"overlap": self._find_overlap(times, _describe_rounds(pace))})
+        method = self._method
+        workers = Workers(
+            max(2, len(members)),
+            times.step,
+            method.is_adaptive,
+            adaptive_rate=pace.adaptive_rate,
+            lookahead=method.lookahead,
+        )
+        links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
+        current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
+        limits = WITH_SERVER
+        if step < self._hold:
+            limits = limits._replace(most_load=current.link.find_load(pace.cycle))
+        best = plan_rounds(links, workers, limits)
+        if best is not None and _WORTH * best.cost < current.cost:
+            return self._change(pace, step, times, current, best)
+        return pace.model_copy(update={"overlap": _find_overlap(current, times)})
 
-    def _find_load(self, rounds: _Rounds) -> float:
-        """Return the share of the model's changes that rounds send in a step."""
-        return self._sizes[rounds.is_coarse] / rounds.cycle
-
-    def _change(self, pace: Pace, step: int, times: _Times, rounds: _Rounds) -> Pace:
-        cycle = rounds.cycle
-        load, before = self._find_load(rounds), self._find_load(_describe_rounds(pace))
+    def _change(self, pace: Pace, step: int, times: _Times, current: Forecast, best: Forecast) -> Pace:
+        rounds = replace(best.rounds, overlap=_find_overlap(best, times))
+        load = best.link.find_load(rounds.cycle)
+        before = current.link.find_load(pace.cycle)
         if load < before and self._has_sped_up:
             # A shared link looks faster than it is while it has room. So a failed trial is not repeated soon.
-            self._hold = step + max(step // 2, 8 * cycle)
+            self._hold = step + max(step // 2, 8 * rounds.cycle)
         self._has_sped_up |= load > before
         for link in self._links.values():
             link.delays.clear()
@@ -164,8 +157,15 @@ class Chooser:
         )
         if times.work:
             self.reason += f"; the server computes {times.work:.3g} s on them"
-        stretch = find_stretch(cycle, self._find_overlap(times, rounds), self._method.lookahead)
-        return pace.model_copy(update={"number": pace.number + 1, "stretch": stretch, **rounds._asdict()})
+        changes = {
+            "number": pace.number + 1,
+            "period": rounds.interval,
+            "fragments": rounds.fragments,
+            "overlap": rounds.overlap,
+            "stretch": rounds.stretch,
+            "is_coarse": best.link.is_coarse,
+        }
+        return pace.model_copy(update=changes)
 
     def _measure(self, pace: Pace, liars: int) -> _Times | None:
         """Return the times of the fastest worker and of the slowest links, without those that may be lies."""
@@ -185,41 +185,33 @@ class Chooser:
         }
         waiting = max(0.0, median(delays) - delays[liars])
         times = _Times(steps[liars], upload, download, 0.0, waiting, work, coding)
-        return times._replace(latency=max(0.0, delays[liars] - self._find_delay(times, _describe_rounds(pace))))
+        explained = self._make_link(times, pace.is_coarse).find_delay(pace.fragments)
+        return times._replace(latency=max(0.0, delays[liars] - explained))
 
-    def _find_delay(self, times: _Times, rounds: _Rounds) -> float:
-        transfer = (times.upload + times.download) * self._sizes[rounds.is_coarse]
-        return times.latency + (transfer + self._find_work(times, rounds)) / rounds.fragments
-
-    def _find_work(self, times: _Times, rounds: _Rounds) -> float:
-        return times.work * (_COARSE_WORK if rounds.is_coarse else 1.0)
-
-    def _find_overlap(self, times: _Times, rounds: _Rounds, reserve: float = 1.0) -> int:
-        """Return the steps within which a result arrives if the workers end their steps together."""
-        return max(1, ceil(reserve * self._find_delay(times, rounds) / times.step))
-
-    def _find_cost(self, times: _Times, rounds: _Rounds) -> float:
-        """Return the forecast seconds for the progress of one step with all workers' samples."""
-        method, cycle = self._method, rounds.cycle
-        delay = self._find_delay(times, rounds) + times.waiting
-        coding = _ROUND_SECONDS / rounds.period + times.coding[rounds.is_coarse] * method.layout.numel / cycle
-        # A step waits if a link or the server can't keep up, or if a fragment is due before its last result.
-        transfer = max(times.upload, times.download) * self._sizes[rounds.is_coarse]
-        seconds = max(times.step + coding, RESERVE * max(transfer, self._find_work(times, rounds), delay) / cycle)
-        age = cycle / 2 + min(cycle, self._find_overlap(times, rounds, _JITTER))
-        if rounds.is_coarse:
-            age *= STREAMED[str(COARSE)]
-        workers = max(2, len(self._members))
-        return seconds * count_streamed_steps(age, workers, method.is_adaptive, method.adaptive_rate)
+    def _make_link(self, times: _Times, is_coarse: bool) -> Link:
+        """Return the times with one codec, as the planner takes them."""
+        size = self._sizes[is_coarse]
+        work = times.work * (_COARSE_WORK if is_coarse else 1.0)
+        return Link(
+            latency=times.latency,
+            transfer=(times.upload + times.download) * size + work,
+            coding=times.coding[is_coarse] * self._method.layout.numel,
+            per_round=_ROUND_SECONDS,
+            bottleneck=max(times.upload * size, times.download * size, work),
+            waiting=times.waiting,
+            size=size,
+            is_coarse=is_coarse,
+        )
 
 
-def _describe_rounds(pace: Pace) -> _Rounds:
-    return _Rounds(pace.period, pace.fragments, pace.is_coarse)
+def _find_overlap(forecast: Forecast, times: _Times) -> int:
+    """Return the steps within which a result arrives if the workers end their steps together."""
+    return max(1, ceil(forecast.link.find_delay(forecast.rounds.fragments) / times.step))
 
 
 def describe_pace(pace: Pace) -> str:
     """Return a pace of `auto` in words."""
-    text = describe_stream(pace.fragments, pace.period)
+    text = Rounds(pace.fragments, pace.period).describe()
     if pace.adaptive_rate:
         text += ", adaptive rate"
     if pace.is_coarse:

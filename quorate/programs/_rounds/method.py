@@ -17,8 +17,9 @@ from quorate.exchange.codecs._properties import get_independent_block, load_cpu_
 from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.merges import MergeName
-from quorate.programs._local_steps.step_lengths import find_stretch
+from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._rounds.messages import MOST_FRAGMENTS, PARAMETERS, Pace
+from quorate.training._rate_tolerance import Tolerance
 from quorate.training.outer_optimizers import OuterOptimizer
 
 Weighting = Literal["samples", "equal"]
@@ -37,6 +38,7 @@ RULES: Mapping[str, Mapping[str, Any]] = {
 COARSE = SparseSign()
 """The codec of `auto` on links for which `int2` is too large."""
 _MOST_WORKERS = 4096
+_PLAIN_SETTINGS = ("steps", "workers", "overlap", "merge", "keep", "weighting", "outlier_ratio")
 
 
 @dataclass(frozen=True)
@@ -136,6 +138,50 @@ class Method:
         return StepContext(version, sender, self.size or sender + 1, self.rand)
 
 
+def build_method(
+    rule: str,
+    settings: Mapping[str, Any],
+    *,
+    layout: Layout,
+    templates: Mapping[str, Tensor],
+    exchanges: tuple[Exchange, Exchange],
+    build_aggregator: Callable[[int], Aggregator],
+    outer_optimizer: OuterOptimizer | None,
+    rand: Rand,
+    tolerance: Tolerance,
+    is_adaptive: bool,
+    size: int = 0,
+) -> Method:
+    """Build the method of a federation of loops, or of `server_rounds`.
+
+    Args:
+        settings: The complete settings of the rule, and those of the run, under a loop's names.
+        exchanges: The uplink and the downlink.
+        tolerance: What suits the workers' optimizers; a rule's own `lookahead` comes first.
+        size: The number of ranks, of which the last is the server; 0 if workers come and go, and so can reload.
+    """
+    uplink, downlink = exchanges
+    return Method(
+        layout=layout,
+        templates=templates,
+        uplink=uplink.laid_out(layout),
+        downlink=downlink.laid_out(layout),
+        build_aggregator=build_aggregator,
+        rand=rand,
+        pace=make_pace(rule, settings),
+        outer_optimizer=outer_optimizer,
+        is_adaptive=is_adaptive,
+        lookahead=settings["lookahead"] if "lookahead" in RULES[rule] else tolerance.lookahead,
+        adaptive_rate=tolerance.adaptive_rate,
+        has_fixed_length=tolerance.has_fixed_length,
+        may_coarsen=settings["has_default_codec"] and not is_robust(build_aggregator(1)),
+        reloads=not size,
+        server=max(0, size - 1),
+        size=size,
+        **{name: settings[name] for name in _PLAIN_SETTINGS if name in settings},
+    )
+
+
 def count_needed_updates(aggregator: Aggregator) -> int:
     """Return the fewest updates with which an aggregator withstands its `f` liars."""
     for count in range(1, _MOST_WORKERS):
@@ -174,15 +220,9 @@ def make_pace(rule: str, settings: Mapping[str, Any]) -> Pace | None:
                 f"`overlap` is {overlap}, but must be below {limit}, {period * fragments}", "leave it out"
             )
         return Pace(period=period, fragments=fragments)
-    cycle = fragments * own["interval"]
-    limit = "`fragments`" if cycle == fragments else "`fragments` times `interval`"
-    if overlap is not None and not 1 <= overlap <= cycle:
-        raise RecipeError(f"`overlap` is {overlap}, but must be from 1 to {limit}, {cycle}", "leave it out")
-    overlap = overlap or 1
-    if own["lookahead"] > cycle + overlap:
-        raise RecipeError(f"`lookahead` is {own['lookahead']}, but at most {limit} + `overlap`", "lookahead=1")
-    stretch = find_stretch(cycle, overlap, own["lookahead"])
-    return Pace(period=own["interval"], fragments=fragments, stretch=stretch, adaptive_rate=own["adaptive_rate"])
+    rounds = Rounds(**{name: value for name, value in own.items() if value is not None})
+    rounds.require_valid()
+    return Pace(period=rounds.interval, fragments=fragments, stretch=rounds.stretch, adaptive_rate=rounds.adaptive_rate)
 
 
 def choose_streamed_codec(aggregator: Aggregator) -> str:
