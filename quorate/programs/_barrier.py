@@ -32,7 +32,7 @@ def is_barrier(step: int, every: int, steps: int) -> bool:
 
 def clock_tensor(clock: int) -> torch.Tensor:
     """Return a number of steps as a tensor (1,)."""
-    return torch.tensor([clock])
+    return torch.tensor([clock], device="cpu")
 
 
 async def serve_barriers(node: Node, workers: Iterable[int], start: int, steps: int) -> None:

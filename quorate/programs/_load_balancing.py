@@ -153,15 +153,15 @@ class LoadBalancer:
         if not self._active:
             return {}
         seconds = self._seconds + [self._latest] * len(self._queued)  # all workers must have equally many
-        return {LOAD: {"seconds": torch.tensor(seconds, dtype=torch.float64)}}
+        return {LOAD: {"seconds": torch.tensor(seconds, dtype=torch.float64, device="cpu")}}
 
 
 def _pack_state(rates: Sequence[float], drawn: Sequence[int], when: Sequence[int]) -> Tree:
     """Pack the workers' speeds, counts of drawn samples, and the rebalancing schedule into a tree of tensors."""
     return {
-        "rates": torch.tensor(rates, dtype=torch.float64),
-        "drawn": torch.tensor(drawn),
-        "when": torch.tensor(when),
+        "rates": torch.tensor(rates, dtype=torch.float64, device="cpu"),
+        "drawn": torch.tensor(drawn, device="cpu"),
+        "when": torch.tensor(when, device="cpu"),
     }
 
 

@@ -44,8 +44,8 @@ class LocalStepTimer:
     def state(self) -> Tree:
         """Return the timer as a tree of tensors, for a checkpoint."""
         times = {"seconds": self.seconds, "computing": self.computing}
-        tensors = {name: torch.tensor(value, dtype=torch.float64) for name, value in times.items()}
-        return {"steps": torch.tensor(self.steps), **tensors}
+        tensors = {name: torch.tensor(value, dtype=torch.float64, device="cpu") for name, value in times.items()}
+        return {"steps": torch.tensor(self.steps, device="cpu"), **tensors}
 
     def add_step(self, seconds: float) -> None:
         """Count a local step."""

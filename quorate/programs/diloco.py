@@ -199,7 +199,7 @@ async def diloco(
     like = get_template(initial, device)
     laid_out = enumerate(_lay_out_fragments(training, exchange, fragments))
     start, shared, own = node.restore(
-        {"parameters": initial, "meetings": torch.tensor(0), "outer": {}, "coming": {}},
+        {"parameters": initial, "meetings": torch.tensor(0, device="cpu"), "outer": {}, "coming": {}},
         {
             "local": initial,
             "optimizer": {},
@@ -220,7 +220,7 @@ async def diloco(
 
     async def commit(done: int) -> None:
         shared = await _gather_shared_state(averager, worker, node.should_checkpoint(done))
-        shared |= {"meetings": torch.tensor(synchronisations), **balancer.shared_state()}
+        shared |= {"meetings": torch.tensor(synchronisations, device="cpu"), **balancer.shared_state()}
         own = _gather_own_state(averager) | {"optimizer": optimizer_state, **balancer.own_state()}
         node.commit(done, loss, shared, own)
 
@@ -279,7 +279,10 @@ async def _gather_shared_state(
     if is_saved:
         await averager.wait()
         for number, sent in worker.in_transit.items():
-            coming[str(number)] = {"average": averager.fragments[number].transfer.join(), "met": torch.tensor(sent)}
+            coming[str(number)] = {
+                "average": averager.fragments[number].transfer.join(),
+                "met": torch.tensor(sent, device="cpu"),
+            }
     outer = {str(number): each.outer_state for number, each in enumerate(averager.fragments)}
     return {"parameters": averager.common, "outer": outer, "coming": coming}
 

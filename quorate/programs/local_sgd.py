@@ -108,7 +108,7 @@ def _gather_average_state(averager: AllReduceAverager, worker: LocalSteps, overl
     transfer = averager.fragments[0].transfer
     coming = {}
     if transfer.has_arrived:
-        coming = {"step": torch.tensor(worker.in_transit[0]), "change": transfer.join()}
+        coming = {"step": torch.tensor(worker.in_transit[0], device="cpu"), "change": transfer.join()}
     return {"average": averager.common, "coming": coming}
 
 

@@ -231,7 +231,7 @@ async def parameter_server(
         samples = await whole.join(parameters, training.batch(node.rank, step, batch), training.weights)
         loss, gradient = await node.compute(training.gradient, parameters, samples, samples=samples.size)
         loss = whole.scale_loss(loss, samples)
-        clock = torch.tensor([step + 1])
+        clock = torch.tensor([step + 1], device="cpu")
         pulling = [node.recv(rank, (parameters[a:b], clock), PULL) for rank, (a, b) in ranges.items()]
         pushing = []
         for rank, (a, b) in ranges.items():

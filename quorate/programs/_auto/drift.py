@@ -90,7 +90,9 @@ class DriftMonitor:
         self._entries = len(like) - buffers
         self._stride = _prime_up_to(self._entries // _SAMPLED)
         rows = -(-self._entries // self._stride) * (2 if like.is_complex() else 1) // _WIDTH
-        bits = torch.empty(rows, dtype=torch.float32).bernoulli_(generator=Rand(0).fold("drift").generator())
+        bits = torch.empty(rows, dtype=torch.float32, device="cpu").bernoulli_(
+            generator=Rand(0).fold("drift").generator()
+        )
         self._signs = (2 * bits - 1).to(like.device)
         zeros = torch.zeros(_KEPT + 1, _WIDTH, dtype=torch.float32, device=like.device)
         # The sums of the gradients of the last periods; the last row belongs to the current period.
@@ -103,7 +105,7 @@ class DriftMonitor:
 
     def state(self) -> Mapping[str, Tensor]:
         """Return this worker's state, to be committed."""
-        counts = torch.tensor([self._periods, self._steps])
+        counts = torch.tensor([self._periods, self._steps], device="cpu")
         return {"sums": self._sums, "held_back": self._held_back, "norms": self._norms, "counts": counts}
 
     def _sketch(self, gradient: Tensor) -> Tensor:
@@ -224,7 +226,7 @@ class Limits:
 
     def state(self) -> Tensor:
         """Return the limits as a float64 tensor, to be committed."""
-        return torch.tensor(astuple(self), dtype=torch.float64)
+        return torch.tensor(astuple(self), dtype=torch.float64, device="cpu")
 
     @classmethod
     def from_state(cls, state: Tensor) -> Self:

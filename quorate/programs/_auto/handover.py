@@ -219,7 +219,7 @@ class HandoverNode:
         self.shared = {name: each for name, each in shared.items() if name not in moved}
         self.own = {**own, **moved}
         if self._tick_sender() == self.worker.rank:
-            self._ticks.append(self.worker.send(0, (torch.tensor([step]),), _TICK))
+            self._ticks.append(self.worker.send(0, (torch.tensor([step], device="cpu"),), _TICK))
         if self._needs_comparison() or self._needs_sharing():
             raise _Interrupted
         self._commit_to_worker()
@@ -236,7 +236,9 @@ class HandoverNode:
 
     def _commit_to_worker(self) -> None:
         """Commit the current step to the underlying node, adding the choice, timing and drift state of `auto`."""
-        timed = torch.tensor([self._steps, self._before + self.worker.now() - self._began], dtype=torch.float64)
+        timed = torch.tensor(
+            [self._steps, self._before + self.worker.now() - self._began], dtype=torch.float64, device="cpu"
+        )
         own: Tree = {**self.own, CHOICE: {"timed": timed, "drift": self.monitor.state()}}
         gain = {"speedup": self._way.gain} if self._way.gain else None
         shared: Tree = {name: each for name, each in self.shared.items() if name != CHOICE}
@@ -297,7 +299,7 @@ class HandoverNode:
         sender = self._tick_sender()
         for step in range(self.done + 1, until + 1):
             if self.worker.rank == 0 and sender is not None:
-                await self.worker.recv(sender, (torch.tensor([step]),), _TICK)
+                await self.worker.recv(sender, (torch.tensor([step], device="cpu"),), _TICK)
             self.commit(step, nan, {}, {"parameters": self.parameters, "optimizer": branch(self.own, "optimizer")})
 
     async def train_alone(self, learning_rate: LearningRate, until: int) -> None:

@@ -66,7 +66,12 @@ class Choice:
     def state(self) -> Tree:
         """Return the choice as a tree of tensors, to be committed."""
         timings = {} if self.timings is None else self.timings.state()
-        return {**self.way.state(), **timings, "limits": self.limits.state(), "due": torch.tensor(self.speeds_due)}
+        return {
+            **self.way.state(),
+            **timings,
+            "limits": self.limits.state(),
+            "due": torch.tensor(self.speeds_due, device="cpu"),
+        }
 
     @classmethod
     def from_state(cls, state: Tree, done: int, size: int, mixed: bool) -> Self:

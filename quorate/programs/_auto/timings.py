@@ -97,7 +97,7 @@ class Timings:
         """Return the timings as a float64 tensor under the key "timings", to be committed."""
         lengths = [len(self.rates), len(self.left_out)]
         numbers = [self.alone, self.latency, 1 / self.rate, *lengths, *self.rates, *self.left_out, *self.timed]
-        return {"timings": torch.tensor(numbers, dtype=torch.float64)}
+        return {"timings": torch.tensor(numbers, dtype=torch.float64, device="cpu")}
 
     @classmethod
     def from_state(cls, state: Tree) -> Self:
@@ -358,7 +358,7 @@ async def find_slow_links(node: Node, training: Training, timings: Timings) -> s
     """
     like, size = training.initial(), node.size
     count = max(1, round(min(len(like), timings.rate * max(_NOTICEABLE, timings.latency / size) / 4)))
-    probe, answer, seconds = (torch.zeros(count),), (torch.zeros(1),), list[float]()
+    probe, answer, seconds = (torch.zeros(count, device="cpu"),), (torch.zeros(1, device="cpu"),), list[float]()
     shifts = sorted({1, 2, size // 2, size - 1} - {0, size})
     for shift in shifts:
         target, source = (node.rank + shift) % size, (node.rank - shift) % size

@@ -204,9 +204,11 @@ class Way:
         parts = _CODECS.index(self.codec), _COLLECTIVES.index(self.collective)
         of_stream = [self.lookahead, self.interval, self.adaptive_rate]
         return {
-            "way": torch.tensor([self.alone, self.period, *parts, self.until, self.overlap, *self.left_out]),
+            "way": torch.tensor(
+                [self.alone, self.period, *parts, self.until, self.overlap, *self.left_out], device="cpu"
+            ),
             "forecast": torch.tensor(
-                [self.seconds, self.gain, self.reason, self.evidence, *of_stream], dtype=torch.float64
+                [self.seconds, self.gain, self.reason, self.evidence, *of_stream], dtype=torch.float64, device="cpu"
             ),
         }
 

@@ -20,7 +20,7 @@ PUSH, PULL, FINAL = 1, 2, 3  # tags
 
 def with_clock(message: Message, clock: int) -> Message:
     """Return a message, ragged or not, with its sender's clock: the number of updates that it has pushed."""
-    return type(message)((*message, torch.tensor([clock])))
+    return type(message)((*message, torch.tensor([clock], device="cpu")))
 
 
 def read_clock(clock: Tensor, src: int) -> int:
@@ -148,7 +148,7 @@ class ParameterShard:
             if self._on_clock is not None:
                 self._on_clock(clock, self.optimizer_state)
         for rank in workers.take_ready():
-            workers.reply(rank, (self.parameters, torch.tensor([workers.reached])), PULL)
+            workers.reply(rank, (self.parameters, torch.tensor([workers.reached], device="cpu")), PULL)
 
     async def _finish_round(self) -> None:
         """Aggregate the gradients pushed in a bulk-synchronous round, step the optimizer, and advance all clocks."""
