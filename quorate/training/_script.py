@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
 from torch import Tensor
@@ -70,7 +70,7 @@ class Script(Protocol):
     def offer_average(self, average: Callable[[], Coroutine[Any, Any, None]], is_mean: bool = False) -> None:
         """Let the script average the workers by this function, until it computes the next gradient."""
 
-    async def average_optimizer(self, node: Node) -> None:
+    def average_optimizer(self, node: Node) -> Awaitable[None]:
         """Give all workers the same state of the optimizer."""
 
     def report(self, text: str) -> None:
