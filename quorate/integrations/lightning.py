@@ -22,7 +22,7 @@ from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
 from quorate.loops._log import log_numbers
-from quorate.loops.distributed import _read_settings, distributed
+from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
 from quorate.loops.group.joining import join_processes
 from quorate.loops.group.loop_checkpoints import KEY
 from quorate.loops.group.replicated_model import ReplicatedModel
@@ -77,6 +77,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         **settings: Any,
     ) -> None:
         _read_settings(program, codec, federation, settings)  # refuses wrong settings before processes are started
+        self._kind = _find_loop_class(federation)
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         super().__init__(
             cluster_environment=cluster_environment,
@@ -87,7 +88,6 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         self._distributed: Callable[..., AbstractContextManager[Loop | None]] = partial(
             distributed, program=program, codec=codec, timeout=seconds, federation=federation, **settings
         )
-        self._is_federated = federation is not None
         self._steps = settings.get("steps")
         self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
@@ -118,7 +118,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         for each in trainer.callbacks:
             if isinstance(each, _AVERAGING_CALLBACKS):
                 require_attributes("lightning", each, "_average_model")
-                if self._is_federated:
+                if self._kind._has_server:
                     raise QuorateError(
                         f"with `{type(each).__name__}`, the workers of a federation would end with different models",
                         "leave out this callback",
@@ -140,7 +140,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
-        if self._is_federated:
+        if self._kind._has_server:
             self._join_federation(self.lightning_module.trainer)
         elif self.optimizers:
             self._training.enter_context(overlap_sigterm_checks(self.lightning_module.trainer))
@@ -159,7 +159,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps), scheduler=schedulers)
         loop: Any = self._training.enter_context(context)
         self.loop = loop
-        if loop.adapt_to_framework():  # the first epoch's order may have been drawn already
+        if loop._adapt_to_framework():  # the first epoch's order may have been drawn already
             iter(trainer.fit_loop._data_fetcher)
 
     def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
@@ -262,19 +262,21 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
 
     def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, *_: Any) -> None:
         """Report to a federation, and stop with its run, which may end before the trainer has made all its steps."""
-        if trainer.strategy._is_federated:
+        loop = trainer.strategy.loop
+        if loop is not None and loop._has_server:
             log_numbers(_read_metrics(trainer, pl_module, outputs))
-        if trainer.strategy.loop is not None and trainer.strategy.loop.is_over:
+        if loop is not None and loop.is_over:
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
             trainer.should_stop = True  # which makes it validate, and so save, once more
 
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""
-        if trainer.strategy._is_federated:
+        loop = trainer.strategy.loop
+        if loop is not None and loop._has_server:
             trainer.strategy.on_train_end()
-        elif trainer.strategy.loop is not None:
-            trainer.strategy.loop._synchronize(is_last=True)
-            _average_copies(trainer.strategy.loop, trainer)
+        elif loop is not None:
+            loop._group.synchronize(is_last=True)
+            _average_copies(loop, trainer)
 
 
 def _read_metrics(trainer: Trainer, module: Any, outputs: Any) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attribute
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.loops._log import log_numbers
-from quorate.loops.distributed import _read_settings, distributed
+from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
 from quorate.loops.script._hooks import replace_attributes
 from quorate.loops.script._loop import Loop
 
@@ -77,7 +77,7 @@ def distribute(
     callback = _attach(trainer)
     arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings
     callback.start = partial(distributed, **arguments)
-    callback._is_federated = federation is not None
+    callback._kind = _find_loop_class(federation)
     callback._steps = settings.get("steps")
     return trainer
 
@@ -212,7 +212,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._stack = trainer, ExitStack()
-        self._is_federated = False
+        self._kind = _find_loop_class(None)
         self._steps: int | None = None
         self._loss: Any = None  # of the batches of the present step
         self.loop: Loop | None = None
@@ -222,16 +222,16 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         """Start the program. The trainer has restored the model and the optimizer by now."""
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
         trainer = self._trainer
-        length = {"steps": self._steps or trainer.state.max_steps} if self._is_federated else {}
+        length = {"steps": self._steps or trainer.state.max_steps} if self._kind._has_server else {}
         context = self.start(trainer.model_wrapped, trainer.optimizer, scheduler=trainer.lr_scheduler, **length)
         loop: Any = self._stack.enter_context(context)
         self.loop = loop
-        if self._is_federated:
-            loop.adapt_to_framework()
+        if loop is not None:
+            loop._adapt_to_framework()
 
     def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)
-        if self._is_federated:
+        if self._kind._has_server:
             self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
         return loss
 

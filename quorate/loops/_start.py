@@ -64,7 +64,7 @@ def start(
     context = distributed(model, optimizer, program, **settings)
     loop = context.__enter__()
     if loop is not None:
-        loop._is_enclosed = False
+        loop._script.is_enclosed = False
     caller = sys._getframe(1)
     place = f"{os.path.basename(caller.f_code.co_filename)}:{caller.f_lineno}"
     _STARTED.append(_Started(context, loop, place, dist.is_initialized()))
@@ -114,7 +114,7 @@ def _require_finish() -> None:
         return
     last = _STARTED[-1]
     error = getattr(sys, "last_value", None)
-    if error is None and last.loop is not None and last.loop._was_interrupted:
+    if error is None and last.loop is not None and last.loop._script.was_interrupted:
         error = SystemExit(1)
     if error is None:
         error = QuorateError(

@@ -65,6 +65,15 @@ def _read_settings(program: Any, codec: Any, federation: object, settings: Mappi
     return Settings.from_arguments(program, codec, settings)
 
 
+def _find_loop_class(federation: object) -> type[Loop]:
+    """Return the class of the loop that `distributed` will yield, whose properties a framework needs before."""
+    if federation is None:
+        return DistributedLoop
+    from quorate.loops._federation.worker.loop import FederatedLoop
+
+    return FederatedLoop
+
+
 @_warn_unless_entered
 @contextmanager
 def distributed(

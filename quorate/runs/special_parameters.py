@@ -36,7 +36,20 @@ def check_parameters(recipe: Recipe, training: PreparedTask) -> None:
     optimizer = recipe.program.keywords.get("optimizer")
     if isinstance(optimizer, Optimizer):
         optimizer.check(training.layout)
+        _require_lasting_merges(recipe, training, optimizer)
     _check_max_norm(recipe, training)
+
+
+def _require_lasting_merges(recipe: Recipe, training: Training, optimizer: Optimizer) -> None:
+    """Reject local steps with an optimizer that keeps a copy of the weights from round to round."""
+    plan = recipe.plan(recipe.workers)
+    merges = plan.sends_gradients is False and not plan.federated and not plan.divided and training.size > 1
+    if merges and optimizer._tolerance.undoes_merges:
+        raise RecipeError(
+            "the optimizer computes the weights from a copy of its own, so its steps would undo each average of"
+            f" `{recipe.tables['program']['name']}`",
+            'use the program "auto" or "synchronous_sgd", or an optimizer that updates the weights in place',
+        )
 
 
 def _check_max_norm(recipe: Recipe, training: Training) -> None:

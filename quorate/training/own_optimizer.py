@@ -27,6 +27,7 @@ from quorate.core.registry import short
 from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
 from quorate.training import _optimizer_parts
+from quorate.training._optimizer_trial import Behaviour, try_optimizer
 from quorate.training._rate_tolerance import Tolerance
 from quorate.training.optimizer import Optimizer, Update, _Factors, state_key
 
@@ -88,8 +89,8 @@ class OwnOptimizer(Optimizer):
 
     @property
     def _tolerance(self) -> Tolerance:
-        """No change, since a user's function may return any optimizers."""
-        return Tolerance()
+        """No change, since a user's function may return any optimizers; `check` finds if they undo merges."""
+        return Tolerance(undoes_merges=any(each._behaviour.undoes_merges for each in self._updates))
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether any group of the model's parameters has a `momentum` above 0."""
@@ -302,6 +303,12 @@ class OwnUpdate(Update):
         """Whether any group of parameters has a `momentum` above 0."""
         return any(group.get("momentum") for group in self._made[1].param_groups)
 
+    @cached_property
+    def _behaviour(self) -> Behaviour:
+        """What a trial shows of an optimizer that is not PyTorch's."""
+        optimizer = self._made[1]
+        return Behaviour() if _is_of_torch(optimizer) else try_optimizer(optimizer)
+
     @property
     def first_lr(self) -> float:
         """The learning rate of the first group in the first step."""
@@ -316,7 +323,7 @@ class OwnUpdate(Update):
         named, optimizer, _ = self._made
         steps, learnt = _step_count(state), branch(state, _GROUPS)
         groups = [
-            each | factors.find_settings(optimizer, each) | _from_tensors(branch(learnt, str(number)))
+            each | self._find_boosted(factors, number, each) | _from_tensors(branch(learnt, str(number)))
             for number, each in enumerate(self.settings_at(steps))
         ]
         _set_groups(optimizer, groups)
@@ -344,6 +351,13 @@ class OwnUpdate(Update):
         after = self._export_state(steps + 1, groups, learnt)
         self._last.update(parameters=parameters, state=after)
         return parameters, after
+
+    def _find_boosted(self, factors: _Factors, number: int, group: dict[str, Any]) -> dict[str, Any]:
+        """Return the settings of a parameter group that the factors change."""
+        settings = factors.find_settings(self._made[1], group)
+        if factors.boost != 1 and any(self._behaviour.decoupled_decay[number : number + 1]):
+            settings["weight_decay"] = group["weight_decay"] / factors.boost
+        return settings
 
     @cached_property
     def _last(self) -> dict[str, Any]:

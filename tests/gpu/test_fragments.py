@@ -15,7 +15,7 @@ from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
 from quorate.loops.script._model_views import ParametersView
-from quorate.loops.script._shortened_writes import ShortenedWrites
+from quorate.loops.script._writes import Writes
 from quorate.programs._local_steps.change_buckets import make_fragments
 from quorate.programs._local_steps.fragments import join_buckets
 from quorate.programs._local_steps.gpu_costs import estimate_gpu_seconds
@@ -97,11 +97,12 @@ def test_a_route_waits_for_the_copy_before_it_sends(parts, scatters):
 def test_a_script_that_changes_only_signs_is_warned(parts):
     model, _, _ = parts
     model[0].weight.data.fill_(-1)
-    writes = ShortenedWrites(lambda: dict(model.named_parameters()), lambda: 2.0)
+    writes = Writes(lambda: dict(model.named_parameters()))
+    writes.note_update(stretch=2.0)
     writes.remember()
     model[0].weight.data.abs_()
     with pytest.warns(QuorateWarning, match="`0.weight` was changed"):
-        writes.compare(1)
+        writes.compare()
 
 
 def test_rounds_are_forecast_to_cost_more_without_kernels_or_with_offload(parts, monkeypatch):

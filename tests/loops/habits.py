@@ -43,7 +43,8 @@ class Host:
         self.final = copy.deepcopy(model.state_dict())
 
     def _note_rates(self, number, optimizer):
-        step = getattr(self.loop, "steps" if self.reads_steps else "_step", self._made[number])
+        counter = (self.loop, "steps") if self.reads_steps else (getattr(self.loop, "_server", None), "step")
+        step = getattr(*counter, self._made[number])
         self._made[number] += 1
         if self.loop is None or not self.loop.is_over:
             self.rates[step, number] = [group["lr"] for group in optimizer.param_groups]

@@ -166,3 +166,9 @@ def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
 @pytest.mark.engine_run
 def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path):
     require_cases_pass("script_cases", tmp_path, package="loops")
+
+
+@pytest.mark.processes
+@pytest.mark.engine_run
+def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path):
+    require_cases_pass("parity_cases", tmp_path, package="loops")

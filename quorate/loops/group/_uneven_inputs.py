@@ -22,6 +22,7 @@ from quorate.loops.group._outside_state import BufferSync
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicated_model import ReplicatedModel
 from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.script._writes import Writes
 from quorate.loops.script.sharding import get_local
 
 
@@ -39,7 +40,10 @@ class Event(IntEnum):
 class UnevenInputs:
     """Runs the `Join` contexts of a model's DDP wrappers. Outside them, its methods do nothing."""
 
-    def __init__(self, model: ReplicatedModel, loops: Sequence[OptimizerLoop], buffers: BufferSync) -> None:
+    def __init__(
+        self, model: ReplicatedModel, loops: Sequence[OptimizerLoop], buffers: BufferSync, writes: Sequence[Writes]
+    ) -> None:
+        self._writes = writes
         self.wrappers: list[DistributedDataParallel] = []
         self._model = model
         self._loops = loops
@@ -218,6 +222,8 @@ class UnevenInputs:
             while self._follow():
                 pass
             self._share_model()
+            for each in self._writes:
+                each.forget()
             for _, hook in self._others:
                 hook.post_hook(self._model.everyone.node.rank in self._active)
 

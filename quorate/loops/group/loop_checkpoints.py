@@ -14,9 +14,8 @@ from typing import Any
 
 from quorate.core.errors import QuorateError
 from quorate.core.trees import leaves
-from quorate.exchange.codecs.identity import Identity
 from quorate.loops.group import loop_state
-from quorate.loops.group._loads import Loads
+from quorate.loops.group._loads import LoadAdoption, has_memory
 from quorate.loops.group.loop_state import RESUMABLE, SavedState, State, warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
@@ -42,7 +41,9 @@ def _measure_progress(loop: OptimizerLoop, saved: SavedState | None) -> int:
 class LoopCheckpoints:
     """Saves and restores the program state of each of a model's optimizers."""
 
-    def __init__(self, loops: Sequence[OptimizerLoop], model: ReplicatedModel, loads: Loads | None = None) -> None:
+    def __init__(
+        self, loops: Sequence[OptimizerLoop], model: ReplicatedModel, loads: LoadAdoption | None = None
+    ) -> None:
         self._loads = loads
         self._loops = loops
         self._model = model
@@ -58,7 +59,7 @@ class LoopCheckpoints:
     @staticmethod
     def has_memory(loop: OptimizerLoop) -> bool:
         """Return whether a loop's program has state beyond the parameters: outer momentum, or a codec's residuals."""
-        return loop.traits.has_outer_state or not isinstance(loop.given_exchange.codec, Identity)
+        return has_memory(loop)
 
     def start(self) -> None:
         """Start the programs from the states stored in the optimizers, if any; all processes must call this."""

@@ -32,13 +32,13 @@ from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.exchange import Exchange
+from quorate.loops.group._common_draws import CommonDraws
 from quorate.loops.group._gradient_exchange import GradientExchange
 from quorate.loops.group._gradients_view import GradientsView, Marks, Placeholders
 from quorate.loops.group.local_gradients import LocalGradients
 from quorate.loops.group.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.loops.group.replicas import Replicas
-from quorate.loops.script._boost import Boost
-from quorate.loops.script._cuda_graphs import refuse_capture
+from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import get_local, is_sharded
@@ -105,25 +105,24 @@ class OptimizerLoop:
         self.after_step: list[Callable[[bool], None]] = []
         """Called at the end of each step, with whether the workers have synchronised in it."""
         self.on_step_end: Callable[[], None] = lambda: None
-        """Called after these, also if the program has had no update in the step."""
+        """Called after these if the script has left out the step's update."""
         self.is_averaged = True
         """Whether no step has been made since all workers were given the same model."""
         self.announce: Callable[[bool, bool], None] = lambda is_update, is_scaled: None
         """Called before the program gets gradients or an update, after which it may communicate."""
-        self._before_update: Callable[[], None] = lambda: None
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
         self._has_synchronised = False  # in the present step
         self._placeholders = Placeholders(are_sparse=isinstance(optimizer, torch.optim.SparseAdam))
         self._backward_pass = -1  # the last one that has computed a gradient
-        self._boost = Boost(optimizer)
+        self._draws = CommonDraws(Replicas(node, process.device), process.device)
+        self._has_updated = False
         self._skipped = 0
         self._has_warned_of_skip = False
         self._has_warned_of_own_model = False
         self._marks = LocalGradients(self.exchange, lambda: self._sender.note_zeroing())
         self._gradient_hooks: list[RemovableHandle] = []
-        self._step_hooks: list[RemovableHandle] = []
 
     def find_parameters(self) -> dict[str, Tensor]:
         """Return the optimizer's parameters by name, in the model's order; then those that are not the model's."""
@@ -236,7 +235,7 @@ class OptimizerLoop:
         return list(Replicas(self._replicas, self._process.device).gather_json(positions)[0])
 
     def _add_hooks(self, parameters: Collection[Tensor]) -> None:
-        """Replace the gradient hooks that mark gradients as local, and register the optimizer's step hooks once."""
+        """Replace the gradient hooks that mark gradients as local."""
         for handle in self._gradient_hooks:
             handle.remove()
         self._gradient_hooks.clear()
@@ -246,10 +245,6 @@ class OptimizerLoop:
                 trains, parameter.requires_grad = parameter.requires_grad, True  # hooks need it
                 self._gradient_hooks.append(parameter.register_post_accumulate_grad_hook(mark_gradient))
                 parameter.requires_grad = trains
-        self._step_hooks = self._step_hooks or [
-            self.optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)),
-            self.optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)),
-        ]
 
     def stop(self) -> None:
         """End the program; all workers must call this after the same step."""
@@ -262,9 +257,9 @@ class OptimizerLoop:
 
     def close(self) -> None:
         """Remove all hooks and marks, without any communication."""
-        for handle in (*self._gradient_hooks, *self._step_hooks):
+        for handle in self._gradient_hooks:
             handle.remove()
-        self._boost.undo()
+        self._draws.end_update()
         self._unmark()
         self._placeholders.remove()
         self._marks.close()
@@ -288,8 +283,20 @@ class OptimizerLoop:
     def _copy_to_model(self) -> None:
         """Load the program's copy of the parameters and running statistics into the model, if it has one."""
         if self.flat is not self._view:
+            if self.training.undoes_merges and self._has_updated:
+                self._require_no_merge()
             self._view.write(slice(0, self.layout.numel), self.flat)
             self._gradients.remember_statistics()
+
+    def _require_no_merge(self) -> None:
+        """Raise if a program that has not declared local steps changes the weights, which the optimizer would undo."""
+        end = self.layout.parameters.numel
+        if not torch.allclose(materialize(self._view)[:end], self.flat[:end], rtol=0, atol=0, equal_nan=True):
+            raise QuorateError(
+                f"`{self.name or 'this program'}` changes the weights between steps, but the optimizer computes them"
+                " from a copy of its own, and would undo that",
+                'use "auto" or "synchronous_sgd", which exchange gradients',
+            )
 
     def _advance(self) -> bool:
         """Run the program until it next requests a gradient or an update; return whether it has communicated."""
@@ -359,6 +366,8 @@ class OptimizerLoop:
             self._is_scaled = False
             self._gradients.drop_dense_copies()
         self._compare_rates_if_due(follows_average)
+        if self._has_synchronised and self.traits.resumable_in_loop:  # all have got the same gradients
+            self._draws.agree()
         may_skip = is_scaled and not getattr(self.optimizer, "_step_supports_amp_scaling", False)
         if may_skip and self._request.is_update and self._gradients.has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
@@ -445,42 +454,38 @@ class OptimizerLoop:
             self._gradients.write_aggregate(whole, self.layout, self._request.args[1], Marks.ANYWHERE)
             self._gradients.finish_writing()
 
-    def _before_step(self, optimizer: Any, args: Any, kwargs: Any) -> Any:
-        """Exchange the gradients; compute them first if the loop has given a closure."""
-        refuse_capture(self._process.device)
-        closure = kwargs.get("closure", args[1] if len(args) > 1 else None)
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
+    def _begin_update(self) -> RateFactors:
+        """Exchange the gradients unless the script has read them, and return the rates of the update."""
         with self.training.time_program():
             self.exchange()
             self._gradients.prepare_step()
             if not self._request.is_update:
                 for parameter in self._parameters:
                     parameter.grad = None
-            self._before_update()
-        self._boost.apply(self.training.boost, self.training.stretch, self.training.rates.choose())
-        if closure is None:
-            return None
-        if "closure" in kwargs:
-            return args, {**kwargs, "closure": lambda: loss}
-        return (args[0], lambda: loss, *args[2:]), kwargs
+        self._draws.begin_update()
+        self._groups_before = [dict(each) for each in self.optimizer.param_groups]
+        return RateFactors(self.training.boost, self.training.stretch, self.training.rates.choose())
 
-    def _after_step(self, *_: Any) -> None:
+    def _end_update(self) -> None:
         """Mark the gradients as not yet exchanged, and finish the step, after `optimizer.step()`."""
-        self._boost.undo()
+        self._draws.end_update()
+        for group, before in zip(self.optimizer.param_groups, self._groups_before, strict=False):
+            self.training.written_keys.update(key for key, each in group.items() if before.get(key) is not each)
         self._exchanged = False
         if self._request.is_update:
+            self._has_updated = True
             with self.training.time_program():
-                self.finish_step()
-        else:
+                self._pass_parameters()
+
+    def finish_step(self) -> None:
+        """Pass the model's parameters to the program if it waits for an update that the loop has skipped."""
+        if self._request.is_update:
+            self._pass_parameters()
             self.on_step_end()
 
     @torch.no_grad()
-    def finish_step(self) -> None:
-        """Pass the model's parameters to the program if it waits for an update, also for one that the loop skipped."""
-        if not self._request.is_update:
-            return
+    def _pass_parameters(self) -> None:
+        """Run the program with the model's parameters up to its next request."""
         self.announce(True, False)
         self._exchanged = False
         self.copy_from_model()
@@ -496,4 +501,3 @@ class OptimizerLoop:
         self._copy_to_model()
         for callback in self.after_step:
             callback(self._has_synchronised)
-        self.on_step_end()

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import FlatView
-from quorate.core._precision import widen
 from quorate.core._stopwatch import Stopwatch
 from quorate.core.layout import Layout
 from quorate.core.node import Node
@@ -20,8 +19,9 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree, map_tree
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
+from quorate.loops.group._equal_optimizers import equalize_optimizer
+from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates, read_rates
-from quorate.loops.script.sharding import get_local
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
 from quorate.training._script import Script
 from quorate.training.gradient import Batch
@@ -194,6 +194,10 @@ class LoopTraining:
         """Whether the program measures these factors, which then may differ between workers."""
         self.undoes_merges = False
         """Whether the optimizer keeps its own copy of the weights, and overwrites an average; equal on all ranks."""
+        self.layers: Sequence[torch.optim.Optimizer] = [optimizer]
+        """The optimizer, after those that wrap it."""
+        self.written_keys: set[str] = set()
+        """The keys of the parameter groups that have changed within a step, and so are state, not settings."""
         self.streams = False
         """Whether a program that chooses its strategy keeps the link busy."""
         self.all_of_loop: Sequence[LoopTraining] = [self]
@@ -263,16 +267,8 @@ class LoopTraining:
         raise AssertionError("the loop computes the gradients")
 
     async def average_optimizer(self, node: Node) -> None:
-        """Give all workers the mean of their optimizers' states, so that equal gradients mean equal steps."""
-        for group in self._optimizer.param_groups:
-            for parameter in group["params"]:
-                state = self._optimizer.state.get(parameter, {})
-                for name in sorted(state):
-                    if isinstance(state[name], Tensor) and state[name].is_floating_point():
-                        value = get_local(state[name])
-                        own = widen(value.to(parameter.device), copy=True)
-                        mean = await node.all_reduce(own.reshape(-1), 1 / node.size)
-                        value.copy_(mean.reshape(value.shape))
+        """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
+        equalize_optimizer(self.layers, Replicas(node, self._initial.device), self.written_keys)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""

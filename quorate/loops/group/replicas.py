@@ -5,23 +5,19 @@ from __future__ import annotations
 import itertools
 import json
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from quorate.loops.script._checksums import compute_checksums, hash_sums, sum_blocks
+from quorate.loops.script._checksums import compute_checksum as compute_checksum
+from quorate.loops.script._checksums import compute_checksums
 from quorate.loops.script._pieces import allocate, cut_into_pieces, describe_type, read_piece, write_piece
 
 _MESSAGE = 1 << 21  # bytes
 _SHORT = 7  # bytes that fit into a positive int64
 _IN_FLIGHT = 2  # all-reduces at a time
-
-
-def compute_checksum(tensors: Iterable[Tensor]) -> int:
-    """Return a device-independent checksum of the tensors' bits, which detects accidental differences."""
-    return hash_sums([sums for blocks in sum_blocks(list(tensors)) for sums in blocks])
 
 
 class Replicas:

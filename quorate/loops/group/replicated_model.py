@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 
@@ -10,16 +10,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.core.layout import copy_to_buffer
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.loops.group._outside_state import OPEN_LOOPS, OutsideState, is_statistic
-from quorate.loops.group.replicas import Replicas, compute_checksum
+from quorate.loops.group.replicas import Replicas
+from quorate.loops.script._shown_model import ShownModel
 from quorate.loops.script.sharding import find_replicas, get_local, is_sharded, reshard
-
-
-def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
-    return [each for group in optimizer.param_groups for each in group["params"]]
+from quorate.loops.script.wrappers import _list_unoptimized, _require_own_optimizers
+from quorate.training._miniature import list_parameters
 
 
 def require_disjoint(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
@@ -28,14 +26,9 @@ def require_disjoint(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
     Raises:
         QuorateError: With the name of the first shared parameter.
     """
-    reshard(model)
-    held = [{id(each) for each in _list_parameters(optimizer)} for optimizer in optimizers]
+    _require_own_optimizers(model, optimizers)
+    held = [{id(each) for each in list_parameters(optimizer)} for optimizer in optimizers]
     counts = {name: sum(id(parameter) in each for each in held) for name, parameter in model.named_parameters()}
-    if not any(counts.values()):
-        raise QuorateError(
-            "the optimizer has no parameter of the model",
-            "create it with `model.parameters()`, after the model has been moved or sharded",
-        )
     if shared := [name for name, count in counts.items() if count > 1]:
         raise QuorateError(
             f"several optimizers have the parameter `{shared[0]}`", "give each parameter to one optimizer"
@@ -47,7 +40,7 @@ def assign_statistics(model: nn.Module, optimizers: Sequence[Optimizer]) -> list
 
     A statistic is assigned to the optimizer of the innermost enclosing module that has optimized parameters.
     """
-    owners = {id(each): number for number, optimizer in enumerate(optimizers) for each in _list_parameters(optimizer)}
+    owners = {id(each): number for number, optimizer in enumerate(optimizers) for each in list_parameters(optimizer)}
     assigned: list[list[str]] = [[] for _ in optimizers]
     modules = dict(model.named_modules())  # TorchScript has no `get_submodule`
     for name, buffer in model.named_buffers():
@@ -66,7 +59,9 @@ class ReplicatedModel:
         QuorateError: If the copies differ in more than their values.
     """
 
-    def __init__(self, module: nn.Module, optimizers: Sequence[Optimizer], node: ProcessNode) -> None:
+    def __init__(
+        self, module: nn.Module, optimizers: Sequence[Optimizer], node: ProcessNode, shown: ShownModel | None = None
+    ) -> None:
         """Check that all processes have the same model, and find those that hold the same parameters or shards."""
         require_same_model(module)
         self.module = module
@@ -77,14 +72,12 @@ class ReplicatedModel:
         self.replicas = Replicas(node.among(ranks), node.device) if self.is_sharded else self.everyone
         """The processes that hold the same parameters, or the same shards of them."""
         self.outside = OutsideState(module, self.everyone, self.replicas)
-        self._before_loads: dict[tuple[int, int], int] = {}  # checksums of what is loaded within `show_average`
-        self._own_values: dict[tuple[int, int], Tensor] = {}
-        self._depth = 0
+        self._shown = shown or ShownModel(module)
 
     @property
     def shows_average(self) -> bool:
         """Whether the model temporarily holds the workers' average or their last common model."""
-        return self._depth > 0
+        return self._shown.is_active
 
     def find_buffers(self) -> dict[str, Tensor]:
         """Return the buffers that are averaged: the running statistics."""
@@ -100,12 +93,11 @@ class ReplicatedModel:
 
     def _list_optimized(self) -> list[Tensor]:
         """Return the parameters of all optimizers."""
-        return [each for optimizer in self._optimizers for each in _list_parameters(optimizer)]
+        return [each for optimizer in self._optimizers for each in list_parameters(optimizer)]
 
     def find_unoptimized(self) -> list[str]:
         """Return the names of the parameters that have a gradient, but no optimizer."""
-        held = {id(each) for each in self._list_optimized()}
-        return [name for name, each in self.module.named_parameters() if each.grad is not None and id(each) not in held]
+        return _list_unoptimized(self.module, self._optimizers)
 
     def broadcast(self) -> None:
         """Give all workers the parameters and buffers of rank 0."""
@@ -137,7 +129,7 @@ class ReplicatedModel:
     @contextmanager
     def show_average(self, weight: float | None) -> Iterator[None]:
         """Load the workers' average into the model within this context, and restore the local values afterwards."""
-        with self._show(partial(self.average, weight)), self.outside.show_unified(self._undo):
+        with self._shown.show(partial(self.average, weight)), self.outside.show_unified(self._shown.undo):
             try:
                 yield
             finally:
@@ -145,60 +137,16 @@ class ReplicatedModel:
 
     def show_values(self, values: Sequence[tuple[Tensor, Tensor]]) -> AbstractContextManager[None]:
         """Return a context in which local parts of the model's tensors have other values; it needs no communication."""
-
-        def load(own_values: list[tuple[Tensor, Tensor]]) -> None:
-            for tensor, value in values:
-                own_values.append((tensor, tensor.to("cpu", copy=True)))
-                copy_to_buffer(tensor, value)
-
-        return self._show(load)
-
-    @contextmanager
-    def _show(self, load: Callable[[list[tuple[Tensor, Tensor]]], None]) -> Iterator[None]:
-        """Undo a function at the end of this context; it must list each tensor that it changes, with its old values."""
-        own_values: list[tuple[Tensor, Tensor]] = []
-        before = self._own_values
-        self._depth += 1
-        try:
-            load(own_values)
-            self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
-            yield
-        finally:
-            self._depth -= 1
-            self._own_values = before
-            reshard(self.module)
-            for tensor, value in own_values:
-                self._undo(tensor, value)
-            if not self._depth:
-                self._before_loads.clear()
+        return self._shown.show_values(values)
 
     def expect_load(self, tensor: Tensor) -> None:
         """Keep the end of `show_average` from undoing a load into a tensor, which is about to happen."""
-        if self.shows_average and not tensor.is_sparse:
-            local = get_local(tensor)
-            self._before_loads.setdefault(_memory_key(local), compute_checksum([local]))
-
-    def _was_loaded(self, local: Tensor) -> bool:
-        """Return whether loads have changed a tensor within `show_average`."""
-        before = self._before_loads.get(_memory_key(local))
-        return before is not None and before != compute_checksum([local])
-
-    def _undo(self, local: Tensor, own_value: Tensor) -> None:
-        if not self._was_loaded(local):
-            local.copy_(own_value)
+        self._shown.expect_load(tensor)
 
     def get_own_value(self, tensor: Tensor) -> Tensor:
         """Return this process's local, unaveraged part of a tensor, even within `show_average`."""
-        local = get_local(tensor)
-        if self._was_loaded(local):
-            return local
-        return self._own_values.get(_memory_key(local), local)
+        return self._shown.get_own_value(tensor)
 
     def is_set_aside(self, tensor: Tensor) -> bool:
         """Return whether a result of `get_own_value` is a copy, which training does not change."""
-        return any(tensor is each for each in self._own_values.values())
-
-
-def _memory_key(tensor: Tensor) -> tuple[int, int]:
-    """Return a key that identifies a tensor's memory: its data pointer and number of elements."""
-    return tensor.data_ptr(), tensor.numel()
+        return self._shown.is_set_aside(tensor)

@@ -1,42 +1,190 @@
-"""Changes the learning rates of a loop's optimizer during its step alone, so that schedulers and logs see their own."""
+"""Lengthens an optimizer's step, while the settings of its parameter groups stay the script's own.
+
+Usually the learning rate is raised during the step alone, so schedulers and logs see their own. That does not work if
+the optimizer or a hook sets the rate within the step. The finished step is then stretched, which needs a copy of the
+parameters.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import inspect
+import operator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
+from torch import Tensor
 
-from quorate.training.optimizer import _Factors
+from quorate.core._torch_internals import count_writes
+from quorate.core.errors import QuorateError
+from quorate.loops.script.sharding import get_local
+from quorate.training._optimizer_trial import Behaviour
+from quorate.training._rate_tolerance import has_decoupled_decay
+
+
+class RateFactors(NamedTuple):
+    """How a transport wants one update changed.
+
+    Args:
+        boost: A factor of the learning rates that leaves the strength of decoupled weight decay as it is.
+        stretch: A further factor, which lengthens the whole step.
+        rates: The learning rate of each parameter group, in place of the script's.
+    """
+
+    boost: float = 1.0
+    stretch: float = 1.0
+    rates: Sequence[float] | None = None
+
+
+class _Replacement(float):
+    """A number in place of the script's `own`. Arithmetic changes both, so that `lr *= 0.5` halves the script's."""
+
+    own: float
+
+    def __new__(cls, value: float, own: float) -> _Replacement:
+        made = super().__new__(cls, value)
+        made.own = own
+        return made
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return float, (float(self),)
+
+    def _combine(self, function: Callable[[float, float], float], other: Any) -> Any:
+        if not isinstance(other, int | float):
+            return NotImplemented
+        return _Replacement(function(float(self), float(other)), function(self.own, getattr(other, "own", other)))
+
+    def __add__(self, other: Any) -> Any:
+        return self._combine(operator.add, other)
+
+    def __sub__(self, other: Any) -> Any:
+        return self._combine(operator.sub, other)
+
+    def __mul__(self, other: Any) -> Any:
+        return self._combine(operator.mul, other)
+
+    def __truediv__(self, other: Any) -> Any:
+        if isinstance(other, _Replacement):  # a ratio is no setting, and the script's rate may be 0
+            return float(self) / float(other)
+        return self._combine(operator.truediv, other)
+
+    __radd__ = __add__
+    __rmul__ = __mul__
+
+
+class _Replaced(NamedTuple):
+    """A setting of a parameter group, with the script's value and the one in its place."""
+
+    group: dict[str, Any]
+    key: str
+    own: Any
+    value: Any
 
 
 class Boost:
-    """Changes an optimizer's settings from `apply` to `undo`."""
+    """Changes the updates of one optimizer."""
 
-    def __init__(self, optimizer: torch.optim.Optimizer) -> None:
+    def __init__(self, optimizer: torch.optim.Optimizer, behaviour: Behaviour) -> None:
         self._optimizer = optimizer
-        self._before: list[tuple[dict[str, Any], str, Any]] = []
+        self._decoupled = behaviour.decoupled_decay
+        self._stretches_result = behaviour.sets_own_rate
+        # PyTorch's steps write no setting, and may be compiled, which needs plain numbers.
+        self._is_foreign = not inspect.unwrap(type(optimizer).step).__module__.startswith("torch.")
+        self._expects_writes = False
+        self._factors = RateFactors()
+        self._replaced: list[_Replaced] = []
 
-    def apply(self, factor: float, stretch: float, rates: Sequence[float] | None = None) -> None:
-        """Multiply the learning rates by two factors. Only `stretch` changes the strength of decoupled weight decay.
+    @contextmanager
+    def apply(self, factors: RateFactors, has_hooks: bool = False) -> Iterator[None]:
+        """Change the update within this context; `has_hooks`: the script's hooks run within it, too."""
+        groups = self._optimizer.param_groups
+        self._factors = factors
+        self._expects_writes = has_hooks or self._is_foreign
+        self._stretches_result |= any(each.get("lr") is None for each in groups)
+        self._stretches_result |= has_hooks and any(isinstance(each.get("lr"), Tensor) for each in groups)
+        before = []
+        if self._stretches_result and (factors.boost, factors.stretch) != (1, 1):
+            before = [{each: get_local(each).clone() for each in _list_trainable(group)} for group in groups]
+        self._replace_settings(raises_rate=not before)
+        try:
+            yield
+            for number, weights in enumerate(before):
+                self._stretch(number, weights)
+        finally:
+            self._restore_settings()
 
-        Args:
-            rates: The learning rate of each parameter group, in place of the script's.
-        """
-        self.undo()
-        factors = _Factors(factor * stretch, factor)
+    def call_with_own_settings(self, closure: Callable[[], Any]) -> Any:
+        """Call the script's closure within an update."""
+        raises_rate = not self._stretches_result
+        self._restore_settings()
+        try:
+            return closure()
+        finally:
+            self._replace_settings(raises_rate)
+
+    def _has_decoupled_decay(self, number: int) -> bool:
+        group = self._optimizer.param_groups[number]
+        if not group.get("weight_decay"):
+            return False
+        tried = self._decoupled[number : number + 1] or self._decoupled[:1]  # the script may have added the group
+        return any(tried) or has_decoupled_decay(self._optimizer, group)
+
+    def _replace_settings(self, raises_rate: bool) -> None:
+        boost, stretch, rates = self._factors
         for number, group in enumerate(self._optimizer.param_groups):
-            if rates is not None and group.get("lr") is not None:
-                self._replace(group, "lr", 0 * group["lr"] + rates[number])  # a tensor stays one
-            for key, value in factors.find_settings(self._optimizer, group).items():
-                self._replace(group, key, value)
+            rate = group.get("lr")
+            if rate is not None and rates is not None:
+                rate = 0 * rate + rates[number]  # a tensor stays one
+            if rate is not None and raises_rate and boost * stretch != 1:
+                rate = rate * (boost * stretch)
+            if rate is not group.get("lr"):
+                self._replace(group, "lr", rate)
+            if boost != 1 and (raises_rate or rate is None) and self._has_decoupled_decay(number):
+                self._replace(group, "weight_decay", group["weight_decay"] / boost)
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
-        self._before.append((group, key, group[key]))
+        if self._expects_writes and isinstance(value, float):
+            value = _Replacement(value, group[key])
+        self._replaced.append(_Replaced(group, key, group[key], value))
         group[key] = value
 
-    def undo(self) -> None:
-        """Restore the settings."""
-        while self._before:
-            group, key, value = self._before.pop()
-            group[key] = value
+    def _restore_settings(self) -> None:
+        """Put the script's values back, with what has been written to them meanwhile."""
+        replaced, self._replaced = self._replaced, []
+        for group, key, own, value in replaced:
+            if group[key] is not value:
+                self._stretches_result = True
+                continue
+            group[key] = own
+            if isinstance(value, Tensor) and count_writes(value):
+                self._keep_write(own, value)
+        if replaced and self._expects_writes:
+            for group in self._optimizer.param_groups:
+                group.update({key: each.own for key, each in group.items() if isinstance(each, _Replacement)})
+            for state in self._optimizer.state.values():  # which `torch.load` would refuse
+                if isinstance(state, dict):
+                    state.update({key: float(each) for key, each in state.items() if isinstance(each, _Replacement)})
+
+    def _keep_write(self, own: Tensor, written: Tensor) -> None:
+        if not self._stretches_result:
+            raise QuorateError(
+                f"`{type(self._optimizer).__name__}` has changed its tensor `lr` within a step, in which that rate is"
+                " raised, so the script's own rate is no longer known",
+                "give it a float as `lr`, or change the rate between steps",
+            )
+        own.copy_(written)
+
+    def _stretch(self, number: int, before: dict[Tensor, Tensor]) -> None:
+        """Lengthen the change of a group's parameters."""
+        boost, stretch, _ = self._factors
+        group = self._optimizer.param_groups[number]
+        has_decayed = boost != 1 and group.get("lr") is not None and self._has_decoupled_decay(number)
+        for parameter, old in before.items():
+            get_local(parameter).lerp_(old, 1 - boost * stretch)
+            if has_decayed and parameter.grad is not None:  # the decay is to grow by `stretch` alone
+                get_local(parameter).add_(old.mul_((boost - 1) * stretch * group["lr"] * group["weight_decay"]))
+
+
+def _list_trainable(group: dict[str, Any]) -> list[Tensor]:
+    return [each for each in group["params"] if each.requires_grad]

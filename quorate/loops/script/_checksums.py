@@ -16,6 +16,11 @@ _MANY = 1 << 26  # entries from which whole blocks are read, to launch fewer ker
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
+def compute_checksum(tensors: Iterable[Tensor]) -> int:
+    """Return a device-independent checksum of the tensors' bits, which detects accidental differences."""
+    return hash_sums([sums for blocks in sum_blocks(list(tensors)) for sums in blocks])
+
+
 def compute_checksums(tensors: Sequence[Tensor]) -> list[int]:
     """Return the checksum of each tensor, with one host read for all."""
     return [hash_sums(blocks) for blocks in sum_blocks(tensors)]

@@ -3,9 +3,37 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from types import TracebackType
+from typing import Any, Self
+
+import torch
+
+from quorate.core.errors import QuorateError
+from quorate.loops.script._boost import Boost
+from quorate.loops.script._step_ends import StepEnds
+from quorate.loops.script._step_hooks import Closure, Step, StepHooks
+from quorate.loops.script._transport import Transport
+from quorate.loops.script._watched import WatchedScript
+from quorate.training._optimizer_trial import Behaviour
+
+
+def _evaluate(closure: Closure) -> Closure:
+    """Compute the gradients now, and return a closure that only gives the loss."""
+    with torch.enable_grad():
+        losses = [closure()]
+
+    def get_loss() -> Any:
+        if not losses:
+            raise QuorateError(
+                "the optimizer computes several gradients in a step, which workers can't exchange",
+                "use one that calls its closure once, such as SGD or Adam",
+            )
+        return losses.pop()
+
+    return get_loss
 
 
 class Loop(ABC):
@@ -28,8 +56,114 @@ class Loop(ABC):
         True
     """
 
-    _is_enclosed = True  # by a `with`, after which an interrupted script goes on
-    _was_interrupted = False
+    _has_server = False  # which shows logged values, keeps the run's state, and decides when it ends
+
+    def _open(self, script: WatchedScript, transport: Transport, scalers: Sequence[Any] = ()) -> None:
+        """Start a transport, and register all hooks.
+
+        Args:
+            scalers: The gradient scalers whose skipped steps the transport can't see.
+        """
+        self._script = script
+        self._transport = transport
+        self._has_ended = False
+        optimizers = script.optimizers
+        behaviours = script.behaviours if transport.steps_locally else [Behaviour()] * len(optimizers)
+        self._boosts = list(map(Boost, optimizers, behaviours))
+        self._step_ends = StepEnds(len(optimizers))
+        self._hooks: list[StepHooks] = []
+        with ExitStack() as stack:
+            script.watch(transport, stack)
+            for number, optimizer in enumerate(optimizers):
+                self._hooks.append(StepHooks(optimizer, partial(self._run_step, number), stack))
+                for scaler in scalers:
+                    self._hooks[-1].count_skipped_steps(scaler, stack)
+            self._cleanup = stack.pop_all()
+
+    def _run_step(self, number: int, closure: Closure | None) -> Step:
+        """Run one `optimizer.step()` of the script, given the optimizer's number."""
+        script = self._script
+        transport = self._transport
+        boost = self._boosts[number]
+
+        script.require_possible_step()
+        if number == 0 and self._step_ends.close():
+            self._end_step(is_late=True)
+        if closure is not None and transport.reads_gradients:
+            closure = _evaluate(closure)
+        elif closure is not None:
+            closure = partial(boost.call_with_own_settings, closure)
+
+        factors = transport.before_update(number)
+        self._check_writes()
+        with boost.apply(factors, self._hooks[number].has_later_hooks):
+            yield closure  # the optimizer updates the parameters
+        yield None  # the script's own hooks run
+
+        script.note_update()
+        script.writes[number].note_update(factors.stretch)
+        transport.after_update(number)
+        if self._step_ends.add(number):
+            transport.end_step(is_late=False)
+        self._remember_weights()
+
+    def _skip_update(self, number: int) -> None:
+        """Count an update for which the transport has taken gradients, but that the script has left out."""
+        self._script.writes[number].forget()
+        if self._step_ends.add(number):
+            self._end_step(is_late=False)
+
+    def _end_step(self, is_late: bool) -> None:
+        """End a step outside an update; a merge is no write of the script."""
+        self._check_writes()
+        self._transport.end_step(is_late)
+
+    def _check_writes(self) -> None:
+        for number in range(len(self._boosts)):
+            self._script.check_writes(number)
+
+    def _remember_weights(self) -> None:
+        if self._transport.steps_locally and not self.is_over:
+            for each in self._script.writes:
+                each.remember()
+
+    @contextmanager
+    def common(self) -> Iterator[None]:
+        """Load the last model that all workers have in common within this context, without any communication.
+
+        Any processes may enter it, and training does not change. The model lacks the steps that have not been averaged
+        yet. In a process group, all processes can resume from a checkpoint that one writes here, with that process's
+        optimizer.
+        """
+        script = self._script
+        if self._has_ended or self.is_over or script.shown.is_active:
+            yield
+            return
+        with script.uses.show_common(lacks_steps=script.has_own_model()), self._transport.show_common():
+            yield
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        """Unless an error occurred, give this worker the final model; then always remove the hooks."""
+        with self._cleanup:
+            try:
+                if kind is None:
+                    if self._step_ends.close():
+                        self._end_step(is_late=True)
+                    self._transport.finish()
+                elif kind is KeyboardInterrupt:
+                    self._script.uses.report_interruption()
+            finally:
+                self._has_ended = True
+        return None
+
+    def _adapt_to_framework(self) -> bool:
+        """Leave it to a framework to end its loop when `is_over`; return whether the samplers have got new seeds."""
+        return False
 
     @property
     @abstractmethod
@@ -62,10 +196,6 @@ class Loop(ABC):
     @abstractmethod
     def begin_batch(self) -> None:
         """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""
-
-    @abstractmethod
-    def common(self) -> AbstractContextManager[None]:
-        """Return a context in which the model is the last common one, to validate or save without communication."""
 
     @abstractmethod
     def averaged(self) -> AbstractContextManager[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -11,8 +12,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core._torch_internals import tree_leaves
-from quorate.loops.group.loop_state import warn
-from quorate.loops.group.replicas import Replicas, compute_checksum
+from quorate.core.errors import QuorateWarning
+from quorate.loops.script._checksums import compute_checksum
 from quorate.loops.script._hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
 from quorate.loops.script.sharding import get_local
 
@@ -56,12 +57,14 @@ class FirstBatch:
             return 0
         return compute_checksum(gradients)
 
-    def compare(self, parameters: Iterable[Tensor], everyone: Replicas) -> None:
-        """Warn if all processes had the same batch; all must call this after their first `backward()`."""
+    def compare(self, parameters: Iterable[Tensor], everyone: Any) -> None:
+        """Warn if all processes of some `Replicas` had the same batch; all must call this after a `backward()`."""
         found = everyone.gather_numbers([self._compute_checksum(parameters)])
-        if len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found):
-            warn(
-                everyone,
+        are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
+        if are_equal and everyone.node.rank == 0:
+            warnings.warn(
                 f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
                 " iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`",
+                QuorateWarning,
+                stacklevel=2,
             )

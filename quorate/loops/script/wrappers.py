@@ -16,7 +16,10 @@ from quorate.core import _torch_internals as internals
 from quorate.core.errors import QuorateError
 from quorate.loops.script import _search
 from quorate.loops.script._hooks import hide_from_copies, replace_attributes, replace_methods
+from quorate.loops.script.sharding import reshard
+from quorate.training._miniature import list_parameters
 
+_FRAMEWORKS = ("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
 _Context = Callable[[], AbstractContextManager[Any]]
 
 
@@ -45,12 +48,17 @@ def unwrap_optimizers(given: Any) -> list[Optimizer]:
     return found
 
 
+def _find_inner(optimizer: Any) -> Optimizer | None:
+    """Return the optimizer that an object wraps."""
+    candidates = (getattr(optimizer, name, None) for name in _search.INNER_OPTIMIZERS)
+    return next((each for each in candidates if isinstance(each, Optimizer) and each is not optimizer), None)
+
+
 def _unwrap_optimizer(optimizer: Any) -> Optimizer:
     """Return the innermost wrapped optimizer; raise for LBFGS, `ZeroRedundancyOptimizer` or a non-optimizer."""
-    for name in _search.INNER_OPTIMIZERS:
-        inner = getattr(optimizer, name, None)
-        if isinstance(inner, Optimizer) and inner is not optimizer:
-            return _unwrap_optimizer(inner)
+    inner = _find_inner(optimizer)
+    if inner is not None:
+        return _unwrap_optimizer(inner)
     if isinstance(optimizer, LBFGS):
         raise QuorateError(
             "LBFGS computes several gradients in a step, which workers can't exchange", "use SGD or Adam"
@@ -77,6 +85,35 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             "pass the optimizer of the loop, or a list of its optimizers",
         )
     return optimizer  # type: ignore[no-any-return]
+
+
+def _list_layers(given: Any) -> list[list[Optimizer]]:
+    """Return for each optimizer those that wrap it, outermost first, and then itself; a framework's only pass it on."""
+    found = []
+    for optimizer in given if isinstance(given, Sequence) else [given]:
+        layers = [optimizer]
+        while (inner := _find_inner(layers[-1])) is not None:
+            layers.append(inner)
+        own = [each for each in layers[:-1] if not type(each).__module__.startswith(_FRAMEWORKS)]
+        found.append([each for each in own if isinstance(each, Optimizer) and hasattr(each, "state")] + layers[-1:])
+    return found
+
+
+def _require_own_optimizers(model: nn.Module, optimizers: Sequence[Optimizer]) -> None:
+    """Raise if no optimizer has a parameter of the model."""
+    reshard(model)
+    held = {id(each) for optimizer in optimizers for each in list_parameters(optimizer)}
+    if held.isdisjoint(map(id, model.parameters())):
+        raise QuorateError(
+            "the optimizer has no parameter of the model",
+            "create it with `model.parameters()`, after the model has been moved or sharded",
+        )
+
+
+def _list_unoptimized(model: nn.Module, optimizers: Sequence[Optimizer]) -> list[str]:
+    """Return the names of the parameters that have a gradient, but no optimizer."""
+    held = {id(each) for optimizer in optimizers for each in list_parameters(optimizer)}
+    return [name for name, each in model.named_parameters() if each.grad is not None and id(each) not in held]
 
 
 def _count_optimizer_steps(optimizer: Optimizer) -> int:

@@ -40,7 +40,7 @@ def train(machine, device, count=6, before_step=lambda model, loop, step: None, 
             with emulated_gpu.record_work() as work:
                 take_step(model, optimizer, make_batch(machine.number, step))
             works.append([each for each in work.launches if "/quorate/" in each])
-        kept = loop._worker.averager.common["parameters"].device.type
+        kept = loop._server._worker.averager.common["parameters"].device.type
     return model.cpu().state_dict(), works, kept
 
 
@@ -100,7 +100,7 @@ def test_a_wrong_copy_on_a_gpu_is_replaced_before_the_end(world):
 
     def damage(model, loop, step):
         if step == 2:
-            loop._worker.averager.common["parameters"][0] += 1e-3
+            loop._server._worker.averager.common["parameters"][0] += 1e-3
         fetched.append(count_models(world.machines[0]))
 
     world.start(train, 0, device="cuda", count=7, before_step=damage, **STREAM | {"workers": 1})
@@ -129,7 +129,7 @@ def test_the_time_of_a_step_is_the_gpus_and_is_no_waiting(world, monkeypatch):
 
     def compute(model, loop, step):  # the virtual clock advances by a millisecond whenever the worker looks at the GPU
         looks = iter([False] * 300)
-        monkeypatch.setattr(loop._gpu, "is_computed", lambda: next(looks, True))
+        monkeypatch.setattr(loop._server._gpu, "is_computed", lambda: next(looks, True))
 
     worker = world.start(train, 0, device="cuda", before_step=compute, **STREAM | {"workers": 1})
     worker.tamper = lambda packet: updates.append(packet.header) or packet

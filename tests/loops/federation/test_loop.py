@@ -31,7 +31,7 @@ def test_real_processes_survive_failures(tmp_path):
 
 def test_both_kinds_of_loop_have_one_type_with_all_members():
     public = {name for name in dir(quorate.DistributedLoop) if not name.startswith("_")} - {"divided"}  # an old name
-    assert public == quorate.Loop.__abstractmethods__ - {"_save_on_any"}
+    assert public == {name for name in dir(quorate.Loop) if not name.startswith("_")}
     for kind in (quorate.DistributedLoop, FederatedLoop):
         assert issubclass(kind, quorate.Loop)
         assert not inspect.isabstract(kind)
@@ -229,6 +229,7 @@ def test_a_robust_run_refuses_changed_buffers(world):
 def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_reported(world):
     def script(machine, **settings):
         model, _ = create()
+        model[:3].requires_grad_(False)
         optimizer = torch.optim.SGD(model[3].parameters(), 0.1)
         with quorate.distributed(model, optimizer, "auto", workers=2, **settings):
             model[0].weight.data += machine.number
@@ -273,7 +274,7 @@ def test_a_framework_ends_its_own_loop_and_its_further_steps_keep_the_last_model
     def script(machine, **settings):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "diloco", steps=10, **EXACT, **settings) as loop:
-            loop.adapt_to_framework()
+            loop._adapt_to_framework()
             over = []
             for step in range(12):
                 take_step(model, optimizer, make_batch(machine.number, step))
@@ -344,7 +345,7 @@ def test_an_error_within_averaged_restores_the_workers_own_model(world):
             take_step(model, optimizer, make_batch(0, 0))
             own = {name: each.clone() for name, each in model.state_dict().items()}
             with pytest.raises(RuntimeError, match="Missing key"), loop.averaged(), loop.checkpoint():
-                model.load_state_dict({"0.weight": torch.zeros(8, 4)})
+                model.load_state_dict({})
             require_same([own, model.state_dict()])
             take_step(model, optimizer, make_batch(0, 1))
         last = {name: each.clone() for name, each in model.state_dict().items()}

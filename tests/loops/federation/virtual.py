@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
 from quorate.loops._federation.setup import to_worker
-from quorate.loops._federation.worker import draws, loop
+from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops.script import _search
 from quorate.programs._rounds.messages import Arrival, Farewell, State, Upload, Welcome
@@ -180,9 +180,11 @@ class World:
         self._order = itertools.count()
         self._joined = {}
         self._wake = 0.0
-        monkeypatch.setattr(loop, "read_invitation", lambda *_: Invitation(self.current.wait_for_identity(), False))
-        monkeypatch.setattr(loop, "GrpcLink", self._open_link)
-        monkeypatch.setattr(loop, "print_event", lambda text: self.current.log(text))
+        monkeypatch.setattr(
+            transport, "read_invitation", lambda *_: Invitation(self.current.wait_for_identity(), False)
+        )
+        monkeypatch.setattr(transport, "GrpcLink", self._open_link)
+        monkeypatch.setattr(transport, "print_event", lambda text: self.current.log(text))
         # Searching the heap of a test process would take most of the time, and the workers share their generators.
         monkeypatch.setattr(_search, "_list_instances", lambda base: self.schedulers * (base is LRScheduler))
         monkeypatch.setattr(draws, "reseed_generators", lambda _: None)

@@ -29,7 +29,7 @@ class ModelParts:
     def __init__(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], settings: Settings) -> None:
         self._model = model
         self._optimizers = optimizers
-        self.trained = self._find_trained()
+        self.trained = self.find_trained(self._optimizers)
         if not self.trained:
             raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
         for name, each in self.trained.items():
@@ -60,8 +60,9 @@ class ModelParts:
         """The trained parameters as one vector (d,), without a copy."""
         self.precision = max(torch.finfo(each.dtype).eps for each in self.trained.values())
 
-    def _find_trained(self) -> dict[str, Tensor]:
-        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+    def find_trained(self, optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, Tensor]:
+        """Return the trainable parameters of some optimizers, by name."""
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
         trainable = (each for group in groups for each in group["params"] if each.requires_grad)
         return _name_parameters(self._model, trainable)
 
@@ -104,7 +105,7 @@ class ModelParts:
         """Return flat copies of the running statistics and the other buffers, or raise if the model has changed."""
         statistics, others = self._find_buffers()
         buffers = list(others.values())
-        new = [name for name, each in self._find_trained().items() if self.trained.get(name) is not each]
+        new = [name for name, each in self.find_trained(self._optimizers).items() if self.trained.get(name) is not each]
         if new:
             raise QuorateError(
                 f"`{new[0]}` has become trainable, but the parameters of a federation are fixed",

@@ -23,6 +23,7 @@ class Team:
     def __init__(self, loop: DistributedLoop | None) -> None:
         self.loop = loop
         self.is_first = loop is None or loop._node.rank == 0
+        self.size = 1 if loop is None else loop._node.size
 
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each process, in the order of their ranks."""

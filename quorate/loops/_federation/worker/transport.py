@@ -1,0 +1,442 @@
+"""The transport through a federation's server, which sets the pace of a script's steps, and ends its run."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import warnings
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.log import print_event
+from quorate.core.prng import Rand
+from quorate.core.tensor_files import write_tensors
+from quorate.engines.processes.coroutines import drive
+from quorate.loops._federation.setup import Settings, to_worker
+from quorate.loops._federation.worker import draws
+from quorate.loops._federation.worker.gpu import WorkerGpu
+from quorate.loops._federation.worker.invitation import read_invitation
+from quorate.loops._federation.worker.link import GrpcLink
+from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops._federation.worker.reports import Reports
+from quorate.loops._federation.worker.schedules import Schedules
+from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
+from quorate.loops._federation.worker.team import Team
+from quorate.loops._log import RECEIVERS
+from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops.script._watched import WatchedScript
+from quorate.programs._rounds import messages
+from quorate.programs._rounds.averager import OtherRun
+from quorate.programs._rounds.choice import describe_pace
+from quorate.programs._rounds.messages import PARAMETERS, Hello, State
+from quorate.programs._rounds.worker import PacedWorker
+
+_SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
+_FIRST_STEPS = 16  # of a worker, after which its speed is known
+_SAMPLED = 4096  # parameters by which a worker's model is told from the server's
+
+
+def _make_hello(model: Mapping[str, Tensor], seeds: list[draws.Seed]) -> Hello:
+    return Hello(
+        process=secrets.randbits(52),
+        checksum=messages.compute_checksum(model[PARAMETERS]),
+        crc=messages.compute_crc(model),
+        generators=draws.describe_generators(),
+        samplers=draws.describe_samplers(seeds),
+    )
+
+
+class ServerTransport:
+    """See `Transport` for its methods, and `FederatedLoop` for its arguments."""
+
+    steps_locally = True
+    reads_gradients = False
+    _state: State
+
+    def __init__(
+        self,
+        script: WatchedScript,
+        settings: Settings,
+        invitation: str | os.PathLike[str],
+        team: Team,
+        timeout: float,
+        objects: ScriptObjects,
+        offload: bool | None,
+    ) -> None:
+        self._script = script
+        self._model = script.model
+        self._optimizers = script.optimizers
+        self._settings = settings
+        self.extrapolates = settings.program == "diloco"
+        self._invitation = invitation
+        self._timeout = timeout
+        self._team = team
+        self._parts = ModelParts(self._model, self._optimizers, settings)
+        self._gpu = WorkerGpu(self._parts.parameters.device, offload)
+        self._worker: PacedWorker | None = None
+        self._now: Callable[[], float] | None = None
+        self._objects = objects
+        self.step = 0
+        self._made = 0  # also after the run's end
+        self._is_in_step = False  # whether the rates of the present step are chosen
+        self._rates: Sequence[float] | None = None
+        self.is_over = False
+        self._news = 0  # how often the first process has had a new state or model for the others
+        self._reloads = 0
+        self._first_batch_checksum = 0
+        self.samples = 0
+        self._warned: set[str] = set()
+        self.script_reads_steps = False
+        self._has_left = False
+        self.interrupts = True
+        self._has_told_weight = False
+        self._trained = [self._parts.find_trained([each]) for each in self._optimizers]
+        self._has_loaded_frozen = False
+        script.loads.on_untrained = self._note_untrained
+        if problem := script.describe_undone_merges():
+            raise QuorateError(
+                f"{problem}, and a federation exchanges no gradients",
+                "use an optimizer that updates the weights in place, such as AdamW with `torch.autocast`; or leave out"
+                ' `federation`, and use "auto" in a process group',
+            )
+
+    def start(self, stack: ExitStack) -> None:
+        """Get the run's model and step, and other random numbers than the other workers."""
+        invitation = read_invitation(self._invitation, print_event)
+        identity = invitation.identity
+        if len(set(self._team.gather(identity.name))) > 1:
+            raise QuorateError(
+                "the processes of one process group are one worker, but have different invitations",
+                "start each worker by itself, with `python` or `torchrun --standalone`",
+            )
+        seeds = draws.list_seeds(self._objects.list_samplers())
+        if self._team.is_first:
+            model = self._parts.read()
+            link = GrpcLink(
+                invitation,
+                self._parts.setup,
+                _make_hello(model, seeds),
+                self._timeout,
+                print_event,
+                self._team.keep_waiting,
+            )
+            stack.callback(link.close)
+            identity = link.wait_for_identity()
+        (number,) = self._team.wait_for_numbers([identity.number])
+        list_schedulers = partial(self._objects.list_schedulers, self._optimizers)
+        self._schedules = Schedules(self._optimizers, list_schedulers, to_worker(number), self._team.size, self.warn)
+        repeats = None
+        if self._team.is_first:
+            repeats = self._begin_rounds(link, to_worker(number), model, stack)
+        self._end = ScriptEnd(self._team, self._now, stack)
+        self._follow_worker()
+        same_generator, same_samplers = self._team.gather(repeats)[0]
+        rand = Rand(self._settings.seed).fold("worker", number, self.step)
+        self.has_new_seeds = bool(same_generator or same_samplers)
+        if same_generator:
+            draws.reseed_generators(rand)
+        if same_samplers:
+            draws.reseed_samplers(seeds, rand)
+        if self._worker is not None:
+            note = f"step {self.step}: `{identity.name}` has the run's model; {self._settings.describe()}"
+            if self.has_new_seeds:
+                note += "; it has new seeds, since another process has used the script's"
+            print_event(note)
+        self._print_choice()
+        if self.is_over:
+            self.warn(
+                "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
+                " run, start the server with another --out, and use one `with` for all epochs"
+            )
+
+    def _begin_rounds(
+        self, link: GrpcLink, worker: int, model: dict[str, Tensor], stack: ExitStack
+    ) -> tuple[bool, bool]:
+        """Wait for the run's model; return whether another process has had the same generators, and samplers."""
+        self._now = link.now
+        self._reports = Reports(link.now, self._settings.steps, self.warn)
+        RECEIVERS.append(self._reports.add)
+        stack.callback(RECEIVERS.remove, self._reports.add)
+        self._method = self._parts.setup.make_method()
+        self._worker = PacedWorker(self._method, link, worker, self._parts, model, self._describe, self._reports.take)
+        self._run(self._worker.begin())
+        self._reports.begin()
+        welcome = self._worker.averager.welcome
+        return welcome.same_generator, welcome.same_samplers
+
+    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a call of the worker; if the server has an older or another run, save the model that it would replace."""
+        assert self._worker is not None
+        try:
+            with torch.no_grad():
+                drive(coroutine)
+        except OtherRun as error:
+            averager = self._worker.averager
+            path = Path(f"quorate-{averager.training:x}-step-{averager.state.step}.safetensors").resolve()
+            write_tensors(path, self._parts.setup.make_state_dict(averager.common))
+            hint = "start the server with the run's own folder; if that is lost, begin a new run from the weights in"
+            raise RunError(error.problem, f"{hint} {path}") from None
+
+    def _describe(self) -> Mapping[str, Any]:
+        schedule = self._schedules.describe()
+        rate = max(self._rates or schedule.rates)
+        return {
+            "first_batch": self._first_batch_checksum,
+            "samples": self.samples,
+            "rate": rate,
+            "schedule": schedule,
+            "entry_seconds": self._gpu.entry_seconds,
+        }
+
+    def _follow_worker(self) -> None:
+        """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
+        before = getattr(self, "_state", None)
+        news = self._news
+        reloads = self._reloads
+        places: list[slice] = []
+        if self._worker is not None:
+            averager = self._worker.averager
+            places, averager.changed = averager.changed, []
+            news += bool(places) or averager.state is not before
+            self.step = self._worker.step
+            self._state = averager.state
+            self.is_over = self._worker.is_over
+            reloads = averager.reloads
+        self.step, news, reloads = self._team.wait_for_numbers([self.step, news, reloads])
+        if reloads != self._reloads:
+            self._reloads = reloads
+            self._parts.reset_optimizers()
+        if news != self._news and self._team.loop is not None:
+            self._share_news(places)
+        self._news = news
+        if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
+            self._print_choice()
+        if self._state.same_batch:
+            self.warn(
+                "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
+                " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
+            )
+
+    def _print_choice(self) -> None:
+        if self._worker is not None and self._settings.program == "auto":
+            print_event(f"step {self.step + 1}: {describe_pace(self._state.pace)}")
+
+    def _share_news(self, places: Sequence[slice]) -> None:
+        own = None
+        if self._worker is not None:
+            state = self._state.model_dump(mode="json", include=set(State.model_fields))
+            own = (state, self.is_over, [(each.start, each.stop) for each in places])
+        state, self.is_over, ends = self._team.gather(own)[0]
+        if self._worker is None:
+            self._state = State.model_validate(state)
+        self._team.follow_tensors(self._parts.list_tensors([slice(*each) for each in ends]))
+
+    def _follow_model(self) -> None:
+        if self._team.loop is not None:
+            self._team.follow_tensors(self._parts.list_tensors([slice(0, len(self._parts.parameters))]))
+
+    def _load_servers_model(self) -> None:
+        if self._worker is not None:
+            self._parts.write(self._worker.averager.common)
+        self._follow_model()
+
+    def before_update(self, optimizer: int) -> RateFactors:
+        """Return the run's learning rates, raised as far as the pace wants."""
+        if not self._is_in_step:
+            self._is_in_step = True
+            self._begin_step()
+        if self.is_over:
+            return RateFactors()
+        self._require_no_load()
+        first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
+        rates = None if self._rates is None else self._rates[first:]
+        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates)
+
+    def _begin_step(self) -> None:
+        if not self.is_over:
+            self._script.uses.report(may_resume=False)
+            if self._made < _FIRST_STEPS or self._made % _FIRST_STEPS == 0:  # the first process may read them alone
+                self._schedules.script_reads_steps = bool(self._team.follow_numbers([self.script_reads_steps])[0])
+            self._schedules.round_steps = 2 * self._state.pace.cycle
+            self._rates = self._schedules.begin_step(self.step, self._made, self._state.schedule)
+            if self.step > self._made and self._settings.steps is None:
+                self.warn(
+                    "this worker has skipped steps, but the length of the run is unknown: it ends when a worker's own"
+                    " loop does, which may be after the end of a learning rate schedule; give `steps` to all workers"
+                )
+            is_ahead = self.step > self._made or self._schedules.has_taken_over
+            if is_ahead and self.interrupts and self._schedules.own.is_exhausted():
+                self._send_last_steps()
+        if self.is_over or self._has_left:
+            self._schedules.own.hold()
+            if self.interrupts and not self._may_go_on():
+                raise self._interrupt(find_script_line())
+
+    def _may_go_on(self) -> bool:
+        return self.is_over and self._end.allow_step(self._made, self._schedules.loaded_steps, self.step)
+
+    def _interrupt(self, line: str) -> RunEnded:
+        """Say what has not run of a loop that is left at a line, and return the exception that leaves it."""
+        self._script.was_interrupted = True
+        self._load_servers_model()  # the last forward pass has changed the running statistics
+        text = describe_interruption(line, self._made, self.step, self._script.is_enclosed)
+        if not self._script.is_enclosed:
+            return RunEnded(text)
+        if self._made < self.step or self._script.uses.has_any_use:
+            self.warn(text)
+        elif self._worker is not None:  # a loop that is meant to be ended
+            print_event(text)
+        return RunEnded()
+
+    def after_update(self, optimizer: int) -> None:
+        """Undo an update after the run's end."""
+        if self.is_over:
+            self._load_servers_model()
+
+    def end_step(self, is_late: bool) -> None:
+        """Send and merge what is due."""
+        if not self._made:
+            self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
+                1 << 52
+            )
+        self._made += 1
+        self._is_in_step = False
+        self._end.count_step()
+        if self.is_over:
+            return
+        if self._worker is not None:
+            if self._made == 1:
+                has_stepped = all(each.state for each in self._optimizers)
+                self._gpu.take_over(self._worker.averager, self._method, has_stepped, print_event)
+            self._gpu.end_step()
+            self._reports.begin_exchange()
+            self._run(self._worker.after_step(self._is_step_computed))
+            self._reports.end_exchange()
+            self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
+        self._follow_worker()
+
+    def _is_step_computed(self) -> bool:
+        self._reports.note_computing()
+        return self._gpu.is_computed()
+
+    def _tell_weight(self, speed: float) -> None:
+        """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""
+        if self._has_told_weight or self._made < _FIRST_STEPS or not 0 < speed < _SLOW:
+            return
+        self._has_told_weight = True
+        if self._settings.aggregator == "mean" and self._settings.weighting == "samples":
+            print_event(
+                f"this worker has made {speed:.0%} of the run's steps. Each trained sample counts once, so its data"
+                " count less than a faster worker's; weighting=\"equal\" minimises the mean of the workers' losses"
+            )
+
+    def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
+        """Return the parameters that were trainable at the start."""
+        return self._trained[optimizer]
+
+    def _note_untrained(self, module: nn.Module, key: str) -> None:
+        self._has_loaded_frozen |= key in module._parameters
+
+    def _require_no_load(self) -> None:
+        """Refuse loaded weights, unless the script has put its own back, as after a validation."""
+        has_loaded = self._has_loaded_frozen and self._parts.compute_frozen_checksum() != self._parts.setup.frozen
+        self._has_loaded_frozen = False
+        for number in filter(self._script.loads.has_any, range(len(self._optimizers))):
+            has_loaded |= bool(self._script.loads.find_changed(number))
+            self._script.accept_weights(number)
+        if has_loaded:
+            raise QuorateError(
+                f"weights were loaded after step {self.step}, which the other workers would take for progress",
+                "load initial weights before the `with`; to continue a run, load nothing: its server has the model",
+            )
+
+    def warn(self, text: str) -> None:
+        """Warn once, on the first process."""
+        if text not in self._warned and self._worker is not None:
+            self._warned.add(text)
+            warnings.warn(text, QuorateWarning, stacklevel=2)
+
+    def has_own_model(self) -> bool:
+        """Compare a sample of the parameters with the server's."""
+        if self._worker is None or not self._made or self.is_over or self._has_left:
+            return False
+        common = self._worker.averager.common[PARAMETERS]
+        stride = len(common) // _SAMPLED | 1
+        own = self._parts.parameters.sample(stride, len(common)).to(common.device)
+        return not torch.allclose(own, common[::stride], rtol=self._parts.precision, atol=0)
+
+    def show_common(self) -> AbstractContextManager[None]:
+        """Return a context with the server's last model, which only the first process of a worker has."""
+        if self._worker is None:
+            warnings.warn(
+                "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
+                " here; use `loop.averaged()` on all processes",
+                QuorateWarning,
+                stacklevel=2,
+            )
+        return self._script.shown.show(self._set_own_model_aside)
+
+    @contextmanager
+    def show_on_all(self) -> Iterator[None]:
+        """Load the server's last model within this context; all processes of this worker must enter it."""
+        with self._script.shown.show(self._set_own_model_aside):
+            self._follow_model()
+            yield
+        self._follow_model()
+
+    def _set_own_model_aside(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
+        tensors = self._parts.list_tensors([slice(0, len(self._parts.parameters))])
+        # An expanded tensor is a constant, and can't be written.
+        own_values += [(each, each.to("cpu", copy=True)) for each in tensors if 0 not in each.stride()]
+        if self._worker is not None:
+            self._parts.write(self._worker.averager.common)
+
+    def _check_last_weights(self) -> None:
+        self._require_no_load()
+        for number, writes in enumerate(self._script.writes):
+            self._script.check_writes(number, is_last=True)
+            if writes.written:
+                self.warn(
+                    f"the script writes to `{min(writes.written)}`, but the server's last model is made of compressed"
+                    " changes, so it has those values only roughly; write them again after the loop"
+                )
+
+    def _send_last_steps(self) -> None:
+        """Leave the run, or end it, and load its last model."""
+        self._has_left = True
+        if not self.is_over:
+            self._check_last_weights()
+        if self._worker is not None:
+            self._run(self._worker.finish())
+        self._follow_worker()
+        if not self.is_over:
+            self.warn(
+                f"this worker has left at step {self.step} of {self._settings.steps}, with the model of that step;"
+                " the run continues without it"
+            )
+
+    def finish(self) -> None:
+        """Send the last steps, and say what the script has missed."""
+        if not self._has_left:
+            self._send_last_steps()
+        if self._end.cut_passes and not self._script.was_interrupted:
+            self.warn(self._end.describe_cut_passes(self._made))
+        if self.is_over and not self._script.was_interrupted:
+            self._script.uses.finish(all_save=False, steps=self._made)
+        if self._parts.compute_frozen_checksum() != self._parts.setup.frozen:
+            self.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
+
+    def has_ended_loop(self, kind: type[BaseException] | None) -> bool:
+        """Return whether the run's end has caused an exception, after which the script goes on."""
+        if kind is StopIteration and self._end.cut_passes:  # the script has not expected its loader to end
+            self._interrupt("`next()`")
+            return True
+        return kind is RunEnded

@@ -1,0 +1,309 @@
+"""The transport over a process group: each optimizer drives a program, and all processes make the same calls."""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from weakref import WeakKeyDictionary
+
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_module_registration_hook
+from torch.nn.parallel import DistributedDataParallel
+
+from quorate.core._program_traits import get_traits
+from quorate.core.errors import QuorateError
+from quorate.engines.processes.node import ProcessNode
+from quorate.exchange.exchange import Exchange
+from quorate.loops.group._equal_optimizers import equalize_optimizer
+from quorate.loops.group._loads import LoadAdoption
+from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
+from quorate.loops.group._uneven_inputs import Event, UnevenInputs
+from quorate.loops.group.loop_checkpoints import LoopCheckpoints
+from quorate.loops.group.loop_state import warn
+from quorate.loops.group.optimizer_loop import OptimizerLoop, Program, get_program_name
+from quorate.loops.group.replicas import Replicas
+from quorate.loops.group.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
+from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._watched import WatchedScript
+from quorate.loops.script.sharding import get_local, reshard
+from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
+from quorate.programs.synchronous_sgd import synchronous_sgd
+
+_COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
+"""A counter of step-count comparisons for each node; per node, because an error may leave the processes' counters
+unequal.
+"""
+
+
+def _choose_program(script: WatchedScript, program: Program, everyone: Replicas) -> tuple[Program, bool]:
+    """Return a program that is right with the script's optimizers, and whether any worker's would undo merges."""
+    traits = get_traits(program)
+    if traits.equal_replicas:
+        return program, False
+    problem = max(everyone.gather_json(script.describe_undone_merges()))
+    if not problem or not traits.steps_locally:
+        return program, bool(problem)
+    warn(
+        everyone,
+        f"{problem}. In place of `{get_program_name(program) or 'this program'}`, the workers therefore average their"
+        ' gradients in every step, which sends more; use "auto", which compresses them as the link needs, or an'
+        " optimizer that updates the weights in place, such as AdamW",
+    )
+    return synchronous_sgd, True
+
+
+class GroupTransport:
+    """See `Transport` for its methods, and `DistributedLoop` for its arguments."""
+
+    reads_gradients = True
+
+    def __init__(
+        self,
+        script: WatchedScript,
+        program: Program,
+        node: ProcessNode,
+        exchange: Exchange,
+        weights: Sequence[float] | None,
+        seed: int,
+        steps: int | None,
+    ) -> None:
+        require_disjoint(script.model, script.optimizers)
+        self._script = script
+        self._node = node
+        self.model = ReplicatedModel(script.model, script.optimizers, node, script.shown)
+        replicas = self.model.replicas
+        program, undoes_merges = _choose_program(script, program, self.model.everyone)
+        statistics = assign_statistics(script.model, script.optimizers)
+        self.loops = [
+            OptimizerLoop(
+                *(script.model, optimizer, statistics[number], program, exchange, node, replicas.node),
+                *(weights, seed + number, self._prepare_exchange),
+            )
+            for number, optimizer in enumerate(script.optimizers)
+        ]
+        for loop, layers in zip(self.loops, script.layers, strict=True):
+            loop.training.all_of_loop = [each.training for each in self.loops]
+            loop.training.undoes_merges = undoes_merges
+            loop.training.layers = layers
+        self._traits = get_traits(program)
+        if self.model.is_sharded and not self._traits.accepts_sharded_model:
+            raise QuorateError(
+                f"`{self.loops[0].name or 'this program'}` can't train a sharded model",
+                'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
+            )
+        self.steps_locally = not self._traits.equal_replicas
+        self.extrapolates = self._traits.has_outer_state
+        self._last_step = steps
+        self._has_begun = False
+        self.has_shown_mean = False
+        """Whether the script has seen the workers' mean since the last step."""
+        self.synchronised_at = time.monotonic()
+        self.number = next(_COMPARISONS.setdefault(node, itertools.count()))
+
+    def start(self, stack: ExitStack) -> None:
+        """Start the programs from the model of rank 0, and silence DDP."""
+        self.buffers = BufferSync(self.model.outside, follows_ddp=self._traits.equal_replicas)
+        stack.callback(self.buffers.close)
+        for loop in self.loops:
+            # The programs are closed last: they may be in the next step already, and their messages for that step must
+            # still arrive. A rank reaches the last average only when it has received what the others have sent.
+            stack.callback(loop.close)
+            OPEN_LOOPS.append(loop)
+            stack.callback(OPEN_LOOPS.remove, loop)
+            if self._traits.resumable_in_loop:  # in other programs, some workers may synchronise without the rest
+                loop.after_step.append(partial(self.buffers.after_step, loop))
+        self.loops[0].after_step.append(self._note_synchronisation)
+        self._uneven = UnevenInputs(self.model, self.loops, self.buffers, self._script.writes)
+        stack.callback(self._uneven.close)
+        self._cleanup = stack.enter_context(ExitStack())
+        for wrapper in find_ddp_wrappers(self.model.module):
+            self._disable_ddp_sync(wrapper)
+        stack.enter_context(register_module_module_registration_hook(self._notice_new_wrapper))
+        self._script.first_batch._on_ddp = self._disable_ddp_sync
+        self._loads = LoadAdoption(self._script, self.model, self.loops, self.buffers, self.number)
+        self.checkpoints = LoopCheckpoints(self.loops, self.model, self._loads)
+        stack.callback(self.checkpoints.close)
+        self.checkpoints.start()
+        self._loads.watch_start()
+
+    def before_update(self, optimizer: int) -> RateFactors:
+        """Exchange the gradients, unless the script has read them before."""
+        return self.loops[optimizer]._begin_update()
+
+    def after_update(self, optimizer: int) -> None:
+        """Run the optimizer's program until it needs the next gradients."""
+        self.loops[optimizer]._end_update()
+
+    def end_step(self, is_late: bool) -> None:
+        """Average after the last step, so that the script's last validation and save see the final model."""
+        first = self.loops[0]
+        if self.steps_locally and first.steps == self._last_step and not is_late and not first.training.is_uneven:
+            self.synchronize()
+
+    def finish(self) -> None:
+        """Check that all have made the same steps, and average the models."""
+        self._uneven.finish()
+        with self.time_communication():
+            self.require_equal_steps("")
+            all_save = self._compare_at_end()
+            self._average(is_last=True)
+        self.checkpoints.finish()
+        for loop in self.loops:
+            loop.stop()
+        self._script.uses.finish(all_save, self.loops[0].steps)
+
+    def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
+        """Return the parameters that are trainable, or have been."""
+        return self.loops[optimizer].trained
+
+    def has_own_model(self) -> bool:
+        """Return whether the parameters of any optimizer may differ from the other workers'."""
+        return any(each.has_own_model() for each in self.loops)
+
+    @contextmanager
+    def show_common(self) -> Iterator[None]:
+        """Load the programs' last average; a checkpoint then holds only what all processes have in common."""
+        reshard(self.model.module)
+        values = []
+        for loop in self.loops:
+            values += loop.find_common_values(self._loads.find_changed(loop) or ())
+        with self._script.shown.show_values(values), self.checkpoints.save_common():
+            yield
+
+    def warn(self, text: str) -> None:
+        """Warn on rank 0."""
+        warn(self.model.everyone, text)
+
+    @property
+    def weight(self) -> float | None:
+        """This worker's weight in averages; None for equal weights."""
+        weights = self.loops[0].training.weights
+        return None if weights is None else weights[self.model.replicas.node.rank]
+
+    def time_communication(self) -> AbstractContextManager[None]:
+        """Return a context whose time the first optimizer's program counts as communication."""
+        return self.loops[0].training.time_program()
+
+    def synchronize(self, is_last: bool = False) -> None:
+        """Give all workers the same model; `is_last`: no step follows, so it is the one that the loop ends with."""
+        with self.time_communication():
+            self.require_equal_steps("`loop.synchronize()`")
+            self._average(is_last)
+        for loop in self.loops:
+            loop.copy_from_model(statistics=True)
+            self._loads.protect_writes(loop)
+        if not is_last:
+            self._script.uses.report(may_resume=self._traits.resumable_in_loop)
+
+    def _note_synchronisation(self, has_synchronised: bool) -> None:
+        if has_synchronised:
+            self.synchronised_at = time.monotonic()
+
+    def _prepare_exchange(self, loop: OptimizerLoop) -> None:
+        """Begin a step when its gradients are first read, which may be before `optimizer.step()`."""
+        self._script.require_possible_step()
+        self._script.uses.report(may_resume=self._traits.resumable_in_loop)
+        self.has_shown_mean = False
+        self.buffers.catch_up()
+        self.checkpoints.drop_pending()
+        if not self._has_begun:
+            self._has_begun = True
+            self._script.first_batch.compare(loop.trained.values(), self.model.everyone)
+            self._loads.begin_training()
+            if self._traits.equal_replicas or loop.training.undoes_merges:
+                # A constructor may have copied the weights before they became those of rank 0.
+                for layers in self._script.layers:
+                    equalize_optimizer(layers, self.model.replicas, averages=False)
+        self._loads.begin_step(loop)
+
+    def _average(self, is_last: bool) -> None:
+        """Give all workers the same model. The last one is not compressed if the script has validated or saved it."""
+        is_shown = self._script.shown.is_active
+        for number, loop in enumerate(self.loops):
+            if not is_shown:
+                self._script.check_writes(number, is_last=True)
+            self._loads.adopt(loop, warns=False)
+            is_exact = is_last and self.has_shown_mean and loop.training.average_is_mean
+            if not is_shown and not is_exact:
+                self._average_by_program(number)
+        self.model.average(self.weight)
+        self.model.outside.unify()
+        if not is_shown:
+            for loop in self.loops:
+                loop.is_averaged = True
+
+    def _average_by_program(self, number: int) -> None:
+        """Average with the program's codec, except for parameters whose values the script sets, such as fixed rows."""
+        loop = self.loops[number]
+        exact: dict[Tensor, Tensor] = {}
+        if loop.training.average is not None and loop.training.average_is_mean:
+            # Only the program can shorten stretched steps, and the script has been warned of those.
+            written = self._script.writes[number].written if loop.training.stretch == 1 else ()
+            for names in self.model.everyone.gather_json(sorted(written)):
+                new = [loop.trained[name] for name in names if loop.trained[name] not in exact]
+                exact |= {each: get_local(each).to("cpu", copy=True) for each in new}
+        loop.average_by_program()
+        for parameter, own in exact.items():
+            get_local(parameter).copy_(own)
+
+    def require_equal_steps(self, what: str) -> None:
+        """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
+        for loop in self.loops:
+            loop.finish_step()
+        self._uneven.announce(Event.AVERAGE)
+        self.buffers.catch_up()
+        self.buffers.expect_forward()
+        own = sum(loop.steps for loop in self.loops)
+        number = next(_COMPARISONS.setdefault(self._node, itertools.count()))
+        steps = self._node.compare_with_peers(f"{what or 'the end of the loop'} ({number})", own)
+        if len(set(steps.values())) > 1:
+            counts = ", ".join(
+                f"rank {rank} made {'more' if count is None else count}" for rank, count in sorted(steps.items())
+            )
+            if what:
+                raise QuorateError(
+                    f"all processes must call {what} after the same number of steps, but {counts}",
+                    "call it outside `if rank == 0:`, and give all processes the same number of batches",
+                )
+            raise QuorateError(
+                f"all workers must make the same number of steps, but {counts}",
+                "give all the same number of batches, e.g. by `itertools.islice(loader, n)`; skip none on one rank",
+            )
+
+    def _compare_at_end(self) -> bool:
+        """Compare the rates that no round has compared, and return whether all processes have saved checkpoints."""
+        for loop in self.loops:
+            if not loop.traits.resumable_in_loop:
+                loop.compare_rates()
+        if self._traits.equal_replicas:
+            return False
+        return all(each for (each,) in self.model.everyone.gather_numbers([self._script.uses.saves_checkpoints]))
+
+    def _disable_ddp_sync(self, wrapper: DistributedDataParallel) -> None:
+        """Keep a `DistributedDataParallel` wrapper from communicating until the loop ends."""
+        if wrapper not in self._uneven.wrappers:
+            self._cleanup.enter_context(silence_ddp(wrapper, self._before_ddp_forward))
+            self._uneven.add_wrapper(wrapper)
+            self._read_ddp_options(wrapper)
+
+    def _notice_new_wrapper(self, parent: nn.Module, _: str, child: nn.Module | None) -> None:
+        """Silence a `DistributedDataParallel` that is being constructed around the model or a part of it."""
+        if isinstance(parent, DistributedDataParallel) and child is not None:
+            own = {id(each) for each in self.model.module.parameters()}
+            if any(id(each) in own for each in child.parameters()):
+                self._disable_ddp_sync(parent)
+
+    def _read_ddp_options(self, wrapper: DistributedDataParallel) -> None:
+        """Leave buffers local if the program stands for DDP, and the wrapper would not broadcast them."""
+        local = self.model.outside.with_local_buffers
+        broadcasts = getattr(wrapper, "forward_sync_buffers", getattr(wrapper, "broadcast_buffers", True))
+        if not broadcasts and self._traits.equal_replicas and wrapper not in local:
+            local.update(wrapper.modules())
+
+    def _before_ddp_forward(self, wrapper: DistributedDataParallel) -> None:
+        self._read_ddp_options(wrapper)
+        self._uneven.before_forward(wrapper)
+        self.buffers.before_ddp_forward(wrapper)

@@ -1,0 +1,88 @@
+"""Puts other values into a script's model for a while, such as the workers' average for a validation."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+
+from torch import Tensor, nn
+
+from quorate.core.layout import copy_to_buffer
+from quorate.loops.script._checksums import compute_checksum
+from quorate.loops.script.sharding import get_local, reshard
+
+
+class ShownModel:
+    """Keeps the worker's own values meanwhile, and restores those that the script has not replaced by a load."""
+
+    def __init__(self, module: nn.Module) -> None:
+        self._module = module
+        self._before_loads: dict[tuple[int, int], int] = {}  # checksums of what is loaded within `show`
+        self._own_values: dict[tuple[int, int], Tensor] = {}
+        self._depth = 0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the model holds other values than the worker's own."""
+        return self._depth > 0
+
+    def show_values(self, values: Sequence[tuple[Tensor, Tensor]]) -> AbstractContextManager[None]:
+        """Return a context in which local parts of the model's tensors have other values; it needs no communication."""
+
+        def load(own_values: list[tuple[Tensor, Tensor]]) -> None:
+            for tensor, value in values:
+                own_values.append((tensor, tensor.to("cpu", copy=True)))
+                copy_to_buffer(tensor, value)
+
+        return self.show(load)
+
+    @contextmanager
+    def show(self, load: Callable[[list[tuple[Tensor, Tensor]]], None]) -> Iterator[None]:
+        """Undo a function at the end of this context; it must list each tensor that it changes, with its old values."""
+        own_values: list[tuple[Tensor, Tensor]] = []
+        before = self._own_values
+        self._depth += 1
+        try:
+            load(own_values)
+            self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
+            yield
+        finally:
+            self._depth -= 1
+            self._own_values = before
+            reshard(self._module)
+            for tensor, value in own_values:
+                self.undo(tensor, value)
+            if not self._depth:
+                self._before_loads.clear()
+
+    def expect_load(self, tensor: Tensor) -> None:
+        """Keep the end of `show` from undoing a load into a tensor, which is about to happen."""
+        if self.is_active and not tensor.is_sparse:
+            local = get_local(tensor)
+            self._before_loads.setdefault(_memory_key(local), compute_checksum([local]))
+
+    def _was_loaded(self, local: Tensor) -> bool:
+        """Return whether loads have changed a tensor within `show`."""
+        before = self._before_loads.get(_memory_key(local))
+        return before is not None and before != compute_checksum([local])
+
+    def undo(self, local: Tensor, own_value: Tensor) -> None:
+        """Give a tensor the worker's own value again, unless the script has loaded another one."""
+        if not self._was_loaded(local):
+            local.copy_(own_value)
+
+    def get_own_value(self, tensor: Tensor) -> Tensor:
+        """Return this process's local, unaveraged part of a tensor, even within `show`."""
+        local = get_local(tensor)
+        if self._was_loaded(local):
+            return local
+        return self._own_values.get(_memory_key(local), local)
+
+    def is_set_aside(self, tensor: Tensor) -> bool:
+        """Return whether a result of `get_own_value` is a copy, which training does not change."""
+        return any(tensor is each for each in self._own_values.values())
+
+
+def _memory_key(tensor: Tensor) -> tuple[int, int]:
+    """Return a key that identifies a tensor's memory: its data pointer and number of elements."""
+    return tensor.data_ptr(), tensor.numel()

@@ -1,0 +1,49 @@
+"""What a `Loop` needs of the connection between its workers."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack
+from typing import Protocol
+
+from torch import Tensor
+
+from quorate.loops.script._boost import RateFactors
+
+
+class Transport(Protocol):
+    """A process group, or a federation's server. An optimizer is given by its number."""
+
+    steps_locally: bool
+    """Whether the workers' models may differ between steps."""
+    reads_gradients: bool
+    """Whether `before_update` needs the gradients."""
+    extrapolates: bool
+    """Whether an outer optimizer continues each change of the weights."""
+
+    def start(self, stack: ExitStack) -> None:
+        """Give this worker the common model; closing `stack` disconnects it."""
+
+    def before_update(self, optimizer: int) -> RateFactors:
+        """Adopt or refuse loaded weights, prepare the gradients, and return the rates of the update."""
+
+    def after_update(self, optimizer: int) -> None:
+        """Take an optimizer's update."""
+
+    def end_step(self, is_late: bool) -> None:
+        """Take the step of all optimizers; `is_late`: the script has gone on without one that was expected."""
+
+    def finish(self) -> None:
+        """Give this worker the final model."""
+
+    def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
+        """Return those parameters of an optimizer that the workers exchange, by name."""
+
+    def has_own_model(self) -> bool:
+        """Return whether this worker's model differs from the common one, without communication."""
+
+    def show_common(self) -> AbstractContextManager[None]:
+        """Return a context in which the model is the last common one, without communication."""
+
+    def warn(self, text: str) -> None:
+        """Show a warning that all processes of the script have found, on the first one."""

@@ -1,0 +1,140 @@
+"""A script's model and optimizers, with the guards that watch what it does to them. No guard communicates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from contextlib import ExitStack
+from functools import cached_property, partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.errors import QuorateError
+from quorate.loops.script._hooks import hide_from_copies
+from quorate.loops.script._loads import Loads
+from quorate.loops.script._own_model_uses import OwnModelUses
+from quorate.loops.script._shown_model import ShownModel
+from quorate.loops.script._transport import Transport
+from quorate.loops.script._writes import Writes
+from quorate.loops.script.same_batches import FirstBatch
+from quorate.loops.script.wrappers import (
+    _list_layers,
+    _list_unoptimized,
+    _require_own_optimizers,
+    unwrap_model,
+    unwrap_optimizers,
+)
+from quorate.training._optimizer_trial import Behaviour, try_optimizer
+
+
+class WatchedScript:
+    """The arguments `model` and `optimizer` of `quorate.distributed`, without their wrappers.
+
+    Raises:
+        QuorateError: If the optimizers can't train the model.
+    """
+
+    first_batch: FirstBatch
+    _transport: Transport
+
+    def __init__(self, model: nn.Module, optimizer: Any) -> None:
+        self.model = unwrap_model(model)
+        self.optimizers = unwrap_optimizers(optimizer)
+        _require_own_optimizers(self.model, self.optimizers)
+        self.layers = _list_layers(optimizer)
+        """Each optimizer after those that wrap it, such as Lookahead."""
+        self._device = next(self.model.parameters()).device
+        self.shown = ShownModel(self.model)
+        self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
+        self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
+        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.warn(text))
+        self.is_enclosed = True
+        """Whether a `with` encloses the loop, after which an interrupted script goes on."""
+        self.was_interrupted = False
+        self._has_stepped = False
+
+    @cached_property
+    def behaviours(self) -> list[Behaviour]:
+        """What a trial shows of each optimizer; only local steps depend on it."""
+        found = []
+        for layers in self.layers:
+            tried = [try_optimizer(each) for each in layers]
+            found.append(tried[-1]._replace(undoes_merges=any(each.undoes_merges for each in tried)))
+        return found
+
+    def describe_undone_merges(self) -> str:
+        """Return why the script can't take local steps; "" if it can."""
+        for layers, behaviour in zip(self.layers, self.behaviours, strict=True):
+            if behaviour.undoes_merges:
+                return (
+                    f"the optimizer `{type(layers[0]).__name__}` computes the weights from a copy of its own, so its"
+                    " steps would undo each average of the workers' models"
+                )
+        return ""
+
+    def watch(self, transport: Transport, stack: ExitStack) -> None:
+        """Start a transport, and register the hooks on the model; closing `stack` removes them."""
+        self._transport = transport
+        self.loads.watch(self.model, stack)
+        self.first_batch = FirstBatch(self.model, lambda wrapper: None)
+        stack.callback(self.first_batch.close)
+        transport.start(stack)
+        stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
+        if transport.steps_locally:
+            self.uses.watch(self.model, self.optimizers, stack)
+            self._warn_of_failed_trials()
+
+    def _warn_of_failed_trials(self) -> None:
+        for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):
+            if behaviour.failure:
+                self._transport.warn(
+                    f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so it is"
+                    " assumed to continue from averaged weights; if it keeps a copy of the weights, such as master"
+                    ' weights, use "synchronous_sgd" in a process group'
+                )
+
+    def _get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
+        return self._transport.get_trained(optimizer)
+
+    def has_own_model(self) -> bool:
+        """Return whether the model differs from the workers' common one now."""
+        return not self.shown.is_active and self._transport.has_own_model()
+
+    def require_possible_step(self) -> None:
+        """Raise if the other workers would never get the step that begins."""
+        # A CUDA graph replays kernels, but no Python hooks.
+        if self._device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+            raise QuorateError(
+                "a CUDA graph captures `optimizer.step()`, so its replays would train each worker alone",
+                'call `optimizer.step()` outside `torch.cuda.graph`, or use `torch.compile(mode="reduce-overhead")`',
+            )
+        if self.shown.is_active:
+            raise QuorateError(
+                "the loop has made a step within `loop.common()`, `loop.averaged()` or `loop.checkpoint()`, which"
+                " would be undone",
+                "train outside these contexts; to keep the average in a process group, call `loop.synchronize()`",
+            )
+
+    def note_update(self) -> None:
+        """Note an optimizer's update, and warn of gradients that the first one leaves unused."""
+        self.loads.note_step()
+        if self._has_stepped:
+            return
+        self._has_stepped = True
+        for name in _list_unoptimized(self.model, self.optimizers)[:1]:
+            self._transport.warn(
+                f"no optimizer of the loop has the parameter `{name}`, so its gradient is not exchanged; pass a"
+                " list of all optimizers, or freeze it by `requires_grad_(False)`"
+            )
+
+    def accept_weights(self, optimizer: int, loaded: Iterable[str] | None = None) -> None:
+        """Forget the loads and writes since an optimizer's last step; see `Loads.reset`."""
+        self.loads.reset(optimizer, loaded)
+        self.writes[optimizer].forget()
+
+    def check_writes(self, optimizer: int, is_last: bool = False) -> None:
+        """Warn of writes since an optimizer's last step; `is_last`: an average follows, and no update."""
+        if self.loads.has_any(optimizer):
+            self.writes[optimizer].forget()
+        self.writes[optimizer].compare(self._transport.extrapolates and not is_last, is_last)

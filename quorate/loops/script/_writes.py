@@ -1,0 +1,118 @@
+"""Notices a script's own writes to weights, which count as progress, and so may be shortened or extrapolated."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core._torch_internals import count_writes, sum_magnitudes_of_each
+from quorate.core.errors import QuorateWarning
+from quorate.loops.script.sharding import get_local, is_sharded
+
+_STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
+
+
+class _Comparison(NamedTuple):
+    """The parameters after a step and before the next one.
+
+    Args:
+        differ: Whether the sum of each has changed, on the model's device.
+    """
+
+    step: int
+    names: list[str]
+    differ: Tensor
+
+
+class Writes:
+    """Compares each parameter's sum after a step with that before the next, since `.data` counts no writes.
+
+    Args:
+        get_trained: Returns the parameters by name.
+    """
+
+    def __init__(self, get_trained: Callable[[], Mapping[str, Tensor]]) -> None:
+        self._get_trained = get_trained
+        self._stretch = 1.0
+        self._steps = 0
+        self.written: set[str] = set()
+        """The parameters whose values the script is known to change, or that it has written after its last step."""
+        self._sums: Tensor | None = None
+        self._writes: dict[str, int] = {}
+        self._unread: list[_Comparison] = []
+        self._remembered = 0
+        self._has_warned = False
+
+    @torch.no_grad()
+    def _compute_sums(self) -> Tensor:
+        tensors = [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
+        # Magnitudes take a few launches, but hide a change of signs, so now and then a GPU sums the values, too.
+        if tensors[0].is_cuda and self._remembered % _STEPS_BETWEEN_READS != 1:
+            sums = sum_magnitudes_of_each(tensors)
+        else:  # where a sum is several times faster
+            sums = [each.sum(dtype=torch.promote_types(each.dtype, torch.float32)) for each in tensors]
+        if len({each.get_device() for each in sums}) > 1:
+            sums = [each.to(sums[0].device) for each in sums]
+        return torch.stack(sums).nan_to_num()
+
+    def note_update(self, stretch: float) -> None:
+        """Count an update, which was too long by a factor."""
+        self._steps += 1
+        self._stretch = stretch
+
+    def remember(self) -> None:
+        """Note the weights at the end of a step. Unless writes are shortened, only the first step is worth the sums."""
+        self._sums = None
+        self._writes = {name: count_writes(each) for name, each in self._get_trained().items()}
+        if self._writes and (self._steps == 1 or (self._stretch != 1 and not self._has_warned)):
+            self._remembered += 1
+            self._sums = self._compute_sums()
+
+    def forget(self) -> None:
+        """Accept any change until the end of the next step."""
+        self._sums = None
+        self._writes = {}
+
+    def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
+        """Warn once if the weights have changed since `remember`, and that change will not stay as it is."""
+        trained = self._get_trained()
+        for name, before in self._writes.items():
+            if count_writes(trained[name]) != before:  # which may keep the sum
+                self._warn(name, self._steps, extrapolates)
+                if is_last:
+                    self.written.add(name)
+        is_due = is_last or self._steps % _STEPS_BETWEEN_READS == 1
+        if self._sums is not None:
+            self._unread.append(_Comparison(self._steps, list(trained), self._compute_sums() != self._sums))
+            is_due |= self._sums.is_cpu
+        self.forget()
+        if not is_due or not self._unread:
+            return
+        unread, self._unread = self._unread, []
+        differ = iter(torch.cat([each.differ for each in unread]).tolist())
+        for each in unread:
+            for name in each.names:
+                if next(differ):
+                    self.written.add(name)
+                    self._warn(name, each.step, extrapolates)
+
+    def _warn(self, name: str, step: int, extrapolates: bool) -> None:
+        if self._has_warned or (self._stretch == 1 and not extrapolates):
+            return
+        self._has_warned = True
+        effect = 'the outer optimizer takes for progress and extrapolates; use "local_sgd"'
+        if not extrapolates:
+            effect = (
+                f"streaming takes for progress and scales to {1 / self._stretch:.0%};"
+                ' use "streaming_sgd" without `lookahead` and `adaptive_rate`'
+            )
+        warnings.warn(
+            f"`{name}` was changed outside the optimizer after step {step}, which {effect}, or, in a process group,"
+            " `load_state_dict` to continue from other weights",
+            QuorateWarning,
+            stacklevel=3,
+        )

@@ -1,0 +1,117 @@
+"""A small optimizer for each behaviour that those of other libraries have."""
+
+from __future__ import annotations
+
+import torch
+
+
+class OwnAdamW(torch.optim.Optimizer):
+    """No class of PyTorch, with decoupled weight decay."""
+
+    def __init__(self, parameters, lr=0.01, weight_decay=0.0):
+        super().__init__(parameters, {"lr": lr, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            rate = self.choose_rate(group)
+            for each in group["params"]:
+                if each.grad is not None:
+                    state = self.state[each]
+                    state["step"] = state.get("step", 0) + 1
+                    direction = self.find_direction(each.grad.float(), state)
+                    self.move(each, state, -rate * (direction + group["weight_decay"] * each.float()))
+
+    def choose_rate(self, group):
+        return group["lr"]
+
+    def find_direction(self, gradient, state):
+        square = state.setdefault("square", torch.zeros_like(gradient)).lerp_(gradient**2, 0.01)
+        return gradient / ((square / (1 - 0.99 ** state["step"])).sqrt() + 1e-8)
+
+    def move(self, parameter, state, change):
+        parameter.add_(change)
+
+
+class MasterWeights(OwnAdamW):
+    def move(self, parameter, state, change):
+        parameter.copy_(state.setdefault("master", parameter.float().clone()).add_(change))
+
+
+class EarlyMasterWeights(OwnAdamW):
+    """Its constructor copies the weights, into an attribute."""
+
+    def __init__(self, parameters, lr=0.01):
+        super().__init__(parameters, lr)
+        self.masters = {id(p): p.detach().float().clone() for group in self.param_groups for p in group["params"]}
+
+    def move(self, parameter, state, change):
+        parameter.copy_(self.masters[id(parameter)].add_(change))
+
+
+class ScheduleFree(OwnAdamW):
+    def move(self, parameter, state, change):
+        last = state.setdefault("z", parameter.float().clone())
+        mean = (parameter - 0.1 * last) / 0.9
+        last.add_(change)
+        parameter.copy_(0.9 * mean.lerp(last, 1 / state["step"]) + 0.1 * last)
+
+
+class StochasticRounding(OwnAdamW):
+    def move(self, parameter, state, change):
+        bits = (parameter + change).view(torch.int32) + torch.randint(1 << 16, parameter.shape, dtype=torch.int32)
+        parameter.copy_((bits >> 16 << 16).view(torch.float32))
+
+
+class Kahan(OwnAdamW):
+    def move(self, parameter, state, change):
+        exact = parameter + change + state.get("lost", 0)
+        state["lost"] = exact - parameter.copy_(exact)
+
+
+class QuantisedMomentum(OwnAdamW):
+    def find_direction(self, gradient, state):
+        mean = 0.5 * state.get("codes", 0) * state.get("scale", 0) + 0.5 * super().find_direction(gradient, state)
+        state["scale"] = mean.abs().max() / 127 + 1e-20
+        state["codes"] = (mean / state["scale"]).round().to(torch.int8)
+        return mean
+
+
+class StepSizeInGroup(OwnAdamW):
+    """Like Prodigy, it keeps a number in its group that depends on its gradients."""
+
+    def choose_rate(self, group):
+        group["d"] = 0.9 * group.get("d", 1.0) + 0.1 + 0.01 * float(group["params"][0].grad.sum().sin())
+        return group["lr"] * group["d"]
+
+
+class WithoutRate(OwnAdamW):
+    """Like transformers' Adafactor, it has `lr=None`."""
+
+    def __init__(self, parameters, lr=0.01, weight_decay=0.0):
+        super().__init__(parameters, None, weight_decay)
+        self.rate = lr
+
+    def choose_rate(self, group):
+        return self.rate
+
+
+class Clamping(OwnAdamW):
+    def move(self, parameter, state, change):
+        parameter.add_(change).clamp_(-0.4, 0.4)
+
+
+class ClippedAdamW(torch.optim.AdamW):
+    """PyTorch runs its hooks twice, once a plain AdamW has existed."""
+
+    def __init__(self, *args, **kwargs):
+        torch.optim.AdamW([torch.zeros(1)])
+        super().__init__(*args, **kwargs)
+
+    def step(self, closure=None):
+        torch.nn.utils.clip_grad_norm_(self.param_groups[0]["params"], 10.0)
+        return super().step(closure)
+
+
+UNDOING = (MasterWeights, EarlyMasterWeights, ScheduleFree)
+KEEPING = (OwnAdamW, StochasticRounding, Kahan, QuantisedMomentum, StepSizeInGroup, WithoutRate, Clamping, ClippedAdamW)
