@@ -138,7 +138,7 @@ def combine(
     stacked = torch.stack(list(updates))
     by_row = None
     if weights is not None:
-        by_row = torch.tensor(weights, dtype=torch.float64)
+        by_row = torch.tensor(weights, dtype=torch.float64, device="cpu")
     rand = at.shared
     if peer is not None:
         rand = at.own

@@ -132,7 +132,7 @@ def message_cost(exchange: Exchange, size: float, n: int) -> MessageCost:
         n: number of workers.
     """
     codec, d = exchange.codec, round(size / _WIDTH)
-    x = torch.randn(d, generator=Rand(0).fold("prediction").generator())
+    x = torch.randn(d, generator=Rand(0).fold("prediction").generator(), device="cpu")
     state, emitted = codec.init(x), codec.emits(x)
     kept = sum(size_in_bytes((tensor,)) for _, tensor in leaves(state))
     load = exchange.load(x) if sends_entries(codec) else None

@@ -151,7 +151,7 @@ def vote_by_distance(
 def _distances(results: Sequence[Tensor]) -> list[list[float]]:
     """Return the pairwise Euclidean distances (m + 1, m + 1) of m results and the zero vector; inf if not finite."""
     m = len(results)
-    squares = torch.zeros(m + 1, m + 1, dtype=torch.float64)
+    squares = torch.zeros(m + 1, m + 1, dtype=torch.float64, device="cpu")
     for first in range(0, len(results[0]) if results else 0, _BLOCK):
         rows = [each[first : first + _BLOCK].double().cpu() for each in results]
         for one, row in enumerate(rows):

@@ -113,7 +113,7 @@ def deserialize(specs: Sequence[Spec], content: Tensor) -> dict[str, Message]:
         tensors = [
             content[start : start + count].view(_DTYPES[dtype]).view(shape)
             if count
-            else torch.empty(shape, dtype=_DTYPES[dtype])
+            else torch.empty(shape, dtype=_DTYPES[dtype], device="cpu")
             for (dtype, shape), (start, count) in zip(spec.tensors, row, strict=True)
         ]
         messages[spec.name] = Ragged(tensors) if spec.ragged else tuple(tensors)
@@ -209,9 +209,9 @@ def map_bytes(path: Path) -> memoryview:
 def map_tensor(path: Path, count: int) -> Tensor:
     """Return a file's bytes, (n,) of uint8, memory-mapped; writing to them does not change the file."""
     if not count:
-        return torch.empty(0, dtype=torch.uint8)
+        return torch.empty(0, dtype=torch.uint8, device="cpu")
     storage = torch.UntypedStorage.from_file(str(path), shared=False, nbytes=count)
-    return torch.empty(0, dtype=torch.uint8).set_(storage, 0, (count,))  # type: ignore[call-overload, no-any-return]
+    return torch.empty(0, dtype=torch.uint8, device="cpu").set_(storage, 0, (count,))  # type: ignore[call-overload, no-any-return]
 
 
 def save_tree(path: Path, tree: Tree, durable: bool = True) -> None:

@@ -38,7 +38,8 @@ def uses_default_device(node):
 def test_the_programs_of_a_loop_name_the_device_of_each_new_tensor():
     trees = parse_loop_modules()
     assert FOLDER / "_auto" / "drift.py" in trees
-    del trees[FOLDER / "_local_steps" / "change_buckets.py"]  # which does not name them yet
+    for name in ("loops", "exchange", "engines/processes", "training/sync_periods"):
+        trees |= {path: ast.parse(path.read_text()) for path in (FOLDER.parent / name).rglob("*.py")}
     found = []
     for path, tree in trees.items():
         found += [f"{path}:{node.lineno}" for node in ast.walk(tree) if uses_default_device(node)]

@@ -71,8 +71,7 @@ def test_a_recipe_with_local_steps_refuses_master_weights(tmp_path):
     data = torch.utils.data.TensorDataset(torch.randn(64, 4), torch.randint(2, (64,)))
     with pytest.raises(RecipeError, match="would undo"):
         quorate.run(
-            model=nn.Linear(4, 2),
-            data=data,
+            quorate.Task(lambda: nn.Linear(4, 2), nn.functional.cross_entropy, data, data),
             optimizer=lambda params: optimizers.MasterWeights(params),
             program={"name": "streaming_sgd", "steps": 4},
             workers=2,

@@ -170,7 +170,7 @@ def _copy_out(tensors: list[Tensor], indices: tuple[int, ...], content: memoryvi
         if size:
             tensors[index] = torch.frombuffer(bytearray(content[offset : offset + size]), dtype=dtype).view(shape)
         else:
-            tensors[index] = torch.empty(shape, dtype=dtype)
+            tensors[index] = torch.empty(shape, dtype=dtype, device="cpu")
         offset += size
 
 

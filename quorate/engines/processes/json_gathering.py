@@ -20,12 +20,12 @@ def gather_json(value: Any, what: str) -> list[Any]:
         what: name of the value, for error messages.
     """
     mine = json.dumps(value).encode()
-    lengths = [torch.zeros(1, dtype=torch.int64) for _ in range(dist.get_world_size())]
-    dist.all_gather(lengths, torch.tensor([len(mine)]))
+    lengths = [torch.zeros(1, dtype=torch.int64, device="cpu") for _ in range(dist.get_world_size())]
+    dist.all_gather(lengths, torch.tensor([len(mine)], device="cpu"))
     longest = max(int(length) for length in lengths)
     if longest > _MAX_BYTES:
         raise RunError(f"{what} of a rank has {longest} bytes, over {_MAX_BYTES}")
-    padded = torch.zeros(longest, dtype=torch.uint8)
+    padded = torch.zeros(longest, dtype=torch.uint8, device="cpu")
     padded[: len(mine)] = torch.frombuffer(bytearray(mine), dtype=torch.uint8)
     gathered = [torch.zeros_like(padded) for _ in lengths]
     dist.all_gather(gathered, padded)

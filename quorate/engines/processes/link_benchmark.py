@@ -61,7 +61,7 @@ def message_overhead(node: ProcessNode, latency: float) -> float | None:
     """
     if not node.supports_point_to_point or not 1 < node.size <= MAX_FULL_MESH:
         return None
-    message = Ragged((torch.zeros(_FEW),))
+    message = Ragged((torch.zeros(_FEW, device="cpu"),))
     taken = [_time_calls(node, lambda: node.all_gather(message, message)) for _ in range(1 + _OVERHEADS)]
     return max(0.0, median(taken[1:]) - latency - GLOO.overhead) / (node.size - 1)
 
@@ -99,7 +99,7 @@ def _time_calls(node: ProcessNode, call: Callable[[], Any], calls: int = 1) -> f
 
 def all_reduce_max(node: ProcessNode, number: float) -> float:
     """Return the maximum of a number over all workers."""
-    return max(map(float, gather_numbers(node, torch.tensor([number], dtype=torch.float64))))
+    return max(map(float, gather_numbers(node, torch.tensor([number], dtype=torch.float64, device="cpu"))))
 
 
 def gather_numbers(node: ProcessNode, numbers: Tensor) -> list[Tensor]:

@@ -76,7 +76,7 @@ def measure_links(node: ProcessNode) -> list[Link]:
     """
     if node.size == 1:
         raise RunError("a single worker has no link that could be measured", "--workers 2")
-    names = gather(node, torch.tensor(list(node.host.encode()[:_HOST_BYTES].ljust(_HOST_BYTES, b"\0"))))
+    names = gather(node, torch.tensor(list(node.host.encode()[:_HOST_BYTES].ljust(_HOST_BYTES, b"\0")), device="cpu"))
     hosts = [bytes(name.tolist()).rstrip(b"\0").decode(errors="replace") for name in names]
     trips = _round_trips(node)
     enough = max(_ENOUGH, _ROUND_TRIPS * float(trips[trips.isfinite()].max()))
@@ -177,12 +177,14 @@ def _measure_rates(node: ProcessNode, flows: Sequence[Flow], enough: float) -> t
         if min(spans) >= enough or sum(sizes) >= _LARGEST:
             single = [steady_rate(arrivals[each : each + 1], sizes[each : each + 1]) for each in range(len(sizes))]
             rates = [steady_rate(arrivals, sizes), *single]
-            found.append(_broadcast_from_rank_0(node, torch.tensor(rates, dtype=torch.float64)))
+            found.append(_broadcast_from_rank_0(node, torch.tensor(rates, dtype=torch.float64, device="cpu")))
             continue
         aim = enough * _AIM / _ENOUGH
         wanted = [max(_SMALLEST, size * min(_GROWTH, aim / span)) for size, span in zip(sizes, spans, strict=True)]
         scale = min(1.0, _LARGEST / sum(wanted))
-        sizes = _broadcast_from_rank_0(node, torch.tensor([int(size * scale) + _PIECES for size in wanted]))
+        sizes = _broadcast_from_rank_0(
+            node, torch.tensor([int(size * scale) + _PIECES for size in wanted], device="cpu")
+        )
     return median(rates[0] for rates in found), [max(rates) for rates in zip(*found, strict=True)][1:]
 
 
@@ -227,15 +229,15 @@ class _Transfer:
     def __init__(self, rank: int, flows: Sequence[Flow], pieces: Sequence[int]) -> None:
         """Start the clock, and post this rank's asynchronous sends and receives for a bandwidth measurement."""
         self._began = time.perf_counter()
-        self.arrivals = torch.zeros(len(flows), _PIECES, dtype=torch.float64)
+        self.arrivals = torch.zeros(len(flows), _PIECES, dtype=torch.float64, device="cpu")
         """Seconds after the start; 0 of flows that this worker does not receive."""
         self._receives, self._sends = dict[int, list[Any]](), list[Any]()
         for number, ((src, dst), size) in enumerate(zip(flows, pieces, strict=True)):
             if dst == rank:
-                buffers = [torch.empty(size, dtype=torch.uint8) for _ in range(_PIECES)]
+                buffers = [torch.empty(size, dtype=torch.uint8, device="cpu") for _ in range(_PIECES)]
                 self._receives[number] = [dist.irecv(buffer, src) for buffer in buffers]
             elif src == rank:
-                sent = torch.zeros(size, dtype=torch.uint8)
+                sent = torch.zeros(size, dtype=torch.uint8, device="cpu")
                 self._sends += [dist.isend(sent, dst) for _ in range(_PIECES)]
 
     def wait(self) -> None:
@@ -262,8 +264,8 @@ def _round_trips(node: ProcessNode) -> Tensor:
     dist.barrier()  # connects those that are not connected yet
     mine = _list_tcp_connections()
     node.store.set(f"addresses/{node.rank}", "\n".join(own for own, _, _ in mine))
-    gather(node, torch.zeros(1))
-    own = torch.full((node.size,), inf, dtype=torch.float64)
+    gather(node, torch.zeros(1, device="cpu"))
+    own = torch.full((node.size,), inf, dtype=torch.float64, device="cpu")
     for rank in range(node.size):
         addresses = set(node.store.get(f"addresses/{rank}").decode(errors="replace").split("\n"))
         if rank != node.rank:

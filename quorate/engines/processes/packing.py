@@ -57,7 +57,7 @@ def receive_buffer(like: Message) -> Tensor:
     """Return an uninitialised tensor for a packed message of these shapes and dtypes."""
     if len(like) == 1:
         return torch.empty_like(like[0], memory_format=torch.contiguous_format, device="cpu")
-    return torch.empty(size_in_bytes(like), dtype=torch.uint8)
+    return torch.empty(size_in_bytes(like), dtype=torch.uint8, device="cpu")
 
 
 def _as_byte_tensor(tensor: Tensor) -> Tensor:
@@ -84,7 +84,7 @@ def type_signature(message: Message) -> int:
 
 def signature_tensor(message: Message) -> Tensor:
     """Return the type signature as a tensor, int64 of shape (1,)."""
-    return torch.tensor([type_signature(message)])
+    return torch.tensor([type_signature(message)], device="cpu")
 
 
 class GroupSend:
@@ -140,7 +140,7 @@ class GroupReceive:
         """Post the receives of a message's type signature and bytes; if `src` is None, only of the signature."""
         self._timeout = () if timeout is None else (timeout,)
         self._like, self.src, self._check, self._group, self._ranks = like, src, check, group, ranks
-        self._signature, self._buffer = torch.empty(1, dtype=torch.int64), receive_buffer(like)
+        self._signature, self._buffer = torch.empty(1, dtype=torch.int64, device="cpu"), receive_buffer(like)
         self._bytes: Any = None
         if src is None:
             self._first: Any = _group_or_world(group(self._signature.device)).recv_anysource([self._signature], 0)
@@ -189,9 +189,9 @@ def gather_ragged(all_gather: AllGather, message: Ragged, like: Message | None) 
     Raises:
         RunError: naming the rank whose message is too long.
     """
-    gathered = all_gather((torch.tensor([len(tensor) for tensor in message]),)).wait()
+    gathered = all_gather((torch.tensor([len(tensor) for tensor in message], device="cpu"),)).wait()
     templates = [_ragged_template(message, like, rank, rows.tolist()) for rank, (rows,) in enumerate(gathered)]
-    padded = torch.zeros(max(map(size_in_bytes, templates)), dtype=torch.uint8)
+    padded = torch.zeros(max(map(size_in_bytes, templates)), dtype=torch.uint8, device="cpu")
     offset = 0
     for tensor in message:
         size = size_in_bytes((tensor,))

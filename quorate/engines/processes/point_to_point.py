@@ -216,7 +216,9 @@ class PeerConnections:
                 thread.join(max(0.0, until - time.monotonic()))
             if thread.is_alive() and peer in self._pairs:
                 with suppress(RuntimeError):  # a call that times out closes its connection
-                    self._pairs[peer].recv([torch.empty(1)], _rank_in_pair(peer, self._rank), _UNUSED).wait(_AT_ONCE)
+                    self._pairs[peer].recv(
+                        [torch.empty(1, device="cpu")], _rank_in_pair(peer, self._rank), _UNUSED
+                    ).wait(_AT_ONCE)
                 thread.join(_CLOSE_TIMEOUT)
         self._pairs.clear()
         self._receivers.clear()
@@ -432,7 +434,7 @@ class BufferPool:
         buffers = self._buffers.setdefault(size, [])
         place = next((place for place, (_, view) in enumerate(buffers) if view() is None), len(buffers))
         if place == self._PER_SIZE:
-            return torch.empty(size, dtype=torch.uint8)
+            return torch.empty(size, dtype=torch.uint8, device="cpu")
         if place < len(buffers):
             memory, _ = buffers.pop(place)
         else:

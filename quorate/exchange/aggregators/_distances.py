@@ -96,11 +96,11 @@ def compute_rough_geometry(updates: Tensor, f: int) -> Geometry:
     gram = inner_products(updates, rows, center, wide)
     if not bool(gram.diagonal().isfinite().all()):
         rows, f = without_missing(finite_rows(updates), n, f)
-        places = torch.tensor(rows)
+        places = torch.tensor(rows, device="cpu")
         gram = gram[places][:, places]
     whole = center in rows and bool(gram.diagonal().isfinite().all())
     if whole and float(gram.diagonal().median()) >= d * SMALLEST[wide]:
-        ones = torch.ones(len(rows), dtype=torch.float64)
+        ones = torch.ones(len(rows), dtype=torch.float64, device="cpu")
         return Geometry(rows, f, gram, squared_distances(gram), rows.index(center), wide, ones)
     return compute_rescaled_geometry(updates, rows, f)
 
@@ -113,7 +113,9 @@ def compute_rescaled_geometry(updates: Tensor, rows: list[int], f: int) -> Geome
     peaks = [max(map(abs, map(float, updates[row].aminmax()))) if updates.shape[1] else 0.0 for row in rows]
     typical = median(peaks) or max(peaks)
     unit = ldexp(1.0, -max(-1000, min(1000, frexp(typical)[1])))
-    factors = torch.tensor([min(unit, FARTHEST / peak) if peak else unit for peak in peaks], dtype=torch.float64)
+    factors = torch.tensor(
+        [min(unit, FARTHEST / peak) if peak else unit for peak in peaks], dtype=torch.float64, device="cpu"
+    )
     center = sorted(range(len(rows)), key=peaks.__getitem__)[(len(rows) - 1) // 2]
     gram = inner_products(updates, rows, rows[center], torch.float64, factors.tolist())
     found = Geometry(rows, f, gram, squared_distances(gram), center, torch.float64, factors, unit)
@@ -168,7 +170,7 @@ def inner_products(
             sums[each.start] = total.cpu()
 
     in_blocks(updates, one_thread_each(work), stripe)
-    total = torch.zeros(m, m, dtype=torch.float64)
+    total = torch.zeros(m, m, dtype=torch.float64, device="cpu")
     for start in sorted(sums):
         total += sums[start]
     return (total + total.T) / 2
@@ -191,7 +193,7 @@ def refine_close_distances(updates: Tensor, found: Geometry) -> Geometry:
         norms = gram.diagonal()
         close = squared_distances(gram) < near * (norms[:, None] + norms)
         for group in connected_groups(close.tolist()):
-            some = torch.tensor([members[place] for place in group])
+            some = torch.tensor([members[place] for place in group], device="cpu")
             among, rows = squares[some][:, some], [found.rows[place] for place in some.tolist()]
             central = rows[int(among.sum(dim=1).argmin())]
             precise = inner_products(updates, rows, central, torch.float64, [found.unit] * len(rows))

@@ -52,7 +52,7 @@ def compute_filter_weights(gram: Tensor, f: int) -> Tensor:
     times the weighted eigenvector of the other.
     """
     m = len(gram)
-    weights = torch.ones(m, dtype=torch.float64)
+    weights = torch.ones(m, dtype=torch.float64, device="cpu")
     best, least = weights / m, inf
     while True:
         shares = weights / weights.sum()

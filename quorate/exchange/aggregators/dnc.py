@@ -45,7 +45,7 @@ def dnc(updates: Tensor, weights: Tensor | None = None, *, f: int) -> Tensor:
 
 def _compute_inlier_weights(gram: Tensor, f: int) -> Tensor:
     """Return each update's weight (m,) from a Gram matrix: 0 for f spectral outliers, equal for the others."""
-    kept = torch.ones(len(gram), dtype=torch.float64)
+    kept = torch.ones(len(gram), dtype=torch.float64, device="cpu")
     for _ in range(f):
         centered = center_gram(gram, kept / kept.sum()) * kept * kept[:, None]
         direction = torch.linalg.eigh(centered).eigenvectors[:, -1]

@@ -76,7 +76,7 @@ def least_eigenvalue(gram: Tensor, f: int, tolerance: float) -> list[int]:
     slack = 1.0 if comb(m, f) <= EXACT else 1 + tolerance
     best, least, directions = greedy(gram, f)
     excluded = enumerate_subsets(m, f)
-    bounds = torch.zeros(excluded.shape[1], dtype=torch.float64)
+    bounds = torch.zeros(excluded.shape[1], dtype=torch.float64, device="cpu")
     while True:
         for direction in directions:
             torch.maximum(bounds, variance_along(direction, excluded), out=bounds)
@@ -101,31 +101,31 @@ def greedy(gram: Tensor, f: int) -> tuple[Tensor, float, Tensor]:
         the remaining rows (m - f,), the largest eigenvalue of their scatter matrix, and the positions of all rows along
         the principal eigenvectors of all steps (f + 1, m); see `principal_components`.
     """
-    kept, directions = torch.arange(len(gram)), list[Tensor]()
+    kept, directions = torch.arange(len(gram), device="cpu"), list[Tensor]()
     for _ in range(f):
         directions.append(principal_components(gram, kept[None])[1][0])
         positions = directions[-1][kept]
-        kept = kept[torch.arange(len(kept)) != (positions - positions.mean()).abs().argmax()]
+        kept = kept[torch.arange(len(kept), device="cpu") != (positions - positions.mean()).abs().argmax()]
     values, last = principal_components(gram, kept[None])
     return kept, float(values), torch.stack([*directions, last[0]])
 
 
 def complement_indices(m: int, excluded: Tensor) -> Tensor:
     """Return the indices below m except the excluded ones, ascending."""
-    kept = torch.ones(m, dtype=torch.bool)
+    kept = torch.ones(m, dtype=torch.bool, device="cpu")
     kept[excluded.long()] = False
     return kept.nonzero()[:, 0]
 
 
 def enumerate_subsets(m: int, f: int) -> Tensor:
     """Return all f-element subsets of range(m), one per column: shape (f, m! / f! (m - f)!), int32."""
-    columns = torch.zeros(0, 1, dtype=torch.int32)
+    columns = torch.zeros(0, 1, dtype=torch.int32, device="cpu")
     for size in range(f):
-        last = columns[-1] if size else torch.full((1,), -1, dtype=torch.int32)
+        last = columns[-1] if size else torch.full((1,), -1, dtype=torch.int32, device="cpu")
         more = m - f + size - last
         ends = more.cumsum(0)
-        each = torch.arange(len(last)).repeat_interleave(more)
-        step = torch.arange(int(ends[-1])) - (ends - more)[each]
+        each = torch.arange(len(last), device="cpu").repeat_interleave(more)
+        step = torch.arange(int(ends[-1]), device="cpu") - (ends - more)[each]
         columns = torch.cat([columns[:, each], (last[each] + 1 + step)[None].int()])
     return columns
 
@@ -138,7 +138,7 @@ def variance_along(positions: Tensor, excluded: Tensor) -> Tensor:
         excluded: the rows (f, s) that each subset leaves out.
     """
     positions = positions - positions.mean()
-    lost, squares = torch.zeros(2, excluded.shape[1], dtype=torch.float64).unbind()
+    lost, squares = torch.zeros(2, excluded.shape[1], dtype=torch.float64, device="cpu").unbind()
     for column in excluded:
         value = positions.index_select(0, column)
         lost += value

@@ -25,7 +25,7 @@ _TOLERANCE = 0.02  # of the sum's norm; rounding to bfloat16 stays below it
 def is_found_nonlinear(codec: Any) -> bool:
     """Return whether the sum of two short messages decodes to something else than the sum of their decoded values."""
     with preserve_rng_state("cpu"):
-        return any(_is_linear(codec, torch.zeros(_ENTRIES), step) is False for step in _STEPS)
+        return any(_is_linear(codec, torch.zeros(_ENTRIES, device="cpu"), step) is False for step in _STEPS)
 
 
 def require_linear(codec: Any, like: Tensor) -> None:
@@ -50,7 +50,7 @@ def _is_linear(codec: Any, like: Tensor, step: int) -> bool | None:
     try:
         codec = deepcopy(codec)  # it may cache something of its first update
         for rank, scale in enumerate((0.1, 0.3)):
-            update = torch.randn(len(like), generator=generator).mul_(scale).to(like)
+            update = torch.randn(len(like), generator=generator, device="cpu").mul_(scale).to(like)
             at = StepContext(step, rank, 2, rand)
             head, side, _ = codec.encode(update, codec.init(like), at)
             expected += codec.decode(head.clone(), side, like, at)

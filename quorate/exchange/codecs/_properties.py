@@ -62,7 +62,7 @@ def sends_unchanged(codec: Codec) -> bool:
     """
     if not getattr(codec, "sends_unchanged", False):
         return False
-    update = torch.linspace(-1000, 1000, 64)
+    update = torch.linspace(-1000, 1000, 64, device="cpu")
     context = StepContext(0, 0, 1, Rand(0))
     given = update.clone()
     head, side, state = codec.encode(given, codec.init(update), context)

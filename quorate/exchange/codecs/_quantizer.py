@@ -226,7 +226,9 @@ class Quantizer(Plain, ABC):
             return head, (numbers,)
         longest = self._longest_chunk(x)
         spare, unpacked = x.new_empty(longest), head.new_empty(longest if self.bits < 8 else 0)
-        drawn = torch.empty(longest * x.element_size() // 8 + 1 if self.random else 0, dtype=torch.int64).to(x.device)
+        drawn = torch.empty(
+            longest * x.element_size() // 8 + 1 if self.random else 0, dtype=torch.int64, device="cpu"
+        ).to(x.device)
         generator = at.own.fold(type(self).__name__).generator(x.device) if self.random else None
         for place, blocks, width in pieces(len(x), self.block, x.device):
             rows, count = x[place].view(-1, width), place.stop - place.start

@@ -68,7 +68,7 @@ class BlockTopK(Sparsifier):
         if [each.shape for each in got] != [each.shape for each in expected] or encoded.dtype != index_coding.DTYPE:
             raise QuorateError(f"a message of {self} has the wrong length: it is damaged")
         inside = index_coding.unpack_integers(encoded, len(head), self._bits)
-        index = inside + torch.arange(len(head)) * self.block
+        index = inside + torch.arange(len(head), device="cpu") * self.block
         if len(index) and (int(inside.max()) >= self.block or int(index[-1]) >= len(like)):
             raise QuorateError(f"a message of {self} has an index outside its block: it is damaged")
         return index.to(like.device)

@@ -144,7 +144,11 @@ class Chain:
     @staticmethod
     def _row_count(part: Codec, like: Tensor, head: Tensor) -> Side:
         """Return the head's row count as side information if the codec's messages are ragged; otherwise nothing."""
-        return (torch.tensor([len(head)], dtype=torch.int32),) if isinstance(part.emits(like), Ragged) else ()
+        return (
+            (torch.tensor([len(head)], dtype=torch.int32, device="cpu"),)
+            if isinstance(part.emits(like), Ragged)
+            else ()
+        )
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode a message by applying the codecs in reverse order."""

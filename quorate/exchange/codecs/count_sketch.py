@@ -135,7 +135,7 @@ def _hash_to_cells(
     independent. `tables` has a power of two of columns, at least 2.
     """
     rows, columns = tables.shape
-    factors = torch.randint(-(1 << 63), (1 << 63) - 1, (rows, 2), generator=rand.generator()).tolist()
+    factors = torch.randint(-(1 << 63), (1 << 63) - 1, (rows, 2), generator=rand.generator(), device="cpu").tolist()
     shift, mask = _WORD - columns.bit_length() + 1, columns - 1
     within = torch.arange(min(_CHUNK, numel), device=tables.device) if indices is None else indices
     cells = torch.empty_like(within)

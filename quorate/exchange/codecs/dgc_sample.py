@@ -47,7 +47,7 @@ class DgcSample(Sparsifier):
         d, k, size = len(x), count(self.ratio, len(x)), count(self.sample, len(x))
         if not d:
             return torch.empty(0, dtype=torch.int64, device=x.device)
-        drawn = torch.randint(d, (size,), generator=at.own.fold("dgc_sample", d).generator()).to(x.device)
+        drawn = torch.randint(d, (size,), generator=at.own.fold("dgc_sample", d).generator(), device="cpu").to(x.device)
         threshold = top_k.kth_largest_magnitude(top_k.entries(x, drawn), count(self.ratio, size))
         candidates = top_k.above(x, threshold * _JUST_BELOW)
         if not len(candidates.indices):

@@ -195,7 +195,7 @@ class PowerSgd(CollectiveCodecBase):
     def _random_factors(self, like: Tensor, right: bool, rand: Rand) -> Tensor:
         """Return random flat factors that are the same on all workers and devices."""
         length = self.rank * self.plan(len(like)).length(right)
-        return torch.randn(length, generator=rand.fold("power_sgd", int(right)).generator()).to(like)
+        return torch.randn(length, generator=rand.fold("power_sgd", int(right)).generator(), device="cpu").to(like)
 
     def _bases(self, plan: _Plan, flat: Tensor, right: bool) -> list[Tensor]:
         """Return an orthonormal basis for each stack's factors in a flat tensor."""

@@ -94,13 +94,13 @@ def draw_distinct(k: int, d: int, rand: Rand) -> Tensor:
     """
     generator = rand.generator()
     if k > _SPARSE * d:
-        return torch.randperm(d, generator=generator)[:k].sort().values
-    found = torch.empty(0, dtype=torch.int64)
+        return torch.randperm(d, generator=generator, device="cpu")[:k].sort().values
+    found = torch.empty(0, dtype=torch.int64, device="cpu")
     while len(found) < k:
         draws = math.ceil(-1.1 * d * math.log1p(-k / d)) + 16
-        found = torch.cat([found, torch.randint(d, (draws,), generator=generator)]).unique()
-    surplus = torch.randperm(len(found), generator=generator)[: len(found) - k]
-    keep = torch.ones(len(found), dtype=torch.bool)
+        found = torch.cat([found, torch.randint(d, (draws,), generator=generator, device="cpu")]).unique()
+    surplus = torch.randperm(len(found), generator=generator, device="cpu")[: len(found) - k]
+    keep = torch.ones(len(found), dtype=torch.bool, device="cpu")
     keep[surplus] = False
     return found[keep]
 

@@ -64,7 +64,7 @@ def above(x: Tensor, threshold: float) -> Chosen:
             found += start
             indices.append(found)
     if not indices:
-        return Chosen(torch.empty(0, dtype=torch.int64), x.new_empty(0, dtype=_compute_dtype(x)))
+        return Chosen(torch.empty(0, dtype=torch.int64, device="cpu"), x.new_empty(0, dtype=_compute_dtype(x)))
     return Chosen(torch.from_numpy(np.concatenate(indices)), torch.from_numpy(np.concatenate(magnitudes)))
 
 

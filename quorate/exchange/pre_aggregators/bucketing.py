@@ -42,7 +42,7 @@ def bucketing(updates: Tensor, *, size: int, rand: Rand) -> Tensor:
     if size < 1:
         raise ValueError(f"bucketing needs a size of at least 1, got {size}")
     n, wide = len(updates), compute_dtype(updates)
-    order = torch.randperm(n, generator=rand.fold("bucketing").generator()).tolist()
+    order = torch.randperm(n, generator=rand.fold("bucketing").generator(), device="cpu").tolist()
     buckets = [order[first : first + size] for first in range(0, n, size)]
     means = updates.new_empty(len(buckets), updates.shape[1])
 

@@ -38,7 +38,9 @@ def nearest_neighbor_mixing(updates: Tensor, *, f: int) -> Tensor:
     found = geometry(nearest_neighbor_mixing, updates, None, f)
     updates, n = updates.detach(), len(updates)
     nearest = found.squares.sort(dim=1, stable=True).indices[:, : n - f]
-    shares = torch.zeros(len(found.rows), len(found.rows), dtype=torch.float64).scatter_(1, nearest, 1 / (n - f))
+    shares = torch.zeros(len(found.rows), len(found.rows), dtype=torch.float64, device="cpu").scatter_(
+        1, nearest, 1 / (n - f)
+    )
     mixing = shares.to(updates.device, compute_dtype(updates))
     mixed = torch.empty_like(updates)
     whole = len(found.rows) == n

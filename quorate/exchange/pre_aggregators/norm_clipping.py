@@ -58,7 +58,7 @@ def clip_rows(updates: Tensor, norm_of: Mapping[int, float], radius: float) -> T
     if not factors:
         return updates
     updates, tiny = updates.detach(), {row: factor for row, factor in factors.items() if factor < SMALL}
-    column = torch.ones(len(updates), 1, dtype=compute_dtype(updates))
+    column = torch.ones(len(updates), 1, dtype=compute_dtype(updates), device="cpu")
     for row in factors.keys() - tiny.keys():
         column[row] = factors[row]
     column, result = column.to(updates.device), torch.empty_like(updates)

@@ -77,7 +77,7 @@ def locate_errors(
         if tuple(kept) not in known:
             others = [place for place in finite if place not in kept]
             checks, implied = _roots_of_unity.checks(span, kept), _interpolation_weights(span, kept, others)
-            weights = torch.block_diag(checks, torch.eye(len(others), dtype=span.dtype))
+            weights = torch.block_diag(checks, torch.eye(len(others), dtype=span.dtype, device="cpu"))
             weights[len(checks) :, : len(kept)] = -implied
             power, squares = _row_sums.gram([rows[place] for place in kept + others], weights)
             q, m = len(checks), len(kept)
@@ -99,7 +99,7 @@ def locate_errors(
     if kept is None:
         return None
     others = [place for place in finite if place not in kept]
-    norms = torch.tensor([squares[place] for place in kept], dtype=torch.float64).sqrt()
+    norms = torch.tensor([squares[place] for place in kept], dtype=torch.float64, device="cpu").sqrt()
     allowed = rounding * (_interpolation_weights(span, kept, others).abs() @ norms)
     wrong = {
         place
@@ -149,7 +149,7 @@ def _suspects(found: Syndromes, most: int) -> list[tuple[int, ...]]:
     power, columns = found.power.to(torch.complex128), found.columns.to(torch.complex128)
     change = found.powers.to(torch.complex128)
     smoothed = (change @ power @ change.mH).unfold(0, most + 1, 1).unfold(1, most + 1, 1).diagonal().sum(-1)
-    steps = found.node ** -torch.arange(most + 1)[:, None]
+    steps = found.node ** -torch.arange(most + 1, device="cpu")[:, None]
     orders = _rank_by_subspace(power, columns, most), _rank_by_subspace(smoothed, steps, most)
     sets = [torch.stack([order[size - 1, :size] for order in orders]) for size in range(1, most + 1)]
     rests = [_unexplained_power(power, columns, each) for each in sets]
@@ -180,7 +180,7 @@ def _search_by_enumeration(
     first = size
     while first < len(order) and comb(first + 1, size) <= _TRIALS:
         first += 1
-    sets = torch.tensor(list(combinations(order[:first].tolist(), size)))
+    sets = torch.tensor(list(combinations(order[:first].tolist(), size)), device="cpu")
     rest = torch.cat([_unexplained_power(power, columns, some) for some in sets.split(_BATCH)])
     return [tuple(sorted(sets[int(rest.argmin())].tolist()))] if float(rest.min()) <= limit else []
 
@@ -195,7 +195,7 @@ def _unexplained_power(power: Tensor, columns: Tensor, sets: Tensor) -> Tensor:
 def _complement(columns: Tensor, sets: Tensor) -> Tensor:
     """Return the projections (b, q, q) onto the orthogonal complement of each worker set's (b, k) columns."""
     span, _ = torch.linalg.qr(columns.T[sets].mT)
-    rest: Tensor = torch.eye(len(columns), dtype=columns.dtype) - span @ span.mH
+    rest: Tensor = torch.eye(len(columns), dtype=columns.dtype, device="cpu") - span @ span.mH
     return rest
 
 
@@ -204,7 +204,7 @@ def _search_by_beam(power: Tensor, columns: Tensor, most: int, limit: float) -> 
     m = columns.shape[1]
     sets: list[tuple[int, ...]] = [()]
     for _ in range(most):
-        taken = torch.tensor(sets, dtype=torch.int64).view(len(sets), -1)
+        taken = torch.tensor(sets, dtype=torch.int64, device="cpu").view(len(sets), -1)
         rest = _complement(columns, taken)
         unseen = rest @ columns
         gain = (unseen.conj() * (power @ unseen)).real.sum(1) / unseen.abs().square().sum(1).clamp_min(1e-24)
@@ -212,7 +212,7 @@ def _search_by_beam(power: Tensor, columns: Tensor, most: int, limit: float) -> 
         left = (rest @ power @ rest).diagonal(dim1=1, dim2=2).real.sum(1)[:, None] - gain
         best = left.flatten().argsort(stable=True)[: 4 * _BEAM].tolist()
         sets = sorted({tuple(sorted((*sets[place // m], place % m))) for place in best})
-        found = _unexplained_power(power, columns, torch.tensor(sets))
+        found = _unexplained_power(power, columns, torch.tensor(sets, device="cpu"))
         order = found.argsort(stable=True).tolist()
         if float(found[order[0]]) <= limit:
             return [sets[order[0]]]

@@ -36,7 +36,7 @@ def weights(n: int, s: int, real: bool) -> Tensor:
 
     Columns and rows sum to 1; W[i, j] = 0 where i does not compute j. The dtype is float64 or complex128.
     """
-    node, matrix = nodes(n), torch.zeros(n, n, dtype=torch.complex128)
+    node, matrix = nodes(n), torch.zeros(n, n, dtype=torch.complex128, device="cpu")
     turn = node ** _lowest_frequency(n, s, real)
     for batch, held_by in enumerate(holders(n, s)):
         for i in held_by:
@@ -49,16 +49,21 @@ def weights(n: int, s: int, real: bool) -> Tensor:
 
 def nodes(n: int) -> Tensor:
     """Return the n-th roots of unity (n,) as complex128, one for each worker."""
-    return torch.polar(torch.ones(n, dtype=torch.float64), 2 * math.pi / n * torch.arange(n, dtype=torch.float64))
+    return torch.polar(
+        torch.ones(n, dtype=torch.float64, device="cpu"),
+        2 * math.pi / n * torch.arange(n, dtype=torch.float64, device="cpu"),
+    )
 
 
 def basis(n: int, s: int, real: bool) -> Tensor:
     """Return an orthonormal basis (n, n - 2s) of the results that honest workers can have."""
     angle, first = nodes(n).angle()[:, None], _lowest_frequency(n, s, real)
     if not real:
-        return torch.polar(torch.full((), n**-0.5, dtype=torch.float64), angle * torch.arange(n - 2 * s))
-    turns = angle * torch.arange(1, 1 - first)
-    waves = torch.cat([torch.full((n, 1), 0.5**0.5, dtype=torch.float64), turns.cos(), turns.sin()], 1)
+        return torch.polar(
+            torch.full((), n**-0.5, dtype=torch.float64, device="cpu"), angle * torch.arange(n - 2 * s, device="cpu")
+        )
+    turns = angle * torch.arange(1, 1 - first, device="cpu")
+    waves = torch.cat([torch.full((n, 1), 0.5**0.5, dtype=torch.float64, device="cpu"), turns.cos(), turns.sin()], 1)
     return waves.mul_((2 / n) ** 0.5)
 
 
@@ -86,7 +91,7 @@ def moments(n: int, s: int, real: bool, ranks: Sequence[int]) -> Tensor:
     for rank in range(n):
         if rank not in kept:
             start = start * (1 - node[rank] / node)
-    rows: Tensor = (start * node ** -torch.arange(2 * s - n + len(kept))[:, None])[:, list(ranks)]
+    rows: Tensor = (start * node ** -torch.arange(2 * s - n + len(kept), device="cpu")[:, None])[:, list(ranks)]
     return rows
 
 

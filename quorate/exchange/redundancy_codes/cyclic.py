@@ -98,7 +98,7 @@ class Cyclic:
             )
         kept, faulty = located
         weights = _roots_of_unity.combination(
-            _roots_of_unity.basis(n, self.s, real), kept, torch.full((n,), 1 / n, dtype=torch.float64)
+            _roots_of_unity.basis(n, self.s, real), kept, torch.full((n,), 1 / n, dtype=torch.float64, device="cpu")
         )
         mean = _row_sums.weighted_sum_into([rows[node] for node in kept], weights, torch.empty_like(like))
         return Decoded(mean, tuple(rank for rank in range(n) if _circle_position(n, rank) in malformed | faulty))

@@ -274,7 +274,7 @@ def encode_entries(part: Entries, length: int) -> Ragged:
         return Ragged((values, index_coding.encode(indices, length)))
     if k < length:
         values = values.new_zeros(length).index_copy_(0, indices, values)
-    return Ragged((values, torch.empty(0, dtype=index_coding.DTYPE)))
+    return Ragged((values, torch.empty(0, dtype=index_coding.DTYPE, device="cpu")))
 
 
 def encoded_bytes(count: float, length: int, width: int) -> float:
@@ -291,7 +291,7 @@ def decode_entries(message: Message, length: int) -> Entries:
     """
     values, encoded = message
     if len(values) == length and not len(encoded):
-        return Entries(torch.arange(length), values)
+        return Entries(torch.arange(length, device="cpu"), values)
     return Entries(index_coding.decode(encoded, len(values), length), values)
 
 

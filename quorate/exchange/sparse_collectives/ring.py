@@ -66,7 +66,7 @@ async def ring(node: Node, mine: SparseMessage) -> SparseSum:
 
 def _split_by_range(own: Entries, edges: list[int]) -> list[Entries]:
     """Split sparse entries at the index boundaries `edges`; in each range, indices count from its start."""
-    places = torch.searchsorted(own.indices, torch.tensor(edges)).tolist()
+    places = torch.searchsorted(own.indices, torch.tensor(edges, device="cpu")).tolist()
     return [
         Entries(own.indices[low:high] - edge, own.values[low:high])
         for low, high, edge in zip(places[:-1], places[1:], edges[:-1], strict=True)

@@ -67,7 +67,7 @@ async def tree(node: Node, mine: SparseMessage) -> SparseSum:
 
 def _split_largest(part: Entries, count: int) -> tuple[Entries, Entries]:
     """Split sparse entries into the `count` with the largest absolute values, and the rest."""
-    kept = torch.zeros(len(part.indices), dtype=torch.bool)
+    kept = torch.zeros(len(part.indices), dtype=torch.bool, device="cpu")
     kept[part.values.abs().topk(min(count, len(kept)), sorted=False).indices] = True
     return Entries(part.indices[kept], part.values[kept]), Entries(part.indices[~kept], part.values[~kept])
 

@@ -106,7 +106,7 @@ def _columns(topology: Topology, size: int, step: int) -> list[list[tuple[int, f
 
 def mixing_matrix(topology: Topology, size: int, step: int = 0) -> Tensor:
     """Return W of shape (size, size), float64: W[i, j] is the weight of j's parameters in the mean that i computes."""
-    matrix = torch.zeros(size, size, dtype=torch.float64)
+    matrix = torch.zeros(size, size, dtype=torch.float64, device="cpu")
     for rank in range(size):
         for peer, weight in topology(rank, size, step):
             matrix[rank, peer] += weight

@@ -93,7 +93,7 @@ def _pair(size: int, degree: int, rand: Rand) -> Edges | None:
 
 
 def _shuffle_copy(items: list[int], rand: Rand) -> list[int]:
-    return [items[index] for index in torch.randperm(len(items), generator=rand.generator()).tolist()]
+    return [items[index] for index in torch.randperm(len(items), generator=rand.generator(), device="cpu").tolist()]
 
 
 def _is_connected(peers: list[set[int]]) -> bool:

@@ -140,7 +140,7 @@ class DdpHook:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of this rank's step number and codec states, the latter by parameter names."""
-        held = {**self._pieces, "step": torch.tensor(self.step)}
+        held = {**self._pieces, "step": torch.tensor(self.step, device="cpu")}
         for bucket in self._buckets.values():
             held |= split_state(bucket.state, bucket.layout)
         return held

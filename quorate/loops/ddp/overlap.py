@@ -142,7 +142,7 @@ class Overlap:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return copies of this rank's step number and codec states, the latter by parameter names."""
-        state = {"step": torch.tensor(self.step)}
+        state = {"step": torch.tensor(self.step, device="cpu")}
         for bucket in self.buckets:
             state |= split_state(bucket.state, bucket.layout)
         return state

@@ -109,7 +109,9 @@ class Tuning:
     def _measure_costs(self, bucket: Bucket) -> tuple[CodecCost | None, ...]:
         """Measure each candidate codec's cost for a bucket; None for codecs that can't encode it."""
         node, costs = self._overlap.node, list[CodecCost | None]()
-        drawn = torch.randn(len(bucket.flat), generator=Rand(0).fold("tuning").generator()).to(bucket.flat)
+        drawn = torch.randn(len(bucket.flat), generator=Rand(0).fold("tuning").generator(), device="cpu").to(
+            bucket.flat
+        )
         for name in self.candidates:
             codec = build_candidate(name)
             try:
@@ -171,9 +173,9 @@ class Tuning:
 
     def _broadcast(self, plans: Sequence[BucketPlan]) -> list[BucketPlan]:
         """Return rank 0's plans on all workers."""
-        numbers = torch.full((_PLANS, len(self._costs)), -1)
+        numbers = torch.full((_PLANS, len(self._costs)), -1, device="cpu")
         for row, plan in zip(numbers, plans, strict=False):
-            row.copy_(torch.tensor(plan))
+            row.copy_(torch.tensor(plan, device="cpu"))
         received = gather_numbers(self._overlap.node, numbers)[0]
         return [tuple(row) for row in received.tolist() if row[0] >= 0]
 

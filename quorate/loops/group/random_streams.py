@@ -25,7 +25,7 @@ def separate_streams(node: ProcessNode) -> Iterator[None]:
     equal = [(each, state) for each, state in zip(GENERATORS, states, strict=True) if id(state) not in different]
     if node.rank:
         for generator, state in equal:
-            seed = compute_checksum([state, torch.tensor(node.rank)])
+            seed = compute_checksum([state, torch.tensor(node.rank, device="cpu")])
             generator.seed(seed if generator is TORCH else seed % (1 << 32))
     yield
     for generator, state in equal:

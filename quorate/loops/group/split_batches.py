@@ -125,7 +125,7 @@ class _SplitLoader:
         loader = self._loader
         assert loader.batch_sampler is not None
         with use_generator_of_rank_zero(node):  # the draws of a `DataLoader`, in its order
-            seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))
+            seed = int(torch.empty((), dtype=torch.int64, device="cpu").random_(generator=loader.generator))
             if type(loader.sampler) is DistributedSampler and isinstance(loader.batch_sampler, BatchSampler):
                 parts = [_list_rank_batches(rank, loader.batch_sampler) for rank in range(node.size)]
                 batches = [[sample for part in each for sample in part] for each in zip(*parts, strict=True)]

@@ -51,7 +51,7 @@ class FirstBatch:
         """Stop recording, and return a checksum of the first batch; 0 if nothing is known of it."""
         self.close()
         if self._inputs:
-            return compute_checksum([torch.tensor(self._inputs)])
+            return compute_checksum([torch.tensor(self._inputs, device="cpu")])
         gradients = [get_local(each.grad) for each in parameters if each.grad is not None]
         if not any(each.to_dense().any() for each in gradients):
             return 0

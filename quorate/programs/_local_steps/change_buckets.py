@@ -113,7 +113,8 @@ class ChangeBucket:
     def _may_be_variance(self) -> Tensor:
         """A mask of the running statistics that no merge may turn negative."""
         flags = [
-            torch.full((shape.numel(),), not name.endswith("running_mean")) for name, shape, _ in self._layout.places
+            torch.full((shape.numel(),), not name.endswith("running_mean"), device="cpu")
+            for name, shape, _ in self._layout.places
         ]
         return copy_to_device(torch.cat(flags), self._like.device)
 
@@ -349,7 +350,7 @@ def require_own_memory(parameters: Tensor) -> None:
 def require_suitable_codec(exchange: Exchange) -> None:
     """Refuse a codec that has a state of its own, or whose error the built-in feedback would let grow."""
     codec = exchange.codec
-    names = {name for name, _ in leaves(codec.init(torch.zeros(8)))} - {"residual"}
+    names = {name for name, _ in leaves(codec.init(torch.zeros(8, device="cpu")))} - {"residual"}
     if exchange.runs_own_collective or names or getattr(codec, "decay", 1) != 1:
         raise RecipeError(
             f"{codec} needs a state between steps, but `streaming_sgd` keeps none for a codec",

@@ -94,8 +94,10 @@ class Adaptive:
 def _make_state(period: int, last: int, mean: float, count: int, variance: float) -> Tree:
     """Pack the period, the last synchronisation's step and the variance statistics into scalar tensors."""
     integers: dict[str, Tensor] = {
-        name: torch.tensor(value) for name, value in (("period", period), ("last", last), ("count", count))
+        name: torch.tensor(value, device="cpu")
+        for name, value in (("period", period), ("last", last), ("count", count))
     }
     return integers | {
-        name: torch.tensor(value, dtype=torch.float64) for name, value in (("mean", mean), ("variance", variance))
+        name: torch.tensor(value, dtype=torch.float64, device="cpu")
+        for name, value in (("mean", mean), ("variance", variance))
     }

@@ -93,7 +93,7 @@ class ResourceAdaptive:
         ]
         limited = [cost for cost in costs if cost[2] < inf]
         periods = torch.arange(
-            1, min(_SEARCH_RANGE * int(scalar(state, "period")), self.longest) + 1, dtype=torch.float64
+            1, min(_SEARCH_RANGE * int(scalar(state, "period")), self.longest) + 1, dtype=torch.float64, device="cpu"
         )
         bound = control_objective(
             periods,
@@ -162,8 +162,8 @@ def _affordable_steps(step: float, sync: float, rest: float) -> int:
 
 def _make_state(values: Mapping[str, float]) -> Tree:
     """Convert the named values of the period's state to int64 and float64 scalar tensors."""
-    integers: dict[str, Tensor] = {name: torch.tensor(int(values[name])) for name in _INTEGERS}
-    return integers | {name: torch.tensor(values[name], dtype=torch.float64) for name in _FLOATS}
+    integers: dict[str, Tensor] = {name: torch.tensor(int(values[name]), device="cpu") for name in _INTEGERS}
+    return integers | {name: torch.tensor(values[name], dtype=torch.float64, device="cpu") for name in _FLOATS}
 
 
 EXAMPLES = (ResourceAdaptive(seconds=60), ResourceAdaptive(bytes=1e6, phi=0.001, longest=20, smoothing=0.5))
