@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Protocol
 
+import torch
 from torch import Tensor
 
 from quorate.core.node import Node
@@ -13,8 +14,16 @@ from quorate.core.node import Node
 class Rates(Protocol):
     """The learning rates of workers whose scripts set them."""
 
-    def write(self) -> Tensor:
-        """Return this worker's (groups,)."""
+    @property
+    def are_on_gpu(self) -> bool:
+        """Whether the host learns them only from `compare`."""
+
+    @property
+    def largest(self) -> float:
+        """The largest one that is known."""
+
+    def queue(self, device: torch.device) -> Tensor:
+        """Return this worker's (groups,), which may be read when a later copy from the device has arrived."""
 
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take those of all workers, by rank."""

@@ -21,7 +21,7 @@ from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
-from quorate.loops.script._shared_rates import SharedRates, read_rates
+from quorate.loops.script._shared_rates import SharedRates
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
 from quorate.training._script import Script
 from quorate.training.gradient import Batch
@@ -302,7 +302,7 @@ class LoopTraining:
     @property
     def largest_lr(self) -> float:
         """The largest learning rate of any parameter group; 0 if the optimizer chooses them itself."""
-        return max(self.rates.choose() or read_rates([self._optimizer]))
+        return self.rates.largest
 
     @property
     def adaptive(self) -> bool:

@@ -106,9 +106,9 @@ class StreamAverager:
         node, buckets = self._node, self._fragments[fragment]
         rands = [self._rand.fold("bucket", each.place.start) for each in buckets]
         contexts = [StepContext(step, node.rank, node.size, each) for each in rands]
+        note = None if self._rates is None else self._rates.queue(self.local.device)  # it arrives with the change
         local = view_unrounded(self.local, self._rounding)
         change = buckets.take_messages(messages) if messages else buckets.encode(local, self.average, contexts)
-        note = None if self._rates is None else self._rates.write()
         outcome = self._route.start(fragment, Sent(buckets, change, contexts, stretch), shares, self._residuals, note)
         self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
 
@@ -118,6 +118,8 @@ class StreamAverager:
         if self.rate is not None:
             if self._rates is not None and outcome.notes:
                 self._rates.compare(outcome.notes, self._node.rank)
+                if self._rates.are_on_gpu:
+                    self.rate = self._rates.largest
             self.control.add(fragment, outcome.agreement, self.rate)
 
     async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> Outcome:
