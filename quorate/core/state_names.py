@@ -13,6 +13,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
+from quorate.core._precision import HALF_DTYPES
 from quorate.core.layout import Layout
 from quorate.core.trees import Tree, branch, flatten, leaves, map_tree, nest
 
@@ -128,13 +129,19 @@ def find_state_mismatch(given: Tree, held: Tree) -> tuple[str, str | None] | Non
     """
     found = dict(leaves(held))
     for name, tensor in leaves(given):
-        if name not in found or found[name].shape != tensor.shape or found[name].dtype != tensor.dtype:
+        if name not in found or found[name].shape != tensor.shape or not _has_dtype_of(found[name], tensor):
             return _describe_mismatch(name)
     begun = dict(leaves(branch(given, EXCHANGE)))
     for name, _ in leaves(branch(held, EXCHANGE)):
         if EXCHANGE in given and name not in begun:
             return _describe_mismatch(f"{EXCHANGE}.{name}")
     return None
+
+
+def _has_dtype_of(saved: Tensor, initial: Tensor) -> bool:
+    """Return whether a saved tensor has the initial dtype, or the float32 in which a model of 16 bits is averaged."""
+    is_widened = initial.dtype in HALF_DTYPES.values() and saved.dtype == torch.float32
+    return saved.dtype == initial.dtype or is_widened
 
 
 def _describe_mismatch(name: str) -> tuple[str, str | None]:

@@ -18,15 +18,17 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import get_template, materialize, move_state
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
-from quorate.core.trees import Tree, branch, leaf
+from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.exchange import Exchange
 from quorate.programs import Messages, Plan, Traits, with_ending, with_plan, with_traits
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
 from quorate.programs._local_steps.merges import Blend, make_merge
+from quorate.programs._local_steps.remainders import restore_rounding
 from quorate.programs._local_steps.worker import LocalSteps, divide, require_valid_overlap
 from quorate.programs._outer_step import is_elementwise
 from quorate.programs._transfer import Transfer, choose_state_device, make_buckets
@@ -91,21 +93,31 @@ async def _average(
     """
     outer = leaf(shared, "parameters")
     if overlap:
-        return outer.to(leaf(own, "local").device)
+        return _convert_like(outer, leaf(own, "local"))
     local = leaf(own, "local")
     parts = _restore_fragments(node, training, exchange, fragments, AVERAGE, outer.device, shared, own)
     averager = AllReduceAverager(node, parts, local, materialize(outer), training.layout.buffers, Blend(0), AVERAGE)
+    averager.rounding = restore_rounding(local, own, outer.device)
     averager.weights = weights_at(training, shared, batch, node.size)
     last = (int(leaf(shared, "meetings")) - 1) % fragments if stateful(period).due({}, step) else None
     await averager.average([number for number in range(fragments) if number != last], step)
     assert averager.common is not None
-    return averager.common.to(local.device)
+    return _convert_like(averager.common, local)
+
+
+def _convert_like(outer: Tensor, local: Tensor) -> Tensor:
+    """Return the outer parameters (d,), which have at least 32 bits, with the model's device and dtype."""
+    return outer.to(local.device, local.dtype)
 
 
 def _lay_out_fragments(training: Training, exchange: Exchange, count: int) -> list[tuple[slice, Exchange]]:
     """Return each fragment's slice of the parameters (d,), and its exchange."""
     layout = training.layout
     return [(each, exchange.laid_out(layout.between(each.start, each.stop))) for each in divide(0, layout.numel, count)]
+
+
+def _widen_floats(tensor: Tensor) -> Tensor:
+    return widen(tensor) if tensor.is_floating_point() else tensor
 
 
 def _restore_fragments(
@@ -125,6 +137,7 @@ def _restore_fragments(
         buckets = make_buckets(node, own_exchange, leaf(own, "local"), place, splits=is_elementwise(optimizer))
         transfer = Transfer(buckets, move_state(branch(branch(own, "exchange"), name), device))
         outer_state = move_state(branch(branch(shared, "outer"), name), device)
+        outer_state = map_tree(_widen_floats, outer_state)  # release 0.6 stored the model's dtype
         fragments.append(Fragment(place, transfer, training.rand.fold("fragment", name), outer_state))
     return fragments
 
@@ -212,6 +225,7 @@ async def diloco(
     rule = make_merge(merge, keep, sent)
     buffers = training.layout.buffers
     averager = AllReduceAverager(node, parts, leaf(own, "local"), outer, buffers, rule, outer_optimizer, overlap > 0)
+    averager.rounding = restore_rounding(initial, own, device)
     worker = LocalSteps(averager, overlap, _restore_rounds(parts, branch(shared, "coming")))
     optimizer_state = branch(own, "optimizer")
     synchronisations = int(leaf(shared, "meetings"))
@@ -257,7 +271,7 @@ async def diloco(
             await balancer.balance(done)
         await commit(done)
     assert averager.common is not None
-    return averager.common.to(initial.device)
+    return _convert_like(averager.common, initial)
 
 
 def _restore_rounds(fragments: list[Fragment], coming: Tree) -> dict[int, int]:
@@ -290,7 +304,7 @@ async def _gather_shared_state(
 def _gather_own_state(averager: AllReduceAverager) -> dict[str, Tensor | Tree]:
     """Return this worker's state, without the inner optimizer's."""
     codec_states = {str(number): each.transfer.state for number, each in enumerate(averager.fragments)}
-    state: dict[str, Tensor | Tree] = {"local": averager.local, "exchange": codec_states}
+    state: dict[str, Tensor | Tree] = {"local": averager.local, "exchange": codec_states, **averager.rounding}
     if averager.merge.sent:
         state["sent"] = {str(number): each for number, each in averager.merge.sent.items()}
     return state

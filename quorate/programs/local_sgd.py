@@ -27,6 +27,7 @@ from quorate.programs._deltas import is_lossless
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.all_reduce import AllReduceAverager, Fragment
 from quorate.programs._local_steps.merges import KeepProgress
+from quorate.programs._local_steps.remainders import restore_rounding
 from quorate.programs._local_steps.worker import LocalSteps, require_valid_overlap
 from quorate.programs._sync_statistics import LocalStepTimer, measure_sync_statistics
 from quorate.programs._transfer import Transfer, choose_state_device, make_buckets
@@ -86,7 +87,9 @@ def _make_averager(
     transfer = Transfer(make_buckets(node, exchange, parameters), move_state(branch(own, "exchange"), device))
     whole = Fragment(slice(0, len(parameters)), transfer, training.rand)
     buffers = training.layout.buffers
-    return AllReduceAverager(node, [whole], parameters, average, buffers, KeepProgress(), overlaps=overlaps)
+    averager = AllReduceAverager(node, [whole], parameters, average, buffers, KeepProgress(), overlaps=overlaps)
+    averager.rounding = restore_rounding(parameters, own, device)
+    return averager
 
 
 def _restore_round(averager: AllReduceAverager, shared: Tree, own: Tree, device: torch.device) -> dict[int, int]:
@@ -235,6 +238,7 @@ async def local_sgd(
                 "parameters": averager.local,
                 "optimizer": optimizer_state,
                 "exchange": averager.fragments[0].transfer.state,
+                **averager.rounding,
                 **({"sent": averager.merge.sent[0]} if averager.merge.sent else {}),
                 **({"watch": timer.state()} if is_timed else {}),
                 **balancer.own_state(),

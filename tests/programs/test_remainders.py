@@ -6,16 +6,22 @@ import pytest
 import torch
 from torch import nn
 
+from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
 from quorate.loops.settings import _build_program
 from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
 from quorate.tasks import Data, Task
 from quorate.training.optimizer import Optimizer
+from tests.programs.catalog import assert_same
+from tests.programs.recorders import Memory
 from tests.tiny import simulate, training
 
 PROGRAMS = [
     ("streaming_sgd", {"fragments": 1}),
     ("streaming_sgd", {"fragments": 2, "scatter": True}),
+    ("local_sgd", {"period": 1}),
+    ("local_sgd", {"period": 1, "overlap": 1}),
+    ("diloco", {"period": 1, "overlap": 1, "merge": "keep_progress", "outer_optimizer": "sgd"}),
 ]
 STEPS = 8
 
@@ -46,6 +52,17 @@ def test_means_below_the_resolution_add_up_as_in_a_plain_float32_loop(name, sett
         optimizer.step()
     for end in simulate(make_program(name, settings, dtype, Exchange()), 4):
         torch.testing.assert_close(end, model.weight[0].to(dtype), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(("name", "settings"), PROGRAMS)
+def test_resumes_exactly(name, settings):
+    program = make_program(name, settings, torch.bfloat16, Exchange(Int4()))
+    whole = Memory()
+    ends = simulate(program, 4, recorder=whole)
+    resumed = Memory(whole, 3)
+    assert_same(simulate(program, 4, recorder=resumed), ends)
+    assert whole.kept[0, 3][1]["remainder"].any()
+    torch.testing.assert_close(resumed.kept[0, 7], whole.kept[0, 7], rtol=0, atol=0)
 
 
 def test_a_value_that_has_shrunk_since_its_merge_keeps_its_sign():

@@ -10,11 +10,13 @@ import torch
 from torch import Tensor
 
 from quorate.core._flat_views import read_slice, write_slice
+from quorate.core._precision import widen
 from quorate.core.node import Node
 from quorate.core.prng import Rand, StepContext
 from quorate.core.trees import Tree
 from quorate.exchange.exchange import Weights
 from quorate.programs._local_steps.merges import Merge
+from quorate.programs._local_steps.remainders import view_unrounded
 from quorate.programs._outer_step import OuterStep
 from quorate.programs._transfer import Transfer, assign
 from quorate.training.outer_optimizers import OuterOptimizer
@@ -61,7 +63,9 @@ class AllReduceAverager:
         self._node = node
         self.fragments = fragments
         self.local = local
-        self.common = common
+        self.rounding: Tree = {}
+        """The result of `restore_rounding`, which belongs to this worker's state."""
+        self.common = None if common is None else widen(common)
         self._first_buffer = len(local) - buffers
         self.merge = merge
         self._optimizer = optimizer
@@ -69,10 +73,14 @@ class AllReduceAverager:
         self.weights: Weights = None
         """The workers' weights in the rounds that begin next."""
 
+    @property
+    def _unrounded(self) -> Tensor:
+        return view_unrounded(self.local, self.rounding)
+
     def send(self, fragment: int, step: int) -> None:
         """Start to average a fragment."""
         if self._overlaps and self.common is not None:
-            self.merge.remember(fragment, self.local, self.fragments[fragment].place, self.common)
+            self.merge.remember(fragment, self._unrounded, self.fragments[fragment].place, self.common)
         self._start(self.fragments[fragment], step, self._overlaps)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
@@ -105,7 +113,7 @@ class AllReduceAverager:
     def _read_update(self, fragment: Fragment, bucket: slice, out: Tensor) -> Tensor:
         """Write what this worker sends for a bucket into `out`."""
         place = fragment.locate(bucket)
-        read_slice(self.local, place, out)
+        read_slice(self._unrounded, place, out)
         if self.common is None:
             return out
         common = self.common[place].to(out.device)
@@ -129,10 +137,20 @@ class AllReduceAverager:
                 assert self.common is not None
                 values = self.common[place].to(mean, copy=True)  # the same bits on all workers
             if is_late:
-                now = read_slice(self.local, place, torch.empty_like(values))
+                now = read_slice(self._unrounded, place, torch.empty_like(values))
                 values = self.merge(values, now, number, bucket, buffers)
-            self.local = await assign(self._node, self.local, place, values)
+            await self._assign(place, values)
         return state
+
+    async def _assign(self, place: slice, values: Tensor) -> None:
+        def write(local: Tensor, rounding: Tree) -> tuple[Tensor, Tree]:
+            write_slice(view_unrounded(local, rounding), place, values)
+            return local, rounding
+
+        if self.rounding:
+            self.local, self.rounding = await self._node.compute(write, self.local, self.rounding, donate=True)
+        else:
+            self.local = await assign(self._node, self.local, place, values)
 
 
 @dataclass(frozen=True)

@@ -13,6 +13,8 @@ from tests.integrations.launch import flatten, run_cases
 
 PROGRAMS = [
     {"name": "streaming_sgd", "fragments": 2},
+    {"name": "local_sgd", "period": 1},
+    {"name": "diloco", "period": 1, "outer_optimizer": "sgd"},
 ]
 STEPS = 3
 
