@@ -156,6 +156,8 @@ def test_programs_use_no_engine_clock_or_global_rng():
             ("exchange/topologies/", "training/sync_periods/", "tasks/partitions/"),
             ("quorate.engines", "quorate.programs", "quorate.exchange.exchange"),
         ),
+        ("loops/script/", ("quorate.loops.group", "quorate.loops._federation", "quorate.loops.ddp")),
+        ("loops/_federation/worker/", ("quorate.loops._federation.server",)),
         ("tasks/", ("quorate.engines", "quorate.programs", "quorate.exchange.exchange", "quorate.training.training")),
         (
             "exchange/exchange.py",

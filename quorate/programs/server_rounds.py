@@ -257,9 +257,6 @@ class _FlatModel:
         if STATISTICS in extras:
             self._statistics.copy_(extras[STATISTICS])
 
-    def round_values(self, place: slice, values: Tensor) -> Tensor:
-        return values.to(self.flat.dtype).to(values.dtype)
-
     def join(self, parts: dict[str, Tensor]) -> Tensor:
         """Return the flat parts of a model as parameters (d,)."""
         return torch.cat([parts[PARAMETERS], parts[STATISTICS]]).to(self.flat)

@@ -146,15 +146,6 @@ class ModelParts:
                 for each in state.values():
                     each.zero_()
 
-    def round_values(self, place: slice, values: Tensor) -> Tensor:
-        """Return values (n,) for a slice of the parameters, rounded as the model would hold them."""
-        pieces = self.parameters.find_pieces(place)
-        dtypes = [self.parameters.parameters[each.position].dtype for each in pieces]
-        if all(each == values.dtype for each in dtypes):
-            return values
-        parts = values.split([each.stop - each.start for each in pieces])
-        return torch.cat([part.to(dtype).to(values.dtype) for part, dtype in zip(parts, dtypes, strict=True)])
-
 
 def _pair(tensors: Mapping[str, Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield each tensor's data with its view of a flat tensor."""
