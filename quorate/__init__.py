@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from quorate.loops._log import log as log
     from quorate.loops._start import finish as finish
     from quorate.loops._start import start as start
+    from quorate.loops._work.split_work import split_work as split_work
     from quorate.loops.ddp.ddp_hook import ddp_hook as ddp_hook
     from quorate.loops.ddp.overlap import Overlap as Overlap
     from quorate.loops.ddp.overlap_tuning import Tuning as Tuning
@@ -67,6 +68,7 @@ _PUBLIC = {
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",
     "split_batches": "loops.group.split_batches",
+    "split_work": "loops._work.split_work",
     "start": "loops._start",
     "sweep": "api",
 }

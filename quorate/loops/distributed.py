@@ -19,6 +19,7 @@ from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
+from quorate.loops._work.split_work import OPEN, Work
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
@@ -171,6 +172,9 @@ def distributed(
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
             loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload)
             stack.enter_context(loop)
+        loop._script.may_repeat_data = True
+        stack.callback(OPEN.set, OPEN.get())
+        OPEN.set((*OPEN.get(), Work(loop, objects, chosen.steps)))
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
         try:

@@ -165,6 +165,7 @@ async def streaming_sgd(
     rounds = Rounds(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
     averager = StreamAverager(node, training, exchange, rounds, own, average)
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
+    averager.control.has_clock = script is not None and script.has_clock
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -196,6 +197,7 @@ async def streaming_sgd(
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         if script is not None:
+            averager.control.has_clock = script.has_clock
             averager.rate = None if script.is_uneven else float(script.largest_lr)
         elif adaptive_rate:
             averager.rate = learning_rate(step, node.size)

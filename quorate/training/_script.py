@@ -40,6 +40,10 @@ class Script(Protocol):
         """Whether the optimizer keeps its own copy of the weights, and overwrites an average; equal on all ranks."""
 
     @property
+    def has_clock(self) -> bool:
+        """Whether the script skips the steps that a raised rate has saved; equal on all ranks."""
+
+    @property
     def follows_stream(self) -> bool:
         """Whether another optimizer of the script, with more parameters, streams."""
 

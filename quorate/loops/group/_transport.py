@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from typing import Any
 from weakref import WeakKeyDictionary
 
+import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -18,15 +21,18 @@ from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.group._equal_optimizers import equalize_optimizer
+from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._loads import LoadAdoption
 from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
 from quorate.loops.group._uneven_inputs import Event, UnevenInputs
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop, Program, get_program_name
+from quorate.loops.group.random_streams import separate_streams
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
 from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._clock import NO_GAIN, Place
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
@@ -70,11 +76,16 @@ class GroupTransport:
         seed: int,
         steps: int | None,
     ) -> None:
+        self._began = time.monotonic()
+        self._seed = seed
+        self._gains: dict[OptimizerLoop, GradientGain] = {}
+        self._streams = ExitStack()
         require_disjoint(script.model, script.optimizers)
         self._script = script
         self._node = node
         self.model = ReplicatedModel(script.model, script.optimizers, node, script.shown)
         replicas = self.model.replicas
+        self.workers = replicas.node.size
         program, undoes_merges = _choose_program(script, program, self.model.everyone)
         statistics = assign_statistics(script.model, script.optimizers)
         self.loops = [
@@ -131,7 +142,13 @@ class GroupTransport:
 
     def before_update(self, optimizer: int) -> RateFactors:
         """Exchange the gradients, unless the script has read them before."""
-        return self.loops[optimizer]._begin_update()
+        loop = self.loops[optimizer]
+        factors = loop._begin_update()
+        if loop.training.adapts_rate:
+            return factors._replace(gain=factors.boost)
+        if loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
+            return self._gains[loop].apply(factors)
+        return factors
 
     def after_update(self, optimizer: int) -> None:
         """Run the optimizer's program until it needs the next gradients."""
@@ -140,7 +157,8 @@ class GroupTransport:
     def end_step(self, is_late: bool) -> None:
         """Average after the last step, so that the script's last validation and save see the final model."""
         first = self.loops[0]
-        if self.steps_locally and first.steps == self._last_step and not is_late and not first.training.is_uneven:
+        steps = self._script.clock.time if self._script.clock.is_used else first.steps
+        if self.steps_locally and steps == self._last_step and not is_late and not first.training.is_uneven:
             self.synchronize()
 
     def finish(self) -> None:
@@ -153,7 +171,44 @@ class GroupTransport:
         self.checkpoints.finish()
         for loop in self.loops:
             loop.stop()
-        self._script.uses.finish(all_save, self.loops[0].steps)
+        self._streams.close()
+        clock = self._script.clock
+        self._script.uses.finish(all_save, clock.time if clock.is_used else self.loops[0].steps)
+
+    def begin_clock(self) -> Place:
+        """Give the processes different random numbers, and measure the gain of averaged gradients."""
+        if self.model.is_sharded:
+            raise QuorateError(
+                "`quorate.split_work` can't measure the gain of a sharded model", "use a `DistributedSampler` instead"
+            )
+        self._streams.enter_context(separate_streams(self._node))
+        may_average = self._traits.equal_replicas or self._traits.chooses_strategy
+        for loop in self.loops:
+            loop.training.has_clock = True
+            if may_average and loop.training._tolerance.adaptive_rate:
+                self._gains[loop] = GradientGain(loop, self.model.replicas)
+                loop._after_average = self._gains[loop].measure
+        if not all(each in self._gains or each.training.adapts_rate for each in self.loops):
+            self.warn(NO_GAIN)
+        return Place(self._node.rank, self._node.size, self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0])
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a JSON value of each rank."""
+        return self.model.everyone.gather_json(value)
+
+    def now(self) -> float:
+        """Return the seconds since the loop has begun."""
+        return time.monotonic() - self._began
+
+    def read_own_seconds(self) -> float:
+        """Return the time outside the programs."""
+        spent = sum(each.training.program_seconds for each in self.loops)  # first, since this waits for a GPU
+        return self.now() - spent
+
+    def log(self, text: str) -> None:
+        """Print a line on rank 0."""
+        if self._node.rank == 0:
+            print(text, file=sys.stderr, flush=True)
 
     def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
         """Return the parameters that are trainable, or have been."""
@@ -212,12 +267,17 @@ class GroupTransport:
         if not self._has_begun:
             self._has_begun = True
             self._script.first_batch.compare(loop.trained.values(), self.model.everyone)
+            data = self.gather(self._script.describe_data())
+            if len(data) > 1 and any(data[0]) and all(each == data[0] for each in data):
+                self._script.tell_of_repeated_data(f"since all {len(data)} workers read the same data")
             self._loads.begin_training()
             if self._traits.equal_replicas or loop.training.undoes_merges:
                 # A constructor may have copied the weights before they became those of rank 0.
                 for layers in self._script.layers:
                     equalize_optimizer(layers, self.model.replicas, averages=False)
         self._loads.begin_step(loop)
+        if loop in self._gains and not loop.training.streams:
+            self._gains[loop].sample()
 
     def _average(self, is_last: bool) -> None:
         """Give all workers the same model. The last one is not compressed if the script has validated or saved it."""

@@ -118,6 +118,7 @@ class OptimizerLoop:
         self._backward_pass = -1  # the last one that has computed a gradient
         self._draws = CommonDraws(Replicas(node, process.device), process.device)
         self._has_updated = False
+        self._after_average: Callable[[], None] = lambda: None
         self._skipped = 0
         self._has_warned_of_skip = False
         self._has_warned_of_own_model = False
@@ -367,7 +368,9 @@ class OptimizerLoop:
             self._gradients.drop_dense_copies()
         self._compare_rates_if_due(follows_average)
         if self._has_synchronised and self.traits.resumable_in_loop:  # all have got the same gradients
-            self._draws.agree()
+            with self.training.time_program():
+                self._draws.agree()
+                self._after_average()
         may_skip = is_scaled and not getattr(self.optimizer, "_step_supports_amp_scaling", False)
         if may_skip and self._request.is_update and self._gradients.has_overflowed():
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.

@@ -198,6 +198,8 @@ class LoopTraining:
         """The optimizer, after those that wrap it."""
         self.written_keys: set[str] = set()
         """The keys of the parameter groups that have changed within a step, and so are state, not settings."""
+        self.has_clock = False
+        """Whether the script skips the steps that a raised rate has saved."""
         self.streams = False
         """Whether a program that chooses its strategy keeps the link busy."""
         self.all_of_loop: Sequence[LoopTraining] = [self]

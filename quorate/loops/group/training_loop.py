@@ -104,8 +104,8 @@ class DistributedLoop(Loop):
 
     @property
     def steps(self) -> int:
-        """The number of gradients that have been exchanged; the maximum over all optimizers."""
-        return max(loop.steps for loop in self._loops)
+        """The number of gradients that have been exchanged, by the busiest optimizer; with `split_work`, the clock."""
+        return self._read_clock(max(loop.steps for loop in self._loops))
 
     @property
     def is_over(self) -> bool:
@@ -128,6 +128,7 @@ class DistributedLoop(Loop):
         Args:
             sizes: The numbers of samples, by rank.
         """
+        self._script.may_repeat_data = False
         if self.is_sharded:  # FSDP2 takes the plain mean within a site
             return
         for loop in self._loops:

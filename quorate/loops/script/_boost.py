@@ -30,11 +30,17 @@ class RateFactors(NamedTuple):
         boost: A factor of the learning rates that leaves the strength of decoupled weight decay as it is.
         stretch: A further factor, which lengthens the whole step.
         rates: The learning rate of each parameter group, in place of the script's.
+        gain: The steps of one machine that the update is worth.
     """
 
     boost: float = 1.0
     stretch: float = 1.0
     rates: Sequence[float] | None = None
+    gain: float = 1.0
+
+    def decay_for(self, steps: float) -> RateFactors:
+        """Return the factors with the decoupled weight decay of a number of steps, and the same learning rate."""
+        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps)
 
 
 class _Replacement(float):
@@ -131,7 +137,7 @@ class Boost:
         return any(tried) or has_decoupled_decay(self._optimizer, group)
 
     def _replace_settings(self, raises_rate: bool) -> None:
-        boost, stretch, rates = self._factors
+        boost, stretch, rates, _ = self._factors
         for number, group in enumerate(self._optimizer.param_groups):
             rate = group.get("lr")
             if rate is not None and rates is not None:
@@ -177,7 +183,7 @@ class Boost:
 
     def _stretch(self, number: int, before: dict[Tensor, Tensor]) -> None:
         """Lengthen the change of a group's parameters."""
-        boost, stretch, _ = self._factors
+        boost, stretch, *_ = self._factors
         group = self._optimizer.param_groups[number]
         has_decayed = boost != 1 and group.get("lr") is not None and self._has_decoupled_decay(number)
         for parameter, old in before.items():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from types import TracebackType
@@ -72,6 +72,7 @@ class Loop(ABC):
         self._boosts = list(map(Boost, optimizers, behaviours))
         self._step_ends = StepEnds(len(optimizers))
         self._hooks: list[StepHooks] = []
+        self._on_finish: Callable[[float, int], None] | None = None
         with ExitStack() as stack:
             script.watch(transport, stack)
             for number, optimizer in enumerate(optimizers):
@@ -96,7 +97,8 @@ class Loop(ABC):
 
         factors = transport.before_update(number)
         self._check_writes()
-        with boost.apply(factors, self._hooks[number].has_later_hooks):
+        script.clock.set_gain(number, factors.gain)
+        with boost.apply(factors.decay_for(self.gain), self._hooks[number].has_later_hooks):
             yield closure  # the optimizer updates the parameters
         yield None  # the script's own hooks run
 
@@ -104,6 +106,7 @@ class Loop(ABC):
         script.writes[number].note_update(factors.stretch)
         transport.after_update(number)
         if self._step_ends.add(number):
+            script.clock.count_step()
             transport.end_step(is_late=False)
         self._remember_weights()
 
@@ -116,6 +119,7 @@ class Loop(ABC):
     def _end_step(self, is_late: bool) -> None:
         """End a step outside an update; a merge is no write of the script."""
         self._check_writes()
+        self._script.clock.count_step()
         self._transport.end_step(is_late)
 
     def _check_writes(self) -> None:
@@ -152,14 +156,34 @@ class Loop(ABC):
         with self._cleanup:
             try:
                 if kind is None:
-                    if self._step_ends.close():
-                        self._end_step(is_late=True)
-                    self._transport.finish()
+                    self._finish()
                 elif kind is KeyboardInterrupt:
                     self._script.uses.report_interruption()
             finally:
                 self._has_ended = True
         return None
+
+    def _finish(self) -> None:
+        if self._step_ends.close():
+            self._end_step(is_late=True)
+        own_seconds = 0.0 if self._on_finish is None else self._transport.read_own_seconds()
+        self._transport.finish()
+        if self._on_finish is not None:
+            self._on_finish(own_seconds, self._transport.workers)
+
+    def _read_clock(self, steps: int) -> int:
+        """Return the clock for the script if it has `split_work`, and otherwise the transport's steps."""
+        clock = self._script.clock
+        clock.was_read = True
+        return clock.time if clock.is_used or clock.time > clock.made else steps
+
+    @property
+    def gain(self) -> float:
+        """The steps of one machine that the last step was worth; 1 without `quorate.split_work`.
+
+        A moving average of the weights needs `decay ** loop.gain` in place of its decay.
+        """
+        return self._script.clock.gain
 
     def _adapt_to_framework(self) -> bool:
         """Leave it to a framework to end its loop when `is_over`; return whether the samplers have got new seeds."""
@@ -168,7 +192,7 @@ class Loop(ABC):
     @property
     @abstractmethod
     def steps(self) -> int:
-        """The number of steps that the run has done; in a federation, with those that this worker has skipped."""
+        """The number of steps that the run has done, with those that `split_work` or a federation has skipped."""
 
     @property
     @abstractmethod

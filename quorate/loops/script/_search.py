@@ -15,8 +15,9 @@ from torch.amp.grad_scaler import GradScaler
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.utils.data import Sampler
+from torch.utils.data import DataLoader, Sampler
 
+from quorate.core._torch_internals import LoaderIterator
 from quorate.core.errors import QuorateWarning
 from quorate.loops.script._reachable import list_reachable
 
@@ -88,3 +89,13 @@ def find_samplers() -> list[Any]:
 def find_scalers() -> list[GradScaler]:
     """Return the gradient scalers that are enabled."""
     return _find(GradScaler, lambda each: each.is_enabled(), "pass it as `scaler=`")
+
+
+def find_loaders(iterators: Sequence[Any] | None = None) -> list[DataLoader[Any]]:
+    """Return the loaders of some iterators; None stands for all that have begun a pass."""
+    if iterators is None:
+        iterators = [each for each in _list_instances(LoaderIterator) if vars(each).get("_num_yielded")]
+    samplers = {id(each._index_sampler) for each in iterators}
+    if not samplers:
+        return []
+    return _find(DataLoader, lambda each: id(each._index_sampler) in samplers, "pass it to `split_work` itself")

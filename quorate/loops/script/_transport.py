@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
-from typing import Protocol
+from typing import Any, Protocol
 
 from torch import Tensor
 
 from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._clock import Place
 
 
 class Transport(Protocol):
@@ -20,6 +21,8 @@ class Transport(Protocol):
     """Whether `before_update` needs the gradients."""
     extrapolates: bool
     """Whether an outer optimizer continues each change of the weights."""
+    workers: int
+    """The number of workers; in a federation, that for which the run has waited."""
 
     def start(self, stack: ExitStack) -> None:
         """Give this worker the common model; closing `stack` disconnects it."""
@@ -36,6 +39,18 @@ class Transport(Protocol):
     def finish(self) -> None:
         """Give this worker the final model."""
 
+    def begin_clock(self) -> Place:
+        """Measure the gain of each step from now on, and follow the script's clock; all processes must call this."""
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a JSON value of each process that waits for this one; all of them must call this."""
+
+    def now(self) -> float:
+        """Return the seconds since the workers have met."""
+
+    def read_own_seconds(self) -> float:
+        """Return a time that stands still during exchanges; it may wait for a GPU."""
+
     def get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
         """Return those parameters of an optimizer that the workers exchange, by name."""
 
@@ -47,3 +62,6 @@ class Transport(Protocol):
 
     def warn(self, text: str) -> None:
         """Show a warning that all processes of the script have found, on the first one."""
+
+    def log(self, text: str) -> None:
+        """Print a line on the script's first process."""

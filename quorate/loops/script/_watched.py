@@ -11,9 +11,12 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
+from quorate.loops.script import _search
+from quorate.loops.script._clock import Clock
 from quorate.loops.script._hooks import hide_from_copies
 from quorate.loops.script._loads import Loads
 from quorate.loops.script._own_model_uses import OwnModelUses
+from quorate.loops.script._same_data import compute_fingerprint, is_split
 from quorate.loops.script._shown_model import ShownModel
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._writes import Writes
@@ -49,6 +52,9 @@ class WatchedScript:
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
         self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.warn(text))
+        self.clock = Clock()
+        self.may_repeat_data = False
+        """Whether the script is yet to be told if all workers pass over the same data."""
         self.is_enclosed = True
         """Whether a `with` encloses the loop, after which an interrupted script goes on."""
         self.was_interrupted = False
@@ -79,11 +85,36 @@ class WatchedScript:
         self.loads.watch(self.model, stack)
         self.first_batch = FirstBatch(self.model, lambda wrapper: None)
         stack.callback(self.first_batch.close)
+        self._keep_clock(stack)
         transport.start(stack)
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)
             self._warn_of_failed_trials()
+
+    def _keep_clock(self, stack: ExitStack) -> None:
+        """Let the clock travel in the first optimizer's state, which every script saves."""
+        clock = self.clock
+        optimizer = self.optimizers[0]
+        clock.load(optimizer)
+        stack.enter_context(optimizer.register_load_state_dict_post_hook(clock.load))
+        stack.enter_context(
+            optimizer.register_state_dict_post_hook(lambda _, state: clock.save(state["param_groups"][0]))
+        )
+        stack.callback(lambda: clock.save(optimizer.param_groups[0]))
+
+    def describe_data(self) -> list[int]:
+        """Return a checksum of the data of each loader that this process passes over whole, without `split_work`."""
+        if not self.may_repeat_data:
+            return []
+        return sorted(compute_fingerprint(each) for each in _search.find_loaders() if not is_split(each))
+
+    def tell_of_repeated_data(self, condition: str) -> None:
+        """Say that the passes multiply."""
+        self._transport.log(
+            f"{condition}, the passes over them multiply: the script ends no sooner, and may overfit; iterate over"
+            " `quorate.split_work(loader)` within the `with`"
+        )
 
     def _warn_of_failed_trials(self) -> None:
         for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):

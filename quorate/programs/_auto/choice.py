@@ -143,6 +143,10 @@ class Chooser(Policy):
         forecaster.options = replace(options, longest_cycle=cycle)
         longest = longest_period(max(2 * done, LOOP_STEPS), workers.size)
         period = self._limit_period(min(longest, limits.period))
+        if self.training.script is not None and self.training.script.has_clock and workers.adaptive_rate:
+            # `local_sgd` measures no gain.
+            forecaster.options = replace(forecaster.options, longest_cycle=max(cycle, period))
+            period = 1
         await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
         way = forecaster.best(period, limits.compression)
         forecaster.options = replace(options, longest_cycle=inf)

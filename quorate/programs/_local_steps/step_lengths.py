@@ -93,6 +93,8 @@ class RateControl:
         self._largest = largest
         self.has_fixed_length = False
         """Whether the optimizer's steps are equally long for all gradients."""
+        self.has_clock = False
+        """Whether the script skips the steps that the boost saves."""
         self._agreement = 1.0
         self._rounds = 0.0
         self._ceiling = _NO_CEILING  # of both factors, after an instability

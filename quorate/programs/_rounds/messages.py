@@ -94,6 +94,7 @@ class Schedule(_Header):
         processes: Those of its worker, by which Accelerate multiplies the calls and the schedule's length.
         sources: In the run's schedule, the workers whose schedules it stands for.
         is_outdated: Whether an operator has changed the run since, so that only the schedulers' positions count.
+        clock: The steps that one machine would have needed for `step`; 0 for a script without `split_work`.
     """
 
     step: Count = 0
@@ -107,6 +108,7 @@ class Schedule(_Header):
     processes: Count = 1
     sources: Annotated[tuple[Count, ...], Field(max_length=1 << 14)] = ()
     is_outdated: bool = False
+    clock: Count = 0
 
 
 class Report(_Header):

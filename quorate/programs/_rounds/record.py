@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import ceil
 from typing import Literal, NamedTuple, Protocol
 
 from pydantic import BaseModel
@@ -35,6 +36,14 @@ class Record(BaseModel):
     is_over: bool = False
     workers: list[int] = []
     scripts: Scripts = Scripts()
+
+    def forecast_steps(self, length: int | None) -> int | None:
+        """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""
+        if length is None or not self.scripts.clock:
+            return length
+        if self.is_over:
+            return self.step
+        return self.step + ceil(max(0, length - self.scripts.clock) / max(1.0, self.pace.boost))
 
 
 class Summary(NamedTuple):

@@ -270,7 +270,11 @@ class RoundRule:
 
     def _has_finished(self, standing: _Standing) -> bool:
         """Return whether a worker has made the run's last step."""
-        return standing.last is not None and standing.last.is_done and standing.reached >= (self._method.steps or 0)
+        last = standing.last
+        if last is None or not last.is_done:
+            return False
+        clock = 0 if last.schedule is None else last.schedule.clock
+        return max(standing.reached, clock) >= (self._method.steps or 0)
 
     def _end_regular_round(self, step: int, now: float) -> Round | None:
         fragment = self._method.find_fragment(self.pace, step)

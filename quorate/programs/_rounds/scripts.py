@@ -27,6 +27,11 @@ class Scripts(BaseModel):
     sources: dict[int, Schedule] = {}
     checksums: dict[str, int] = {}
 
+    @property
+    def clock(self) -> int:
+        """See `Schedule`."""
+        return 0 if self.schedule is None else self.schedule.clock
+
     def is_repeated(self, name: str, checksum: int, process: int) -> bool:
         """Note a process's "generator", "samplers" or "batch"; return whether another one has begun with the same."""
         if not checksum:
@@ -88,6 +93,7 @@ def _combine(schedules: Sequence[Schedule], liars: int) -> Schedule:
     return Schedule(
         step=choose(each.step for each in schedules),
         is_computed=choose(each.is_computed for each in schedules) > 0,
+        clock=choose(each.clock for each in schedules),
         made=choose(each.made for each in schedules),
         processes=choose(each.processes for each in schedules),
         rates=choose_each([each.rates for each in schedules]),

@@ -55,6 +55,7 @@ class PacedWorker:
         self._passed = 0  # the step of the last round for which it has sent an update
         self._is_done = False
         self._step_began = 0.0
+        self._own_seconds = 0.0
         self._patience = 0.0  # the seconds that it may still wait
         self._step_seconds: deque[float] = deque(maxlen=_TIMED)
         self._counted = (0, 0)  # its own steps and the run's, when the speed was last updated
@@ -64,6 +65,10 @@ class PacedWorker:
     def is_over(self) -> bool:
         """Whether the run has ended, and the model is its last one."""
         return self.averager.is_over
+
+    def read_own_seconds(self) -> float:
+        """Return the time that has passed outside exchanges."""
+        return self._own_seconds + self._link.now() - self._step_began
 
     async def begin(self) -> None:
         """Wait for the run's model and step."""
@@ -85,6 +90,7 @@ class PacedWorker:
         while not self.is_over and not is_computed():
             await self.averager.poll(self.step, _GPU_POLL)
         self._step_seconds.append(self._link.now() - self._step_began)
+        self._own_seconds += self._step_seconds[-1]
         if not self.is_over:
             await self.averager.poll(self.step)
         await self._pass_rounds()
@@ -95,12 +101,20 @@ class PacedWorker:
             self._follow_replacement()
         self._step_began = self._link.now()
 
-    async def finish(self) -> None:
-        """Send the last steps, and wait for the last model; long before the run's end, only for the next one."""
+    async def finish(self, clock: int = 0) -> None:
+        """Send the last steps, and wait for the last model; long before the run's end, only for the next one.
+
+        Args:
+            clock: That of `Schedule`.
+        """
         total = self._method.steps
+        began = self._link.now()
         while True:
-            await self._end(total is None or total - self.step <= max(self._pace.cycle, _LAST_SHARE * total))
+            await self._end(
+                total is None or total - max(self.step, clock) <= max(self._pace.cycle, _LAST_SHARE * total)
+            )
             if not self._follow_replacement():
+                self._step_began += self._link.now() - began
                 return
 
     def _follow_replacement(self) -> bool:

@@ -139,7 +139,7 @@ def _describe_status(rounds: Rounds, run: str) -> Status:
     if rounds.saved is None:
         return Status(run, state, 0, None, 0.0, None, None, clients, training=describe_training({}, 0))
     setup, record, _, seconds = rounds.saved
-    steps = setup.settings.steps
+    steps = record.forecast_steps(setup.settings.steps)
     total = None
     seconds_left = None
     if steps is not None and record.step:

@@ -52,7 +52,7 @@ def rewind(where: Path, step: int) -> None:
         present = saved.record
         earlier = EarlierModels(where / STORE)
         record, model = earlier.load(step)
-        if step >= (saved.setup.settings.steps or step + 1):
+        if (record.scripts.clock or step) >= (saved.setup.settings.steps or step + 1):
             raise RunError(f"step {step} is the run's last one", "an earlier --step; `serve --steps` adds steps")
         earlier.add(present, branch(saved.state, "model"))
         record.training = present.training
@@ -75,8 +75,9 @@ def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[st
     record = saved.record
     if steps == saved.setup.settings.steps:
         return
-    if steps <= record.step:
-        raise RecipeError(f"--steps is {steps}, but the run has done {record.step}", f"--steps {2 * record.step}")
+    done = record.scripts.clock or record.step
+    if steps <= done:
+        raise RecipeError(f"--steps is {steps}, but the run has done {done}", f"--steps {2 * done}")
     if record.is_over:
         EarlierModels(where / STORE).add(record, branch(saved.state, "model"))
         record.workers = []
@@ -85,7 +86,7 @@ def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[st
     settings = saved.setup.settings.model_copy(update={"steps": steps})
     commit(store, saved._replace(setup=saved.setup.model_copy(update={"settings": settings})))
     _reopen(where)
-    log(f"the run continues from step {record.step} to {steps}; its workers need `steps={steps}`, too")
+    log(f"the run continues from step {done} to {steps}; its workers need `steps={steps}`, too")
 
 
 def _reopen(where: Path) -> None:

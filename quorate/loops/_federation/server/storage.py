@@ -140,7 +140,7 @@ class StateWriter:
         record = saved.record
         if self._earlier is None or time.monotonic() < self._keep_due:
             return
-        if not self._earlier.is_due(record.step, saved.seconds, saved.setup.settings.steps):
+        if not self._earlier.is_due(record.step, saved.seconds, record.forecast_steps(saved.setup.settings.steps)):
             return
         self.flush()
         model = branch(saved.state, "model")
@@ -213,8 +213,9 @@ class RoundLog:
         if record.pace.adaptive_rate:
             line["rate_factor"] = round(record.pace.boost, 3)
         line["workers"] = len(record.workers)
-        if saved.setup.settings.steps is not None:
-            line["total_steps"] = saved.setup.settings.steps
+        total_steps = record.forecast_steps(saved.setup.settings.steps)
+        if total_steps is not None:
+            line["total_steps"] = total_steps
         total = (traffic[0] + self._earlier_traffic[0], traffic[1] + self._earlier_traffic[1])
         line |= self.measures.take_columns(record.step, saved.seconds, total, record.is_over)
         append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)

@@ -51,7 +51,7 @@ class FederatedLoop(Loop):
     def steps(self) -> int:
         """The global step: the number of steps that the run has done, with those that this worker has skipped."""
         self._server.script_reads_steps = True
-        return self._server.step
+        return self._read_clock(self._server.step)
 
     @property
     def is_over(self) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
-from quorate.loops._federation.worker.schedulers import Schedulers, can_be_called, find_position
+from quorate.loops.script._schedulers import Schedulers, can_be_called, find_position
 from quorate.loops.script._shared_rates import QueuedRates, queue_rates
 from quorate.programs._rounds.messages import MOST_CALLS, Schedule
 

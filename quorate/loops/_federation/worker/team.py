@@ -22,7 +22,8 @@ class Team:
 
     def __init__(self, loop: DistributedLoop | None) -> None:
         self.loop = loop
-        self.is_first = loop is None or loop._node.rank == 0
+        self.rank = 0 if loop is None else loop._node.rank
+        self.is_first = self.rank == 0
         self.size = 1 if loop is None else loop._node.size
 
     def gather(self, value: Any) -> list[Any]:

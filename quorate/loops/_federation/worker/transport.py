@@ -21,6 +21,7 @@ from quorate.core.tensor_files import write_tensors
 from quorate.engines.processes.coroutines import drive
 from quorate.loops._federation.setup import Settings, to_worker
 from quorate.loops._federation.worker import draws
+from quorate.loops._federation.worker.clock_schedule import ClockSchedule
 from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
@@ -31,6 +32,7 @@ from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, des
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._clock import NO_GAIN, Place
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
 from quorate.programs._rounds import messages
@@ -78,6 +80,8 @@ class ServerTransport:
         self.extrapolates = settings.program == "diloco"
         self._invitation = invitation
         self._timeout = timeout
+        self.workers = settings.workers
+        self._by_clock: ClockSchedule | None = None
         self._team = team
         self._parts = ModelParts(self._model, self._optimizers, settings)
         self._gpu = WorkerGpu(self._parts.parameters.device, offload)
@@ -136,6 +140,8 @@ class ServerTransport:
         repeats = None
         if self._team.is_first:
             repeats = self._begin_rounds(link, to_worker(number), model, stack)
+        self._number = number
+        self._began = 0.0 if self._now is None else self._now()
         self._end = ScriptEnd(self._team, self._now, stack)
         self._follow_worker()
         same_generator, same_samplers = self._team.gather(repeats)[0]
@@ -186,7 +192,7 @@ class ServerTransport:
             raise RunError(error.problem, f"{hint} {path}") from None
 
     def _describe(self) -> Mapping[str, Any]:
-        schedule = self._schedules.describe()
+        schedule = (self._by_clock or self._schedules).describe()
         rate = max(self._rates or schedule.rates)
         return {
             "first_batch": self._first_batch_checksum,
@@ -258,10 +264,71 @@ class ServerTransport:
         self._require_no_load()
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
-        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates)
+        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates, gain=self._state.pace.boost)
+
+    def begin_clock(self) -> Place:
+        """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""
+        if not self._state.pace.adaptive_rate:
+            self.warn(NO_GAIN)
+        clock = self._script.clock
+        self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
+        self._follow_clock()
+        team = self._team
+        number = self._number * team.size + team.rank
+        return Place(number, self.workers * team.size, self._settings.seed, is_fixed=False)
+
+    def _follow_clock(self) -> None:
+        """End the run at its last step; after the end, the script only stops where it validates and saves."""
+        clock = self._script.clock
+        if self._by_clock is None:
+            return
+        if not self.is_over and clock.time == self._settings.steps:
+            clock.is_behind = False
+            self._send_last_steps(has_stepped=True)
+        self._by_clock.follow(self.step, self._state)
+        if self.is_over:
+            clock.due = self._count_clock_steps()
+            clock.is_behind = False
+
+    def _count_clock_steps(self) -> int:
+        """Return the length of a run that has ended, at most."""
+        schedule = self._state.schedule
+        return self._settings.steps or 2 * max(self.step, 0 if schedule is None else schedule.clock)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return a JSON value of each of this worker's processes."""
+        return self._team.gather(value)
+
+    def now(self) -> float:
+        """Return the seconds since this worker has got the run's model; only its first process counts them."""
+        return 0.0 if self._now is None else self._now() - self._began
+
+    def read_own_seconds(self) -> float:
+        """Return the time outside the exchanges with the server."""
+        return 0.0 if self._worker is None else self._worker.read_own_seconds()
+
+    def log(self, text: str) -> None:
+        """Print a line on the first process."""
+        if self._worker is not None:
+            print_event(text)
+
+    def _begin_step_by_clock(self, schedule: ClockSchedule) -> None:
+        if not self.is_over:
+            self._script.uses.report(may_resume=False)
+            self._rates = schedule.begin_step(self.step, self._state)
+        elif self.interrupts and self._script.clock.time > self._count_clock_steps():
+            raise self._interrupt(find_script_line())
 
     def _begin_step(self) -> None:
+        if self._by_clock is not None:
+            self._begin_step_by_clock(self._by_clock)
+            return
         if not self.is_over:
+            if self._state.schedule is not None and self._state.schedule.clock:
+                raise QuorateError(
+                    "the other workers skip steps by `quorate.split_work`, but this script does not",
+                    "run the same script on all, and call `quorate.split_work` within the `with`",
+                )
             self._script.uses.report(may_resume=False)
             if self._made < _FIRST_STEPS or self._made % _FIRST_STEPS == 0:  # the first process may read them alone
                 self._schedules.script_reads_steps = bool(self._team.follow_numbers([self.script_reads_steps])[0])
@@ -304,6 +371,8 @@ class ServerTransport:
     def end_step(self, is_late: bool) -> None:
         """Send and merge what is due."""
         if not self._made:
+            if self._script.describe_data():
+                self._script.tell_of_repeated_data("if the other workers read the same data")
             self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
                 1 << 52
             )
@@ -322,6 +391,7 @@ class ServerTransport:
             self._reports.end_exchange()
             self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
         self._follow_worker()
+        self._follow_clock()
 
     def _is_step_computed(self) -> bool:
         self._reports.note_computing()
@@ -409,13 +479,13 @@ class ServerTransport:
                     " changes, so it has those values only roughly; write them again after the loop"
                 )
 
-    def _send_last_steps(self) -> None:
-        """Leave the run, or end it, and load its last model."""
+    def _send_last_steps(self, has_stepped: bool = False) -> None:
+        """Leave the run, or end it, and load its last model; `has_stepped`: the script has not run since its step."""
         self._has_left = True
-        if not self.is_over:
+        if not self.is_over and not has_stepped:
             self._check_last_weights()
         if self._worker is not None:
-            self._run(self._worker.finish())
+            self._run(self._worker.finish(self._script.clock.time if self._by_clock else 0))
         self._follow_worker()
         if not self.is_over:
             self.warn(
@@ -430,7 +500,7 @@ class ServerTransport:
         if self._end.cut_passes and not self._script.was_interrupted:
             self.warn(self._end.describe_cut_passes(self._made))
         if self.is_over and not self._script.was_interrupted:
-            self._script.uses.finish(all_save=False, steps=self._made)
+            self._script.uses.finish(all_save=False, steps=self._script.clock.time)
         if self._parts.compute_frozen_checksum() != self._parts.setup.frozen:
             self.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
 

@@ -1,0 +1,186 @@
+"""Deals the items of a loader or another iterable out to the workers.
+
+Together, the workers need more items than one machine, so a pass has several laps over the data. The first lap is
+dealt out in turn, and so is seen whole.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from quorate.core.global_generators import seed_all_temporarily
+from quorate.core.prng import Rand
+from quorate.loops.script._clock import Place
+
+_LISTED = 1 << 24  # samples up to which the order of a whole lap is kept in memory
+_NOTHING = object()
+
+
+def find_length(iterable: Any) -> int | None:
+    """Return an iterable's length, if it has one."""
+    try:
+        return len(iterable)
+    except (TypeError, NotImplementedError):
+        return None
+
+
+def has_indices(iterable: Any) -> bool:
+    """Return whether an iterable is a loader that can load any batch without those before it."""
+    return isinstance(iterable, DataLoader) and not isinstance(iterable.dataset, IterableDataset)
+
+
+def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: int) -> Iterator[Any]:
+    """Yield this process's entries of the pass with a number, without end."""
+    offset = (place.number + number) % place.size
+    is_known = place.number < place.size and place.size > 1
+    for lap in itertools.count():
+        seed = Rand(place.seed).fold("lap", number, lap, -1 if is_known else place.number).seed % (1 << 32)
+        with seed_all_temporarily(seed):
+            entries = list(read_lap())
+        if not entries:
+            return
+        # A lap that is not finished must not always lack the same entries.
+        if lap or not place.is_fixed:
+            random.Random(seed).shuffle(entries)
+        yield from entries[offset :: place.size]
+        offset = (offset - len(entries)) % place.size
+
+
+class _Stream:
+    """Reads an item for each process, and keeps this one's; the iterable begins again at its end."""
+
+    def __init__(self, iterable: Iterable[Any], place: Place, number: int) -> None:
+        self._iterable = iterable
+        self._iterator = iter(iterable)
+        # A federation's worker knows only that there are at least as many as its number says.
+        self._size = place.size if place.number < place.size else place.number + 1
+        self._turn = place.number + number
+        self.count = 0
+        self.length: int | None = None
+
+    def __iter__(self) -> _Stream:
+        return self
+
+    def __next__(self) -> Any:
+        own = self._turn % self._size
+        kept = None
+        for turn in range(self._size):
+            item = self._read()
+            if turn == own:
+                kept = item
+        return kept
+
+    def _read(self) -> Any:
+        item = next(self._iterator, _NOTHING)
+        if item is _NOTHING:
+            self.length = self.length or self.count
+            self._turn += 1
+            self._iterator = iter(self._iterable)
+            item = next(self._iterator)
+        self.count += 1
+        return item
+
+
+class _Order:
+    """The sampler of a loader's copy."""
+
+    entries: Iterator[Any]
+    length = 0
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.entries
+
+    def __len__(self) -> int:
+        return self.length
+
+
+_COPIES: WeakKeyDictionary[DataLoader[Any], tuple[DataLoader[Any], _Order]] = WeakKeyDictionary()
+
+
+def _load_own_batches(loader: DataLoader[Any], length: int, place: Place, number: int) -> Iterator[Any]:
+    """Return an iterator of a loader's copy that loads only this process's batches."""
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    sampler = getattr(loader, name)
+    if loader not in _COPIES or not loader.persistent_workers:
+        _COPIES[loader] = (copy.copy(loader), _Order())
+        vars(_COPIES[loader][0]).update({name: _COPIES[loader][1], "_iterator": None})  # it refuses `setattr`
+    own, order = _COPIES[loader]
+    order.length = length
+    if length * (loader.batch_size or 1) <= _LISTED:
+        order.entries = _deal_listed(lambda: sampler, place, number)
+    else:
+        order.entries = _Stream(sampler, place, number)
+    return iter(own)
+
+
+class Items:
+    """This process's items of one pass.
+
+    Args:
+        number: That of the pass.
+    """
+
+    def __init__(self, iterable: Any, place: Place, number: int) -> None:
+        self._length = find_length(iterable)
+        self._place = place
+        self._taken = 0
+        self._stream: _Stream | None = None
+        self._iterator: Iterator[Any]
+        if has_indices(iterable) and self._length is not None:
+            self._iterator = _load_own_batches(iterable, self._length, place, number)
+        elif isinstance(iterable, Sequence | Tensor | np.ndarray):
+            self._iterator = map(iterable.__getitem__, _deal_listed(lambda: range(len(iterable)), place, number))
+        else:
+            self._stream = _Stream(iterable, place, number)
+            self._iterator = self._stream
+
+    @property
+    def length(self) -> int | None:
+        """The number of items that one machine would get; None until it is known."""
+        if self._length is None and self._stream is not None:
+            return self._stream.length
+        return self._length
+
+    @property
+    def last_reachable(self) -> int:
+        """The furthest position at which the pass may go on. Its last item is never skipped, nor an unseen one."""
+        if self.length is None:
+            assert self._stream is not None
+            return self._stream.count - 1
+        if self._place.is_fixed:
+            return min(self.length - 1, self._taken * self._place.size)
+        return self.length - 1
+
+    def take(self, position: int) -> Any:
+        """Return the next item, which stands for one machine's at a position; raise `StopIteration` at the end."""
+        if position == self.length:
+            raise StopIteration
+        item = next(self._iterator)
+        self._taken += 1
+        if position == self.length:  # which has just become known
+            raise StopIteration
+        return item
+
+
+class Counts:
+    """The numbers of a range of steps, which are the same for all workers; see `Items`."""
+
+    def __init__(self, start: int, length: int | None) -> None:
+        self._start = start
+        self.length = length
+        self.last_reachable = 1 << 62 if length is None else length - 1
+
+    def take(self, position: int) -> int:
+        """Return the number at a position; raise `StopIteration` at the end."""
+        if position == self.length:
+            raise StopIteration
+        return self._start + position

@@ -1,0 +1,82 @@
+"""What a script is told of its time: the expected end, and the speed-up over one machine."""
+
+from __future__ import annotations
+
+from collections import deque
+from math import ceil
+from statistics import median
+
+from quorate.loops.script._clock import Clock
+from quorate.loops.script._transport import Transport
+
+_EARLY = 32  # steps after which the gain has settled
+_TIMED_EVERY = 8  # steps, later on; reading a time waits for a GPU
+_KEPT = 33
+_NO_GAIN = 1.1
+_IDLE = 4.0  # machines for each one that counts, from which on half of them add little
+
+
+def _format(seconds: float) -> str:
+    if seconds < 120:
+        return f"{seconds:.3g} s"
+    if seconds < 7200:
+        return f"{seconds / 60:.1f} min"
+    return f"{seconds / 3600:.1f} h"
+
+
+class TimeReport:
+    """Estimates one machine's time as this worker's own, plus a typical step for each one that it has skipped."""
+
+    def __init__(self, clock: Clock, transport: Transport) -> None:
+        self._clock = clock
+        self._transport = transport
+        self._own_began = transport.read_own_seconds()
+        self._first = (transport.now(), clock.made)
+        self._step_seconds: deque[float] = deque(maxlen=_KEPT)
+        self._mark: float | None = None
+        self._skipped = 0
+        self._has_forecast = False
+
+    def begin_steps(self) -> None:
+        """Note that the script begins an iteration after a step."""
+        is_timed = self._clock.made < _EARLY or self._clock.made % _TIMED_EVERY == 1
+        self._mark = self._transport.read_own_seconds() if is_timed else None
+
+    def end_steps(self, made: int, skipped: int) -> None:
+        """Count the steps since `begin_steps`, and those that are skipped after them."""
+        if self._mark is not None:
+            self._step_seconds.append((self._transport.read_own_seconds() - self._mark) / made)
+        if not self._clock.is_behind:  # otherwise, the run has done them before this worker came
+            self._skipped += skipped
+
+    def forecast(self, left: int | None, what: str) -> None:
+        """Say once when the run or a pass will end, given the steps that one machine would have left."""
+        began, made_before = self._first
+        made = self._clock.made - made_before
+        if self._has_forecast or made < _EARLY or not self._step_seconds:
+            return
+        self._has_forecast = True
+        gain = self._clock.gain
+        text = f"step {self._clock.time}: a step of all workers counts as {gain:.1f} of one machine"
+        if left is not None:
+            seconds = left / gain * (self._transport.now() - began) / made
+            text += f"; {what} in about {_format(seconds)}, not {_format(left * median(self._step_seconds))}"
+        self._transport.log(text)
+
+    def finish(self, own_ended: float, workers: int) -> None:
+        """Say what the run has gained; `own_ended` is the script's own time before the last average."""
+        made = self._clock.made - self._first[1]
+        seconds = self._transport.now()
+        if not self._step_seconds or seconds <= 0:
+            return
+        alone = own_ended - self._own_began + self._skipped * median(self._step_seconds)
+        gain = (made + self._skipped) / made
+        text = (
+            f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; this machine alone would need"
+            f" about {_format(alone)}: a speed-up of {alone / seconds:.2f}"
+        )
+        if alone < _NO_GAIN * seconds:
+            text += ". One machine would do as well"
+        elif workers > _IDLE * gain:
+            text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
+        self._transport.log(text)

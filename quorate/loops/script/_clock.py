@@ -1,0 +1,91 @@
+"""The run's clock, which counts the steps that one machine would have needed.
+
+A step of all workers is worth `gain` steps of one machine. The script itself counts one. The rest is credit, which
+`quorate.split_work` spends by skipping whole iterations. So the clock ends at exactly one machine's number of steps.
+
+Source: Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from torch.optim import Optimizer
+
+_KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
+_STATE = ("time", "credit", "passes")
+_PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
+NO_GAIN = (
+    "with this program or optimizer, a step of all workers counts as one, so `quorate.split_work` shortens nothing, and"
+    ' the passes over the data multiply; use "auto" with PyTorch\'s Adam or AdamW, or SGD with a momentum of 0.9'
+)
+
+
+class Place(NamedTuple):
+    """A process among those that share the data.
+
+    Args:
+        seed: One that is equal on all of them.
+        is_fixed: Whether all of them are known, and make each step.
+    """
+
+    number: int
+    size: int
+    seed: int
+    is_fixed: bool = True
+
+
+class Clock:
+    """Counts a script's steps, and those that it skips."""
+
+    def __init__(self) -> None:
+        self.is_used = False
+        """Whether the script has begun a pass of `split_work`."""
+        self.is_running = False
+        """Whether it is within such a pass."""
+        self.time = 0
+        self.made = 0
+        """The steps that this process has made itself."""
+        self.passes = 0
+        self.credit = 0.0
+        self.due = 0.0
+        """The time that the other workers have reached, if they don't wait for this one."""
+        self.is_behind = False
+        """Whether this worker has joined late, and the others have done the validations and saves up to `due`."""
+        self.was_read = False
+        self._gains: dict[int, float] = {}
+
+    @property
+    def gain(self) -> float:
+        """The steps of one machine that the last step was worth; the slowest optimizer decides."""
+        return min(self._gains.values(), default=1.0)
+
+    def set_gain(self, optimizer: int, gain: float) -> None:
+        """Note what an optimizer's next update is worth."""
+        self._gains[optimizer] = max(1.0, round(gain * _PARTS) / _PARTS) if self.is_running else 1.0
+
+    def count_step(self) -> None:
+        """Count a step that the script has made."""
+        self.time += 1
+        self.made += 1
+        self.credit += self.gain - 1
+
+    def count_skippable(self) -> int:
+        """Return the steps that the script may skip now."""
+        return int(max(self.credit, self.due - self.time))
+
+    def skip(self, steps: int, most_credit: float) -> None:
+        """Count steps that the script skips. Credit that it can't spend expires, or the schedule would jump later."""
+        self.time += steps
+        self.credit = min(max(0.0, self.credit - steps), most_credit)
+
+    def save(self, group: dict[str, Any]) -> None:
+        """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""
+        if self.is_used:
+            group[_KEY] = {name: getattr(self, name) for name in _STATE}
+
+    def load(self, optimizer: Optimizer) -> None:
+        """Continue from the state in an optimizer, if it has one."""
+        state = optimizer.param_groups[0].pop(_KEY, {})
+        for name in state.keys() & _STATE:
+            setattr(self, name, state[name])

@@ -1,0 +1,51 @@
+"""Tells whether the workers pass over the same data, or each over a part of its own."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+from torch.utils.data import DataLoader, IterableDataset
+
+from quorate.core._torch_internals import tree_leaves
+from quorate.core.global_generators import seed_all_temporarily
+from quorate.loops.script._checksums import compute_checksum
+
+_SIZES = ("num_replicas", "num_processes", "world_size")
+_RANKS = {"get_rank", "rank", "_rank", "RANK", "global_rank", "process_index"}
+
+
+def is_split(iterable: Any) -> bool:
+    """Return whether an iterable says that it gives each process its own part."""
+    parts = [iterable]
+    for name in ("base_dataloader", "batch_sampler", "sampler", "dataset", "_distributed"):  # the last is of `datasets`
+        parts += [getattr(each, name) for each in parts if hasattr(each, name)]
+    sizes = [getattr(each, name, None) for each in parts for name in _SIZES]
+    known = [each for each in sizes if isinstance(each, int)]
+    if known:
+        return max(known) > 1
+    codes = (getattr(getattr(type(each), "__iter__", None), "__code__", None) for each in parts)
+    return any(not _RANKS.isdisjoint((*each.co_names, *each.co_consts)) for each in codes if each is not None)
+
+
+def compute_fingerprint(iterable: Any) -> int:
+    """Return a checksum of the first sample; 0 if it can't be read by its index."""
+    data = iterable.dataset if isinstance(iterable, DataLoader) else iterable
+    has_indices = isinstance(iterable, DataLoader | Sequence | Tensor | np.ndarray)
+    if has_indices and not isinstance(data, IterableDataset):
+        # Equal seeds give equal augmentations. A data set may take other keys than numbers.
+        with seed_all_temporarily(0), suppress(Exception):
+            return zlib.crc32(repr([_describe(each) for each in tree_leaves(data[0])]).encode())
+    return 0
+
+
+def _describe(value: Any) -> Any:
+    if isinstance(value, Tensor):
+        return compute_checksum([value])
+    if hasattr(value, "tobytes"):  # an array or an image
+        return zlib.crc32(value.tobytes())
+    return value if isinstance(value, str | int | float) else None
