@@ -44,7 +44,7 @@ def list_optimizers(words):
 
 
 def tune(make):
-    """Return the optimizer with the rate that suits plain PyTorch best; the ranks share the trials."""
+    """Return the optimizer with the best rate for the pooled data at which one worker's data train, too."""
     if "lr" in make.keywords:
         return make
     errors = {}
@@ -52,7 +52,11 @@ def tune(make):
         error = measure_plainly(partial(train, partial(make, lr=rate), torch.float32, WIDTH, STEPS))
         errors[rate] = error if error < 1 else 1.0  # also if it is not a number
     first, second = gather(errors)
-    return partial(make, lr=min(RATES, key=(first | second).get))
+    for rate in sorted(RATES, key=(first | second).get):
+        tuned = partial(make, lr=rate)
+        if measure_plainly(partial(train, tuned, torch.float32, WIDTH, STEPS, rank=0)) < 1:
+            break
+    return tuned
 
 
 def print_matrix(optimizers, folder):
