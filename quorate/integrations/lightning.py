@@ -21,6 +21,7 @@ import torch.distributed as dist
 from quorate.core._library_versions import is_older, require_attributes
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.extras import require
+from quorate.integrations._epochs import must_stop, require_flag
 from quorate.loops._log import log_numbers
 from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
 from quorate.loops.group.joining import join_processes
@@ -28,12 +29,14 @@ from quorate.loops.group.loop_checkpoints import KEY
 from quorate.loops.group.replicated_model import ReplicatedModel
 from quorate.loops.script._hooks import replace_attributes
 from quorate.loops.script._loop import Loop
+from quorate.loops.script._same_data import is_split
 
 require("Lightning strategies", "lightning")
 
 from lightning.pytorch import Callback, Trainer, callbacks  # noqa: E402
 from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
 
+from quorate.integrations import _lightning_work  # noqa: E402
 from quorate.integrations._lightning_sigterm import overlap_sigterm_checks  # noqa: E402
 
 _AVERAGING_CALLBACKS: Any = (callbacks.StochasticWeightAveraging,)
@@ -56,6 +59,8 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         process_group_backend: The backend of `torch.distributed`; None for the default of the accelerator.
         cluster_environment: Lightning's description of the cluster; None to detect it.
         federation: The path of an invitation, as `quorate.distributed` takes it; `steps` defaults to the trainer's.
+        split_work: Whether the workers share the work of a script for one machine, as with `quorate.split_work`. The
+            trainer makes fewer steps, but has one machine's counters, schedule, validations and checkpoints.
         settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
 
     Raises:
@@ -74,8 +79,10 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
         process_group_backend: str | None = None,
         cluster_environment: Any = None,
         federation: str | os.PathLike[str] | None = None,
+        split_work: bool = False,
         **settings: Any,
     ) -> None:
+        require_flag(split_work)
         _read_settings(program, codec, federation, settings)  # refuses wrong settings before processes are started
         self._kind = _find_loop_class(federation)
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
@@ -89,6 +96,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
             distributed, program=program, codec=codec, timeout=seconds, federation=federation, **settings
         )
         self._steps = settings.get("steps")
+        self._split_work = split_work
         self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
         self._training = ExitStack()
@@ -99,6 +107,16 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
     @classmethod
     def register_strategies(cls, strategy_registry: Any) -> None:
         """Register no names: those of the base class must keep meaning DDP."""
+
+    @property
+    def _follows_clock(self) -> bool:
+        return self._split_work and (self._kind._has_server or self.world_size > 1)
+
+    def setup_environment(self) -> None:
+        """Connect the processes as DDP does. From then on, a hook may ask for the length of the training loader."""
+        super().setup_environment()
+        if self._follows_clock:
+            _lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
 
     def configure_ddp(self) -> None:
         """Give all workers the model of rank 0 when DDP would, but leave it unwrapped."""
@@ -140,12 +158,33 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def on_train_start(self) -> None:
         """Start the program. Lightning has restored the model and the optimizers by now."""
+        trainer = self.lightning_module.trainer
+        if self._follows_clock:
+            _lightning_work.require_splittable(trainer)
         if self._kind._has_server:
-            self._join_federation(self.lightning_module.trainer)
+            self._join_federation(trainer)
         elif self.optimizers:
-            self._training.enter_context(overlap_sigterm_checks(self.lightning_module.trainer))
-            self.loop = self._training.enter_context(self._distributed(self.lightning_module, self.optimizers))
-            self._has_trained = True
+            self._join_group(trainer)
+        if self._follows_clock and self.loop is not None:
+            _lightning_work.follow_clock(trainer, self._training)
+
+    def _list_schedulers(self, trainer: Trainer) -> list[Any] | None:
+        """Return the schedulers that the loop calls for skipped steps; None lets it search for them."""
+        skips = self._follows_clock and not is_split(trainer.fit_loop._combined_loader.flattened[0])
+        if skips and self.lightning_module.automatic_optimization:
+            return []  # Lightning calls them
+        return [each.scheduler for each in trainer.lr_scheduler_configs] or None
+
+    def _join_group(self, trainer: Trainer) -> None:
+        module = self.lightning_module
+        arguments: dict[str, Any] = {}
+        if self._follows_clock:
+            arguments["scheduler"] = self._list_schedulers(trainer)
+            if module.automatic_optimization and 0 < trainer.estimated_stepping_batches < float("inf"):
+                arguments["steps"] = self._steps or int(trainer.estimated_stepping_batches)
+        self._training.enter_context(overlap_sigterm_checks(trainer))
+        self.loop = self._training.enter_context(self._distributed(module, self.optimizers, **arguments))
+        self._has_trained = True
 
     def _join_federation(self, trainer: Trainer) -> None:
         require_attributes("lightning", trainer, "fit_loop._data_fetcher")
@@ -155,7 +194,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                 "the length of the run is unknown, since this trainer has no end, or its module optimizes manually",
                 "give `QuorateStrategy` the number of the first optimizer's steps, as in `steps=1000`",
             )
-        schedulers = [each.scheduler for each in trainer.lr_scheduler_configs] or None
+        schedulers = self._list_schedulers(trainer)
         context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps), scheduler=schedulers)
         loop: Any = self._training.enter_context(context)
         self.loop = loop
@@ -265,7 +304,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         loop = trainer.strategy.loop
         if loop is not None and loop._has_server:
             log_numbers(_read_metrics(trainer, pl_module, outputs))
-        if loop is not None and loop.is_over:
+        if loop is not None and must_stop(loop, trainer.strategy._steps):
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
             trainer.should_stop = True  # which makes it validate, and so save, once more
 

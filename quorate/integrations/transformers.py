@@ -18,6 +18,7 @@ import torch
 from quorate.core._library_versions import OLDEST_FOR_TRAINER, require_attributes
 from quorate.core.errors import QuorateError
 from quorate.core.extras import require
+from quorate.integrations._epochs import must_stop, require_flag
 from quorate.loops._log import log_numbers
 from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
 from quorate.loops.script._hooks import replace_attributes
@@ -27,6 +28,8 @@ for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)
 
 from transformers import Trainer, TrainerCallback  # noqa: E402
+
+from quorate.integrations._trainer_work import TrainerWork  # noqa: E402
 
 _Trainer = TypeVar("_Trainer", bound=Trainer)
 _OF_SPEED = ("_runtime", "_per_second", "epoch")
@@ -44,6 +47,7 @@ def distribute(
     *,
     codec: Any = None,
     federation: str | os.PathLike[str] | None = None,
+    split_work: bool = False,
     **settings: Any,
 ) -> _Trainer:
     """Make `trainer.train()` train by a Quorate program instead of DDP. A single process trains as before.
@@ -58,6 +62,8 @@ def distribute(
         program: The name of a program in recipes, or a function like one.
         codec: The codec, as `quorate.distributed` takes it; None for no compression.
         federation: The path of an invitation, as `quorate.distributed` takes it; `steps` defaults to the trainer's.
+        split_work: Whether the workers share the work of a script for one machine, as with `quorate.split_work`. The
+            trainer makes fewer steps, but has one machine's counters, schedule, validations and checkpoints.
         settings: The settings of the program, such as `period`, as `quorate.distributed` takes them.
 
     Returns:
@@ -68,13 +74,18 @@ def distribute(
             FSDP, tensor parallelism), ignores the other processes, or has an unsupported optimizer or checkpoint mode.
     """
     _require_supported(trainer)
+    require_flag(split_work)
     _read_settings(program, codec, federation, settings)  # refuses wrong settings here, not in `train`
     timeout = float(trainer.args.ddp_timeout)
     if federation is not None and trainer.args.load_best_model_at_end:
         raise QuorateError(
             "with `load_best_model_at_end`, the workers of a federation would end with different models", "leave it out"
         )
+    work = None
+    if split_work and (federation is not None or trainer.args.world_size > 1):
+        work = TrainerWork(trainer)
     callback = _attach(trainer)
+    callback._work = work
     arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings
     callback.start = partial(distributed, **arguments)
     callback._kind = _find_loop_class(federation)
@@ -214,6 +225,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._stack = trainer, ExitStack()
         self._kind = _find_loop_class(None)
         self._steps: int | None = None
+        self._work: TrainerWork | None = None
         self._loss: Any = None  # of the batches of the present step
         self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training on several processes, and None at other times."""
@@ -222,12 +234,14 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         """Start the program. The trainer has restored the model and the optimizer by now."""
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
         trainer = self._trainer
-        length = {"steps": self._steps or trainer.state.max_steps} if self._kind._has_server else {}
+        length = {"steps": self._steps or trainer.state.max_steps} if self._kind._has_server or self._work else {}
         context = self.start(trainer.model_wrapped, trainer.optimizer, scheduler=trainer.lr_scheduler, **length)
         loop: Any = self._stack.enter_context(context)
         self.loop = loop
         if loop is not None:
             loop._adapt_to_framework()
+        if self._work is not None:
+            self._work.begin(self._stack)
 
     def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)
@@ -246,10 +260,17 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Stop with a federation's run, which may end before the trainer has made all its steps."""
-        if self.loop is not None and self.loop.is_over:
+        if self._work is not None:
+            self._work.update_epoch()
+        if self.loop is not None and must_stop(self.loop, self._steps):
             control.should_training_stop = True
             control.should_save |= args.save_strategy == "steps"
             control.should_evaluate |= args.eval_strategy == "steps"
+
+    def on_epoch_end(self, *args: Any, **kwargs: Any) -> None:
+        """End the pass of `split_work`."""
+        if self._work is not None:
+            self._work.end_epoch()
 
     def on_train_end(self, *args: Any, **kwargs: Any) -> None:
         """End the program, which leaves the same model on all workers."""
@@ -265,7 +286,8 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
     def training(self) -> Iterator[None]:
         """Return a context that ends the program if training fails."""
         try:
-            yield
+            with nullcontext() if self._work is None else self._work.attach():
+                yield
         except BaseException as error:
             self._abort(error)
             raise

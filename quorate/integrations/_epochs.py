@@ -1,0 +1,268 @@
+"""A framework's epochs as passes of `quorate.split_work`, which may have a limit or resume in the middle."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, suppress
+from itertools import islice
+from math import ceil
+from typing import Any, Literal, NamedTuple, Protocol
+
+from quorate.core.errors import QuorateError
+from quorate.loops._work.items import Items, find_length, has_indices
+from quorate.loops._work.passes import _SHORTEST_PERIOD, Passes
+from quorate.loops._work.split_work import OPEN
+from quorate.loops._work.stops import STEPS, LoopSource, Stop
+from quorate.loops.script._loop import Loop
+
+_KEY = "quorate_batches"  # in the first parameter group, beside the clock
+_FOLLOWED_PACKAGES = ("builtins", "torch", "lightning", "transformers", "quorate")
+_CONDITION = re.compile(r"^[^#\n]*\b(?:global_step|batch_idx)\b[ +\-\d)]*(?:%|== *(?![ 0])).*", re.MULTILINE)
+
+
+class Interval(NamedTuple):
+    """Something that a framework does whenever a counter reaches a multiple of `period`.
+
+    Args:
+        name: The framework's setting.
+        period: Less than 1 if the setting is off.
+        count: The counter's present value.
+        kind: A "log" may be skipped if it is very frequent, an "event" only by a federation's latecomer, and the "end"
+            never.
+    """
+
+    name: str
+    period: int
+    count: int
+    kind: Literal["log", "event", "end"] = "event"
+    counts_batches: bool = False
+
+
+class Counters(Protocol):
+    """The counters of a framework."""
+
+    def get_step(self) -> int:
+        """Return the global step."""
+
+    def list_intervals(self) -> list[Interval]:
+        """Return the intervals, with the counts of this moment."""
+
+    def skip(self, batches: int, steps: int) -> None:
+        """Count batches and global steps whose work the other workers have done."""
+
+
+def require_flag(split_work: object) -> None:
+    """Raise `QuorateError` unless the argument is a bool."""
+    if not isinstance(split_work, bool):
+        raise QuorateError(f"`split_work` must be True or False, got {split_work!r}", "split_work=True")
+
+
+def must_stop(loop: Loop, given_steps: int | None) -> bool:
+    """Return whether to stop a trainer with its federation. With a clock, it skips to its own end instead."""
+    clock = loop._script.clock
+    if not clock.is_used:
+        return loop.is_over
+    return loop.is_over and given_steps is not None and clock.time >= given_steps
+
+
+class _Head:
+    """The first items of an iterable."""
+
+    def __init__(self, iterable: Any, count: int) -> None:
+        self._iterable = iterable
+        self._count = count
+
+    def __iter__(self) -> Iterator[Any]:
+        return islice(self._iterable, self._count)
+
+    def __len__(self) -> int:
+        return min(len(self._iterable), self._count)
+
+
+def limit_batches(loader: Any, count: int) -> Any:
+    """Return a loader of only the first batches, so that the workers see no data that one machine would leave out."""
+    if not has_indices(loader):
+        return _Head(loader, count)
+    if find_length(loader) == count:
+        return loader
+    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+    limited = copy.copy(loader)
+    vars(limited)[name] = _Head(getattr(loader, name), count)  # a loader refuses `setattr`
+    return limited
+
+
+class Epoch:
+    """This worker's batches of one epoch. To `Passes`, it is the `Items` from the batch `first` on.
+
+    Args:
+        taken: The number of batches that this worker has had before `first`.
+    """
+
+    def __init__(self, loop: Loop, passes: Passes, counters: Counters, loader: Any, first: int, taken: int) -> None:
+        self._clock = loop._script.clock
+        self._counters = counters
+        self._first = first
+        self._items = Items(loader, passes.place, self._clock.passes)
+        self._batches = islice(self._read_batches(), taken, None)
+        self._ahead: list[Any] = []
+        self.taken = taken
+        self.position = first
+        """The number of batches that one machine would have had."""
+        self._begin_stride()
+        self._pass: Any = passes.run(self, first, LoopSource([]), self._skip)  # type: ignore[arg-type]
+
+    def __iter__(self) -> Epoch:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._pass)[1]
+
+    def close(self) -> None:
+        """End the pass, and release the loader's processes."""
+        self._pass.close()
+        del self._items, self._batches
+
+    def _read_batches(self) -> Iterator[Any]:
+        with suppress(StopIteration):
+            while True:
+                yield self._items.take(-1)  # at no position, since `take` below ends the epoch
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the last batch has been taken."""
+        if self._items.length is None and not self._ahead:  # only reading on reveals the end of a stream
+            self._ahead = list(islice(self._batches, 1))
+        return self._items.length is not None and self.position >= self._items.length
+
+    @property
+    def length(self) -> int | None:
+        """See `Items.length`."""
+        return None if self._items.length is None else self._items.length - self._first
+
+    @property
+    def last_reachable(self) -> int:
+        """The furthest position at which the pass may go on without missing anything that the framework does."""
+        batches, steps = self._measure_stride()
+        positions = [self._items.last_reachable]
+        for each in self._counters.list_intervals():
+            size = batches if each.counts_batches else steps
+            is_frequent_log = each.kind == "log" and each.period < _SHORTEST_PERIOD
+            is_done_by_others = each.kind != "end" and self._clock.is_behind
+            if each.period > 0 and size and not is_frequent_log and not is_done_by_others:
+                distance = (-1 - each.count) % each.period
+                positions.append(self.position + distance // size * batches)
+        return min(positions) - self._first
+
+    def take(self, position: int) -> Any:
+        """See `Items.take`."""
+        if self.is_done:
+            raise StopIteration
+        batch = self._ahead.pop() if self._ahead else next(self._batches)
+        self.taken += 1
+        self.position += 1
+        return batch
+
+    def _begin_stride(self) -> None:
+        self._stride_position = self.position
+        self._stride_step = self._counters.get_step()
+
+    def _measure_stride(self) -> tuple[int, int]:
+        """Return the batches and global steps of the last step; Lightning counts one for each optimizer."""
+        return self.position - self._stride_position, self._counters.get_step() - self._stride_step
+
+    def _skip(self, skipped_batches: int, _: int) -> None:
+        batches, steps = self._measure_stride()
+        self.position += skipped_batches
+        self._counters.skip(skipped_batches, skipped_batches // batches * steps)
+        self._begin_stride()
+
+
+class Epochs:
+    """The epochs within the innermost `quorate.distributed`.
+
+    Args:
+        hook_owners: The callbacks and other objects whose methods may test the counters.
+        stack: A stack that is closed when training ends.
+    """
+
+    def __init__(self, counters: Counters, hook_owners: Iterable[object], stack: ExitStack) -> None:
+        self._work = OPEN.get()[-1]
+        self._counters = counters
+        self._hook_owners = hook_owners
+        self._clock = self._work.loop._script.clock
+        self._warn = self._work.loop._transport.warn
+        self.current: Epoch | None = None
+        optimizer = self._work.loop._script.optimizers[0]
+        self._resumed_taken = optimizer.param_groups[0].pop(_KEY, None)
+        stack.enter_context(optimizer.register_state_dict_post_hook(self._save))
+        stack.callback(self.end)
+
+    def _save(self, optimizer: Any, state: dict[str, Any]) -> None:
+        if self.current is not None:
+            state["param_groups"][0][_KEY] = self.current.taken
+
+    def set_clock(self) -> None:
+        """Set the clock to the global step, since a checkpoint may have been saved without `split_work`."""
+        self._clock.time = self._counters.get_step()
+
+    def can_split(self, loader: Any) -> bool:
+        """Return whether all processes have the whole data. The first call is a collective, and starts the clock."""
+        work = self._work
+        if work._is_split is None:
+            stops = [Stop(STEPS, 0, each.period) for each in self._counters.list_intervals()]
+            work._is_split = work._compare_workers(loader, LoopSource(stops))
+            if not work._is_split:
+                self._check_script(loader)
+                work.run_pass(range(0), 0, LoopSource([]), self._counters.skip)  # creates `work._passes`
+        return not work._is_split
+
+    def begin(self, loader: Any, first: int) -> Epoch:
+        """Begin an epoch at one machine's batch `first`."""
+        passes = self._work._passes
+        assert passes is not None
+        taken = 0
+        if first:
+            self._clock.passes = max(0, self._clock.passes - 1)  # the interrupted pass keeps its order
+            taken = self._resumed_taken or ceil(first / passes.place.size)
+        self.current = Epoch(self._work.loop, passes, self._counters, loader, first, taken)
+        return self.current
+
+    def end(self) -> None:
+        """End the current epoch, if there is one."""
+        if self.current is not None:
+            self.current.close()
+        self.current = None
+
+    def _check_script(self, loader: Any) -> None:
+        if hasattr(loader, "load_state_dict") or isinstance(loader, Iterator):
+            raise QuorateError(
+                f"`split_work` reads the data several times in an epoch, but a `{type(loader).__name__}` keeps its own"
+                " position",
+                "use a plain `DataLoader`, which also resumes in the middle of an epoch with `split_work`",
+            )
+        for each in self._counters.list_intervals():
+            if each.kind != "end" and 0 < each.period < _SHORTEST_PERIOD:
+                effect = "leaves out the logs of skipped steps" if each.kind == "log" else "can skip few steps"
+                self._warn(
+                    f"with an interval of {each.period} for `{each.name}`, `split_work` {effect}; use"
+                    f" {_SHORTEST_PERIOD} or more"
+                )
+        for condition in _find_conditions(self._hook_owners):
+            self._warn(
+                f"{condition} may miss its step, since hooks don't run for the steps that `split_work` skips; compare"
+                " with the next step that is due, as in `global_step >= due`"
+            )
+
+
+def _find_conditions(owners: Iterable[object]) -> Iterator[str]:
+    """Yield the lines in the script's own classes that wait for an exact value of a counter."""
+    for kind in dict.fromkeys(kind for each in owners for kind in type(each).__mro__):
+        if kind.__module__.partition(".")[0] in _FOLLOWED_PACKAGES:
+            continue
+        for method in filter(inspect.isfunction, vars(kind).values()):
+            with suppress(OSError, TypeError):  # its source is unknown
+                for line in _CONDITION.findall(inspect.getsource(method)):
+                    yield f"`{line.strip()}` in `{method.__qualname__}`"

@@ -1,0 +1,160 @@
+"""`QuorateStrategy(split_work=True)`: Lightning's epochs and counters follow the run's clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from math import isfinite
+from typing import Any
+
+from lightning.pytorch import Trainer, callbacks
+from lightning.pytorch.trainer.states import RunningStage
+from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
+
+from quorate.core._library_versions import require_attributes
+from quorate.core.errors import QuorateError
+from quorate.integrations._epochs import Epochs, Interval, limit_batches
+from quorate.loops.script._hooks import replace_attributes
+
+_WEIGHT_AVERAGING: Any = getattr(callbacks, "WeightAveraging", ())  # new in Lightning 2.6
+
+
+def keep_training_loader_whole(trainer: Trainer) -> None:
+    """Keep Lightning from adding a `DistributedSampler` to the training loader."""
+    require_attributes("lightning", trainer, "_data_connector._prepare_dataloader")
+    trainer._data_connector._prepare_dataloader = partial(_prepare_loader, trainer._data_connector)
+
+
+def _prepare_loader(connector: Any, dataloader: Any, shuffle: bool, mode: RunningStage) -> Any:
+    if mode == RunningStage.TRAINING:
+        return dataloader
+    return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
+
+
+def require_splittable(trainer: Trainer) -> None:
+    """Raise `QuorateError` if the trainer's counters can't follow the clock."""
+    require_attributes("lightning", trainer.fit_loop, "_combined_loader._iterator", "epoch_loop._batches_that_stepped")
+    for each in trainer.callbacks:
+        if isinstance(each, callbacks.ModelCheckpoint):
+            require_attributes("lightning", each, "_every_n_train_steps")
+        if isinstance(each, _WEIGHT_AVERAGING):
+            require_attributes("lightning", each, "_latest_update_step")
+    if is_param_in_hook_signature(trainer.lightning_module.training_step, "dataloader_iter", explicit=True):
+        raise QuorateError(
+            "`split_work` can't skip batches that `training_step` takes from `dataloader_iter` itself",
+            "use `training_step(self, batch, batch_idx)`",
+        )
+
+
+def follow_clock(trainer: Trainer, stack: ExitStack) -> None:
+    """Run the trainer's epochs by the clock of the open loop, until the stack is closed."""
+    epochs = Epochs(_Counters(trainer), [trainer.lightning_module, *trainer.callbacks], stack)
+    if trainer.lightning_module.automatic_optimization:
+        epochs.set_clock()
+    epoch_loop = trainer.fit_loop.epoch_loop
+    stack.enter_context(replace_attributes(epoch_loop, run=partial(_run_epoch, trainer, epochs, epoch_loop.run)))
+
+
+def _run_epoch(trainer: Trainer, epochs: Epochs, run: Callable[[Any], None], data_fetcher: Any) -> None:
+    combined = trainer.fit_loop._combined_loader
+    # The last epoch of `StochasticWeightAveraging` only updates BatchNorm.
+    if trainer.fit_loop._skip_backward or not epochs.can_split(combined.flattened[0]):
+        run(data_fetcher)
+        return
+    combined._iterator.reset()  # Lightning has begun a pass of its own
+    try:
+        run(_Fetcher(trainer, epochs))
+    finally:
+        epochs.end()
+
+
+class _Fetcher:
+    """Replaces Lightning's data fetcher for one epoch; that one counts its batches, and may prefetch across a step."""
+
+    def __init__(self, trainer: Trainer, epochs: Epochs) -> None:
+        self._trainer = trainer
+        self._epochs = epochs
+        combined = trainer.fit_loop._combined_loader
+        self._is_single = combined.iterables is combined.flattened[0]
+        self._loader = combined.iterables if self._is_single else combined
+        if isfinite(trainer.num_training_batches):
+            self._loader = limit_batches(self._loader, int(trainer.num_training_batches))
+        self.fetched = 0  # Lightning adds the batches before a checkpoint
+        self.done = False
+
+    def __iter__(self) -> _Fetcher:
+        return self
+
+    def __next__(self) -> tuple[Any, int, int]:
+        epoch = self._epochs.current or self._epochs.begin(self._loader, self.fetched)
+        with self._trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):
+            item = next(epoch)
+        self.done = epoch.is_done
+        batch = item if self._is_single else item[0]
+        return batch, epoch.position - 1, 0
+
+
+def _advance(progress: Any, count: int) -> None:
+    """Add to all stages of one of Lightning's progress trackers."""
+    for tracker in (progress.total, progress.current):
+        tracker.load_state_dict({stage: value + count for stage, value in tracker.state_dict().items()})
+
+
+class _Counters:
+    """Lightning's `Counters`."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        self._trainer = trainer
+        self._loop = trainer.fit_loop.epoch_loop
+        self._is_manual = not trainer.lightning_module.automatic_optimization
+
+    def get_step(self) -> int:
+        return int(self._trainer.global_step)
+
+    def list_intervals(self) -> list[Interval]:
+        trainer = self._trainer
+        batches = self._loop.batch_progress
+        logged_step = self._loop._batches_that_stepped
+        intervals = [
+            Interval("max_steps", trainer.max_steps, trainer.global_step, "end"),
+            Interval("log_every_n_steps", trainer.log_every_n_steps, logged_step, "log", self._is_manual),
+        ]
+        if trainer.enable_validation and isinstance(trainer.val_check_batch, int):
+            counted = batches.total if trainer.check_val_every_n_epoch is None else batches.current
+            intervals.append(
+                Interval("val_check_interval", trainer.val_check_batch, counted.ready, counts_batches=True)
+            )
+        for each in trainer.callbacks:
+            if isinstance(each, callbacks.ModelCheckpoint):
+                intervals.append(Interval("every_n_train_steps", each._every_n_train_steps, trainer.global_step))
+        for each in trainer.lr_scheduler_configs:
+            if each.reduce_on_plateau and each.interval == "step":
+                intervals.append(Interval("frequency", each.frequency, batches.current.ready, counts_batches=True))
+        return intervals
+
+    def skip(self, batches: int, steps: int) -> None:
+        loop = self._loop
+        if self._is_manual:
+            _advance(loop.batch_progress, batches)
+            _advance(loop.manual_optimization.optim_step_progress, steps)
+            loop._batches_that_stepped += batches
+        else:
+            for _ in range(steps):
+                _advance(loop.batch_progress, batches // steps)
+                _advance(loop.automatic_optimization.optim_progress.optimizer.step, 1)
+                # Lightning's own call respects `frequency` and the module's `lr_scheduler_step`.
+                loop.update_lr_schedulers("step", update_plateau_schedulers=False)
+                loop._batches_that_stepped += 1
+        self._update_averages(steps, batches)
+
+    def _update_averages(self, steps: int, batches: int) -> None:
+        """Make the updates of the skipped steps, so that a moving average has the span of one machine's."""
+        last = self.get_step() - 1
+        updates = min(steps, batches)  # a batch with several optimizers has only one
+        for each in self._trainer.callbacks:
+            if isinstance(each, _WEIGHT_AVERAGING):
+                for before in reversed(range(updates)):
+                    if each.should_update(step_idx=last - before * steps // updates):
+                        each._average_model.update_parameters(self._trainer.lightning_module)
+                each._latest_update_step = self.get_step()

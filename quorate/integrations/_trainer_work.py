@@ -1,0 +1,155 @@
+"""`distribute(trainer, split_work=True)`: the epochs and counters of `Trainer` follow the run's clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from torch.optim.lr_scheduler import LRScheduler
+from transformers import Trainer, optimization
+
+from quorate.core._library_versions import require_attributes, require_version
+from quorate.core.errors import QuorateError
+from quorate.integrations._epochs import Epochs, Interval
+from quorate.loops._work.items import find_length
+from quorate.loops.script._hooks import replace_attributes
+
+
+def _require_splittable(trainer: Trainer) -> None:
+    # The trainer must end a shorter accumulation by its batches, since its local count of them can't be changed.
+    require_version("Trainers with `split_work`", "transformers", "5.27")
+    require_attributes("transformers", trainer, "get_batch_samples", "get_resumed_dataloader")
+    args = trainer.args
+    if getattr(args, "train_sampling_strategy", None) == "batch_rebalance":
+        raise QuorateError(
+            '`train_sampling_strategy="batch_rebalance"` divides the data itself, so `split_work` can\'t',
+            'train_sampling_strategy="group_by_length"',
+        )
+    if hasattr(args, "num_generations"):
+        raise QuorateError(
+            f"`{type(trainer).__name__}` shares its generations among processes and steps, so no batch can be skipped",
+            "leave out `split_work`",
+        )
+
+
+class _WholeLoader:
+    """The training loader, as Accelerate has not sharded it. It notes where the trainer wants to begin."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+        self.epoch = 0
+        self.first = 0
+
+    def __getattr__(self, name: str) -> Any:
+        if name == "loader":
+            raise AttributeError(name)
+        return getattr(self.loader, name)
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        yield from islice(self.loader, self.first, None)  # a generator, so that an unused one starts no processes
+
+    def resume(self, num_batches: int) -> _WholeLoader:
+        self.first = num_batches
+        return self
+
+    def set_epoch(self, epoch: int) -> None:
+        self.epoch = epoch
+        parts = [getattr(self.loader, name, None) for name in ("batch_sampler", "sampler", "dataset")]
+        for each in (self.loader, *parts):
+            if hasattr(each, "set_epoch"):
+                each.set_epoch(epoch)
+
+
+class TrainerWork:
+    """Gives a trainer this worker's batches, and is its `Counters`.
+
+    Raises:
+        QuorateError: If the trainer's batches can't be skipped.
+    """
+
+    _loader: _WholeLoader
+    _epochs: Epochs
+
+    def __init__(self, trainer: Trainer) -> None:
+        _require_splittable(trainer)
+        self._trainer = trainer
+        self._skipped = 0  # the steps just before the present one
+
+    def attach(self) -> AbstractContextManager[None]:
+        """Return the context in which to run `trainer.train`."""
+        trainer = self._trainer
+        return replace_attributes(
+            trainer,
+            get_train_dataloader=partial(self._make_loader, trainer.get_train_dataloader),
+            get_resumed_dataloader=_WholeLoader.resume,
+            get_batch_samples=partial(self._take_batches, trainer.get_batch_samples),
+            training_step=partial(self._run_training_step, trainer.training_step),
+        )
+
+    def begin(self, stack: ExitStack) -> None:
+        """Follow the clock of the open loop, until the stack is closed."""
+        trainer = self._trainer
+        self._loader = trainer.callback_handler.train_dataloader
+        self._epochs = Epochs(self, [trainer, *trainer.callback_handler.callbacks], stack)
+        self._epochs.set_clock()
+        scheduler = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
+        if not isinstance(scheduler, LRScheduler | optimization.GreedyLR):
+            raise QuorateError(
+                f"`split_work` can't call a `{type(scheduler).__name__}` for the steps that it skips",
+                "use a subclass of `torch.optim.lr_scheduler.LRScheduler`",
+            )
+
+    def _make_loader(self, make: Callable[[], Any]) -> _WholeLoader:
+        with replace_attributes(self._trainer.accelerator, prepare_data_loader=lambda loader, *_, **__: loader):
+            return _WholeLoader(make())
+
+    def _take_batches(self, take: Callable[..., Any], epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+        self._skipped = 0
+        if self._epochs.can_split(self._loader.loader):
+            epoch_iterator = self._epochs.current or self._epochs.begin(self._loader.loader, self._loader.first)
+        return take(epoch_iterator, *args, **kwargs)
+
+    def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        """Count the loss for the skipped steps, too: the trainer divides the sum by a difference of global steps."""
+        return step(*args, **kwargs) * (1 + self._skipped)
+
+    def update_epoch(self) -> None:
+        """Correct the fractional epoch, which the trainer computes from the batches that it has seen."""
+        state = self._trainer.state
+        if self._epochs.current is not None:
+            length = find_length(self._loader) or state.max_steps * self._trainer.args.gradient_accumulation_steps
+            state.epoch = self._loader.epoch + self._epochs.current.position / length
+
+    def end_epoch(self) -> None:
+        """End the pass; the next one begins at its first batch."""
+        self._epochs.end()
+        self._loader.first = 0
+
+    def get_step(self) -> int:
+        """See `Counters`."""
+        return int(self._trainer.state.global_step)
+
+    def list_intervals(self) -> list[Interval]:
+        """See `Counters`."""
+        args = self._trainer.args
+        state = self._trainer.state
+        intervals = [Interval("max_steps", state.max_steps, state.global_step, "end")]
+        if args.logging_strategy == "steps":
+            intervals.append(Interval("logging_steps", int(state.logging_steps), state.global_step, "log"))
+        if args.eval_strategy == "steps":
+            intervals.append(Interval("eval_steps", int(state.eval_steps), state.global_step))
+        if args.save_strategy == "steps":
+            intervals.append(Interval("save_steps", int(state.save_steps), state.global_step))
+        return intervals
+
+    def skip(self, batches: int, steps: int) -> None:
+        """See `Counters`."""
+        self._skipped += steps
+        self._trainer.state.global_step += steps
+        self.update_epoch()

@@ -1,0 +1,44 @@
+"""Lightning and Trainer with `split_work=True` as workers of a federation, against plain runs."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integrations.launch import run_cases
+from tests.integrations.split_scripts import fit_lightning, fit_trainer
+from tests.loops.federation.machines import Federation, require_same
+
+
+def train(number, fit, output, **settings):
+    module = fit(output / str(number), settings)
+    return module.state_dict(), module.events, module.samples
+
+
+def compare(fit, folder):
+    with Federation(folder) as net:
+        settings = {"program": "auto", "workers": 2}
+        workers = [net.join(train, number, fit=fit, output=folder, **settings) for number in range(2)]
+        states, events, samples = zip(*(each.result() for each in workers), strict=True)
+        assert "QuorateWarning" not in workers[0].log, workers[0].log
+    plain = fit(folder / "plain")
+    require_same(states)
+    assert events == (plain.events, plain.events), (events, plain.events)
+    assert max(map(len, samples)) < 0.85 * len(plain.samples), samples
+    assert not set(samples[0][:30]) & set(samples[1][:30])
+
+
+def case_lightning_has_the_events_of_one_machine_in_fewer_steps(folder):
+    compare(fit_lightning, folder)
+
+
+def case_trainer_has_the_events_of_one_machine_in_fewer_steps(folder):
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE"):
+            patch.delenv(name, raising=False)
+        compare(fit_trainer, folder)
+        alone = fit_trainer(folder / "alone", {"program": "auto"})  # without a federation, nothing changes
+        assert alone.weight.equal(fit_trainer(folder / "plain").weight)
+
+
+if __name__ == "__main__":
+    run_cases(globals())
