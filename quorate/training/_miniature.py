@@ -49,9 +49,9 @@ def _is_plain_object(value: Any) -> bool:
     return bool(getattr(value, "__dict__", None))
 
 
-def _can_be_cut(parameter: Any, state: Any) -> bool:
+def _can_be_cut(parameter: Tensor, state: Any) -> bool:
     """Return whether a state stays valid when it is cut. With blocks of codes, a kernel could read past their end."""
-    if not isinstance(parameter, Tensor) or not isinstance(state, dict):
+    if not isinstance(state, dict):
         return False
     tensors = [each for each in state.values() if not isinstance(each, int | float | None)]
     return all(type(each) is Tensor and each.shape in (parameter.shape, ()) for each in tensors)
@@ -118,6 +118,10 @@ class _Copier:
             made[self.copy(key)] = self.copy(table[key])
         return made
 
+    def _keeps(self, key: Any, state: Any) -> bool:
+        """Return whether to copy an entry of an optimizer's `state`; one that is no parameter's may be a counter."""
+        return not isinstance(key, Tensor) or (self._keeps_state and _can_be_cut(key, state))
+
     def _copy_object(self, value: Any) -> Any:
         made = self._remember(value, object.__new__(type(value)))
         attributes = dict(vars(value))
@@ -126,6 +130,6 @@ class _Copier:
             attributes |= {name: OrderedDict() for name in attributes if name.endswith("_hooks")}
             state = attributes.get("state", {})
             if id(state) not in self._copies:
-                self._copy_entries(state, [key for key in state if self._keeps_state and _can_be_cut(key, state[key])])
+                self._copy_entries(state, [key for key in state if self._keeps(key, state[key])])
         vars(made).update(self.copy(attributes))
         return made

@@ -113,5 +113,32 @@ class ClippedAdamW(torch.optim.AdamW):
         return super().step(closure)
 
 
+class Lookahead(torch.optim.Optimizer):
+    """Wraps SGD, and writes its slow weights after every few steps."""
+
+    def __init__(self, parameters, lr, period=4):
+        self.optimizer = torch.optim.SGD(parameters, lr)
+        super().__init__(self.optimizer.param_groups, {})
+        self.period = period
+        self.calls = 0
+
+    @torch.no_grad()
+    def step(self):
+        parameters = self.param_groups[0]["params"]
+        slow = [self.state[each].setdefault("slow", each.clone()) for each in parameters]
+        self.optimizer.step()
+        self.calls += 1
+        for each, weights in zip(parameters, slow, strict=True) if self.calls % self.period == 0 else ():
+            self.pull(each, weights)
+
+    def pull(self, parameter, slow):
+        parameter.copy_(slow.lerp_(parameter, 0.5))
+
+
+class Anchored(Lookahead):
+    def pull(self, parameter, slow):
+        parameter.lerp_(slow, 0.5)
+
+
 UNDOING = (MasterWeights, EarlyMasterWeights, ScheduleFree)
 KEEPING = (OwnAdamW, StochasticRounding, Kahan, QuantisedMomentum, StepSizeInGroup, WithoutRate, Clamping, ClippedAdamW)

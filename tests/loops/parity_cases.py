@@ -8,12 +8,14 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.loops.group._equal_optimizers import equalize_optimizer
 from tests.integrations.launch import ROOT, run_cases
 from tests.loops import habits, optimizers
 from tests.loops.transports import gather, join, on_slow_link, run_in_federation, run_in_group
@@ -122,7 +124,13 @@ class Unreadable(torch.optim.SGD):
         super().step()
 
 
+def release_gradients(optimizer):
+    for each in optimizer.param_groups[0]["params"]:
+        each.register_post_accumulate_grad_hook(lambda _: optimizer.step())
+
+
 MISTAKES = {
+    "steps for each parameter": make_script(prepare=release_gradients),
     "no parameter of the model": make_script(make=lambda _: habits.create()[1]),
     "LBFGS computes": with_optimizer(torch.optim.LBFGS),
     "no optimizer of the loop has": make_script(make=lambda model: torch.optim.SGD(model[0].parameters(), 0.05)),
@@ -145,7 +153,7 @@ def case_mistakes_get_the_same_warning_or_error(folder):
 
 
 def scale_rate(optimizer, *_):
-    optimizer.param_groups[0]["lr"] *= 0.9
+    optimizer.param_groups[0]["lr"] = np.float64(0.9) * optimizer.param_groups[0]["lr"]
 
 
 class HalvesRateOnce(optimizers.OwnAdamW):
@@ -197,6 +205,13 @@ def freeze_a_bias(model):
     return torch.optim.SGD(model.parameters(), 0.05)
 
 
+def read_and_repeat(optimizer, closure):
+    closure()
+    optimizer.param_groups[0]["params"][0].grad.norm()
+    closure()
+    optimizer.step()
+
+
 class TwoGradients(torch.optim.SGD):
     def step(self, closure=lambda: None):
         closure()
@@ -222,6 +237,7 @@ DIFFERENCES = {
         "several gradients",
         "",
     ),
+    "as SAM does": (make_script(step=read_and_repeat), "counts as a step", ""),
     "writes to weights": (
         make_script(LOCAL | {"steps": None}, after_step=lambda model, *_: model[0].bias.zero_()),
         "",
@@ -274,6 +290,56 @@ def case_equal_gradients_make_equal_steps(folder):
     with on_slow_link() as output:
         assert torch.equal(*train_heads(optimizers.EarlyMasterWeights, {"program": "auto"}, 5))
     assert "copy of the weights" in gather(output.getvalue())[0]
+
+
+def case_each_update_draws_other_numbers_and_all_workers_the_same(folder):
+    class Drawing(torch.optim.SGD):
+        def step(self):
+            drawn.append(float(torch.rand(())))
+
+    drawn = []
+    model, _ = habits.create()
+    optimizer = Drawing(model.parameters())
+    torch.manual_seed(join())
+    with quorate.distributed(model, optimizer):
+        for _ in range(4):
+            habits.Host().train(model, habits.TRAIN[join()], optimizer)
+    assert gather(drawn) == [drawn, drawn]
+    assert len(set(drawn)) == 4
+
+
+def case_replicas_that_drift_apart_are_made_equal(folder):
+    class DrawsLater(optimizers.OwnAdamW):
+        def move(self, parameter, state, change):
+            parameter.add_(change * (torch.rand_like(change) if state["step"] % 4 == 0 else 1))
+
+    with nullcontext() if join() else pytest.warns(QuorateWarning, match="different weights"):
+        assert torch.equal(*train_heads(DrawsLater, {}, 13))
+
+
+def case_moments_are_averaged_unless_their_step_sizes_differ(folder):
+    rank = join()
+    model, optimizer = habits.create()
+    with quorate.distributed(model, optimizer) as loop:
+        for step_size, expected in ((1.0, 1.5), (1.0 + rank, 1.0)):
+            optimizer.param_groups[0]["d"] = step_size
+            state = optimizer.state[model[0].bias] = {"mean": torch.tensor(1.0 + rank)}
+            equalize_optimizer([optimizer], loop._model.replicas, ["d"])
+            assert (optimizer.param_groups[0]["d"], state["mean"]) == (1.0, expected)
+
+
+def case_wrappers_are_tried_and_end_with_one_model(folder):
+    def script(kind, rank, distribute, pause):
+        model, _ = habits.create()
+        optimizer = kind(model.parameters(), 0.05)
+        with distribute(model, optimizer, steps=8, **LOCAL | {"period": 3}):
+            for _ in range(8):
+                habits.Host(pause=pause).train(model, habits.TRAIN[rank], optimizer)
+        return model.state_dict()
+
+    torch.testing.assert_close(*run_in_federation(partial(script, optimizers.Lookahead)), rtol=0, atol=0)
+    with pytest.raises(QuorateError, match="`Anchored` computes the weights"):
+        run_in_federation(partial(script, partial(optimizers.Anchored, period=1)))
 
 
 def case_gossip_refuses_master_weights(folder):

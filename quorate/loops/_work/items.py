@@ -49,7 +49,7 @@ def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: in
         if not entries:
             return
         # A lap that is not finished must not always lack the same entries.
-        if lap or not place.is_fixed:
+        if lap or not is_known:
             random.Random(seed).shuffle(entries)
         yield from entries[offset :: place.size]
         offset = (offset - len(entries)) % place.size
@@ -83,7 +83,7 @@ class _Stream:
         item = next(self._iterator, _NOTHING)
         if item is _NOTHING:
             self.length = self.length or self.count
-            self._turn += 1
+            self._turn += 1 + self.length  # so that it gets the neighbours of its last lap's items
             self._iterator = iter(self._iterable)
             item = next(self._iterator)
         self.count += 1

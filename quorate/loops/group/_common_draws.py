@@ -41,6 +41,11 @@ class CommonDraws:
         if self._may_draw and len(set(states)) > 1:
             self._seed = states[0]
 
+    def expect_draws(self) -> None:
+        """Seed all further updates, since the optimizer may draw only now and then; all workers must call this."""
+        self._may_draw = True
+        self._has_drawn = True
+
     def begin_update(self) -> None:
         """Seed the generators, if the workers have agreed on that."""
         self._seeding.close()

@@ -20,6 +20,7 @@ from quorate.core._torch_internals import is_joining, list_joinables, set_joinin
 from quorate.core.errors import QuorateError
 from quorate.loops.group._outside_state import BufferSync
 from quorate.loops.group.optimizer_loop import OptimizerLoop
+from quorate.loops.group.program_adapter import UNLIMITED
 from quorate.loops.group.replicated_model import ReplicatedModel
 from quorate.loops.script._hooks import replace_attributes
 from quorate.loops.script._writes import Writes
@@ -246,6 +247,8 @@ class UnevenInputs:
             trained = [get_local(each) for loop in self._loops for each in loop.trained.values()]
             everyone.broadcast(trained, self._active[-1])
             self._model.outside.unify(source=self._active[-1])
+            for loop in self._loops if len(self._active) < self._size else ():
+                loop._comparison_due = UNLIMITED  # as with DDP, the optimizers of those that have joined lack steps
         elif len(self._active) < self._size:
             weights = self._loops[0].training.weights
             self._model.average(None if weights is None else weights[everyone.node.rank])

@@ -33,6 +33,7 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.exchange import Exchange
 from quorate.loops.group._common_draws import CommonDraws
+from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_exchange import GradientExchange
 from quorate.loops.group._gradients_view import GradientsView, Marks, Placeholders
 from quorate.loops.group.local_gradients import LocalGradients
@@ -46,6 +47,7 @@ from quorate.loops.script.wrappers import _name_parameters
 from quorate.training.sync_periods import stateful
 
 Program = Callable[..., Coroutine[Any, Any, Tensor]]
+_COMPARED, _STEPS_BETWEEN_COMPARISONS = 4096, 64  # entries of the replicas
 
 
 def get_program_name(program: Program) -> str:
@@ -118,6 +120,7 @@ class OptimizerLoop:
         self._backward_pass = -1  # the last one that has computed a gradient
         self._draws = CommonDraws(Replicas(node, process.device), process.device)
         self._has_updated = False
+        self._comparison_due = 0
         self._after_average: Callable[[], None] = lambda: None
         self._skipped = 0
         self._has_warned_of_skip = False
@@ -388,7 +391,28 @@ class OptimizerLoop:
             if self._has_synchronised and rates.have_differed and not had_differed:
                 # Equal gradients have made unequal steps, which a program that averages gradients would never undo.
                 Replicas(self._replicas, self._process.device).broadcast([get_local(each) for each in self._parameters])
+            elif self._has_synchronised and not rates.have_differed and self.steps >= self._comparison_due:
+                self._keep_replicas_equal()
         rates.count_step()
+
+    def _keep_replicas_equal(self) -> None:
+        """Notice if equal gradients have made unequal steps, and continue from rank 0's weights and optimizer."""
+        self._comparison_due = self.steps + min(self.steps, _STEPS_BETWEEN_COMPARISONS)
+        replicas = Replicas(self._replicas, self._process.device)
+        entries = self.layout.parameters.numel
+        if not replicas.find_different([self._view.sample(entries // _COMPARED | 1, entries)]):
+            return
+        self._comparison_due = 0
+        replicas.broadcast([get_local(each) for each in self._parameters])
+        equalize_optimizer(self.training.layers, replicas, self.training.written_keys, averages=False)
+        self._draws.expect_draws()
+        if replicas.node.rank == 0:
+            warnings.warn(
+                "equal gradients have given the workers different weights, as with an optimizer that also uses its"
+                " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found",
+                QuorateWarning,
+                stacklevel=2,
+            )
 
     def compare_rates(self) -> None:
         """Compare the workers' learning rates; all must call this."""

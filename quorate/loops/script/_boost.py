@@ -11,8 +11,9 @@ import inspect
 import operator
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -47,19 +48,25 @@ class _Replacement(float):
     """A number in place of the script's `own`. Arithmetic changes both, so that `lr *= 0.5` halves the script's."""
 
     own: float
+    was_converted = False
+    __array_priority__ = 100  # NumPy's scalars then leave the arithmetic to this class
 
     def __new__(cls, value: float, own: float) -> _Replacement:
         made = super().__new__(cls, value)
         made.own = own
         return made
 
+    def __float__(self) -> float:
+        self.was_converted = True
+        return self.real
+
     def __reduce__(self) -> tuple[Any, ...]:
-        return float, (float(self),)
+        return float, (self.real,)
 
     def _combine(self, function: Callable[[float, float], float], other: Any) -> Any:
-        if not isinstance(other, int | float):
+        if not isinstance(other, int | float | np.floating):
             return NotImplemented
-        return _Replacement(function(float(self), float(other)), function(self.own, getattr(other, "own", other)))
+        return _Replacement(function(self.real, other.real), function(self.own, getattr(other, "own", other)))
 
     def __add__(self, other: Any) -> Any:
         return self._combine(operator.add, other)
@@ -72,7 +79,7 @@ class _Replacement(float):
 
     def __truediv__(self, other: Any) -> Any:
         if isinstance(other, _Replacement):  # a ratio is no setting, and the script's rate may be 0
-            return float(self) / float(other)
+            return self.real / other.real
         return self._combine(operator.truediv, other)
 
     __radd__ = __add__
@@ -112,6 +119,7 @@ class Boost:
         before = []
         if self._stretches_result and (factors.boost, factors.stretch) != (1, 1):
             before = [{each: get_local(each).clone() for each in _list_trainable(group)} for group in groups]
+        own_rates = [each.get("lr") for each in groups]
         self._replace_settings(raises_rate=not before)
         try:
             yield
@@ -119,6 +127,10 @@ class Boost:
                 self._stretch(number, weights)
         finally:
             self._restore_settings()
+        if self._expects_writes:  # which is best known before the rate is first raised
+            self._stretches_result |= any(
+                each.get("lr") is not own for each, own in zip(groups, own_rates, strict=False)
+            )
 
     def call_with_own_settings(self, closure: Callable[[], Any]) -> Any:
         """Call the script's closure within an update."""
@@ -160,6 +172,8 @@ class Boost:
         replaced, self._replaced = self._replaced, []
         for group, key, own, value in replaced:
             if group[key] is not value:
+                if getattr(value, "was_converted", False) and not isinstance(group[key], _Replacement):
+                    self._refuse_write(key)
                 self._stretches_result = True
                 continue
             group[key] = own
@@ -174,12 +188,15 @@ class Boost:
 
     def _keep_write(self, own: Tensor, written: Tensor) -> None:
         if not self._stretches_result:
-            raise QuorateError(
-                f"`{type(self._optimizer).__name__}` has changed its tensor `lr` within a step, in which that rate is"
-                " raised, so the script's own rate is no longer known",
-                "give it a float as `lr`, or change the rate between steps",
-            )
+            self._refuse_write("lr")
         own.copy_(written)
+
+    def _refuse_write(self, key: str) -> NoReturn:
+        raise QuorateError(
+            f"`{type(self._optimizer).__name__}` or its hook has changed `{key}` within a step, in place or by way of"
+            " `float()`; that value is replaced there, so the script's own is no longer known",
+            f'give it a float and write `group["{key}"] *= factor`, or change it between steps',
+        )
 
     def _stretch(self, number: int, before: dict[Tensor, Tensor]) -> None:
         """Lengthen the change of a group's parameters."""

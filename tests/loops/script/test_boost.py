@@ -45,3 +45,19 @@ def test_an_unforeseen_write_to_a_raised_tensor_is_refused():
     boost = Boost(optimizer, try_optimizer(optimizer))
     with pytest.raises(QuorateError, match="give it a float"), boost.apply(RateFactors(3)):
         optimizer.param_groups[0]["lr"].mul_(0.5)
+
+
+def test_a_hook_that_converts_the_rate_is_followed_once_known_and_refused_before():
+    _, optimizer = create(torch.optim.AdamW, 0.01, 0.0)
+    group = optimizer.param_groups[0]
+
+    def halve(boost, factor):
+        with boost.apply(RateFactors(factor), has_hooks=True):
+            group["lr"] = float(group["lr"]) / 2
+
+    boost = Boost(optimizer, try_optimizer(optimizer))
+    halve(boost, 1)
+    halve(boost, 3)
+    assert group["lr"] == 0.0025
+    with pytest.raises(QuorateError, match="no longer known"):
+        halve(Boost(optimizer, try_optimizer(optimizer)), 3)

@@ -497,6 +497,8 @@ class ServerTransport:
         """Send the last steps, and say what the script has missed."""
         if not self._has_left:
             self._send_last_steps()
+        if any(len(each) > 1 for each in self._script.layers):  # Lookahead writes after the step that ends the run
+            self._load_servers_model()
         if self._end.cut_passes and not self._script.was_interrupted:
             self.warn(self._end.describe_cut_passes(self._made))
         if self.is_over and not self._script.was_interrupted:
