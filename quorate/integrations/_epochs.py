@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError
 from quorate.loops._work.items import Items, find_length, has_indices
-from quorate.loops._work.passes import _SHORTEST_PERIOD, Passes
+from quorate.loops._work.passes import SHORTEST_PERIOD, Passes
 from quorate.loops._work.split_work import OPEN
 from quorate.loops._work.stops import STEPS, LoopSource, Stop
 from quorate.loops.script._loop import Loop
@@ -95,7 +95,7 @@ def limit_batches(loader: Any, count: int) -> Any:
 
 
 class Epoch:
-    """This worker's batches of one epoch. To `Passes`, it is the `Items` from the batch `first` on.
+    """This worker's batches of one epoch. These are the `PassItems` from the batch `first` on.
 
     Args:
         taken: The number of batches that this worker has had before `first`.
@@ -112,7 +112,7 @@ class Epoch:
         self.position = first
         """The number of batches that one machine would have had."""
         self._begin_stride()
-        self._pass: Any = passes.run(self, first, LoopSource([]), self._skip)  # type: ignore[arg-type]
+        self._pass: Any = passes.run(self, first, LoopSource([]), self._skip)
 
     def __iter__(self) -> Epoch:
         return self
@@ -149,7 +149,7 @@ class Epoch:
         positions = [self._items.last_reachable]
         for each in self._counters.list_intervals():
             size = batches if each.counts_batches else steps
-            is_frequent_log = each.kind == "log" and each.period < _SHORTEST_PERIOD
+            is_frequent_log = each.kind == "log" and each.period < SHORTEST_PERIOD
             is_done_by_others = each.kind != "end" and self._clock.is_behind
             if each.period > 0 and size and not is_frequent_log and not is_done_by_others:
                 distance = (-1 - each.count) % each.period
@@ -195,6 +195,7 @@ class Epochs:
         self._clock = self._work.loop._script.clock
         self._warn = self._work.loop._transport.warn
         self.current: Epoch | None = None
+        self._passes: Passes | None = None
         optimizer = self._work.loop._script.optimizers[0]
         self._resumed_taken = optimizer.param_groups[0].pop(_KEY, None)
         stack.enter_context(optimizer.register_state_dict_post_hook(self._save))
@@ -210,18 +211,16 @@ class Epochs:
 
     def can_split(self, loader: Any) -> bool:
         """Return whether all processes have the whole data. The first call is a collective, and starts the clock."""
-        work = self._work
-        if work._is_split is None:
+        if self._passes is None:
             stops = [Stop(STEPS, 0, each.period) for each in self._counters.list_intervals()]
-            work._is_split = work._compare_workers(loader, LoopSource(stops))
-            if not work._is_split:
+            self._passes = self._work.open_passes(loader, LoopSource(stops))
+            if self._passes is not None:
                 self._check_script(loader)
-                work.run_pass(range(0), 0, LoopSource([]), self._counters.skip)  # creates `work._passes`
-        return not work._is_split
+        return self._passes is not None
 
     def begin(self, loader: Any, first: int) -> Epoch:
         """Begin an epoch at one machine's batch `first`."""
-        passes = self._work._passes
+        passes = self._passes
         assert passes is not None
         taken = 0
         if first:
@@ -244,11 +243,11 @@ class Epochs:
                 "use a plain `DataLoader`, which also resumes in the middle of an epoch with `split_work`",
             )
         for each in self._counters.list_intervals():
-            if each.kind != "end" and 0 < each.period < _SHORTEST_PERIOD:
+            if each.kind != "end" and 0 < each.period < SHORTEST_PERIOD:
                 effect = "leaves out the logs of skipped steps" if each.kind == "log" else "can skip few steps"
                 self._warn(
                     f"with an interval of {each.period} for `{each.name}`, `split_work` {effect}; use"
-                    f" {_SHORTEST_PERIOD} or more"
+                    f" {SHORTEST_PERIOD} or more"
                 )
         for condition in _find_conditions(self._hook_owners):
             self._warn(

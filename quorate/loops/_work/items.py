@@ -10,7 +10,7 @@ import copy
 import itertools
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -22,7 +22,23 @@ from quorate.core.prng import Rand
 from quorate.loops.script._clock import Place
 
 _LISTED = 1 << 24  # samples up to which the order of a whole lap is kept in memory
+_ASSUMED_WORKERS = 8  # of a federation that has not said how many it has
 _NOTHING = object()
+
+
+class PassItems(Protocol):
+    """The items of one pass; see `Items`."""
+
+    @property
+    def length(self) -> int | None:
+        """The number of items that one machine would get."""
+
+    @property
+    def last_reachable(self) -> int:
+        """The furthest position at which the pass may go on."""
+
+    def take(self, position: int) -> Any:
+        """Return the next item."""
 
 
 def find_length(iterable: Any) -> int | None:
@@ -41,15 +57,14 @@ def has_indices(iterable: Any) -> bool:
 def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: int) -> Iterator[Any]:
     """Yield this process's entries of the pass with a number, without end."""
     offset = (place.number + number) % place.size
-    is_known = place.number < place.size and place.size > 1
     for lap in itertools.count():
-        seed = Rand(place.seed).fold("lap", number, lap, -1 if is_known else place.number).seed % (1 << 32)
+        seed = Rand(place.seed).fold("lap", number, lap, -1 if place.is_known else place.number).seed % (1 << 32)
         with seed_all_temporarily(seed):
             entries = list(read_lap())
         if not entries:
             return
         # A lap that is not finished must not always lack the same entries.
-        if lap or not is_known:
+        if lap or not place.is_known:
             random.Random(seed).shuffle(entries)
         yield from entries[offset :: place.size]
         offset = (offset - len(entries)) % place.size
@@ -61,8 +76,7 @@ class _Stream:
     def __init__(self, iterable: Iterable[Any], place: Place, number: int) -> None:
         self._iterable = iterable
         self._iterator = iter(iterable)
-        # A federation's worker knows only that there are at least as many as its number says.
-        self._size = place.size if place.number < place.size else place.number + 1
+        self._size = place.size if place.is_known else max(place.size, _ASSUMED_WORKERS)
         self._turn = place.number + number
         self.count = 0
         self.length: int | None = None

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.items import Counts, Items
+from quorate.loops._work.items import Counts, PassItems
 from quorate.loops._work.report import TimeReport
 from quorate.loops._work.stops import INDEX, OWN, LoopSource
 from quorate.loops.script._schedulers import Schedulers
@@ -14,7 +14,7 @@ from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
 
-_SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
+SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
 _MOST_CREDIT = 4  # times that of one step
 _WATCHED = 16  # steps in which the script's rates are compared
 _REMEDY = "take the count from `quorate.split_work(range(...))` or `quorate.split_work(enumerate(loader, start))`"
@@ -53,7 +53,11 @@ class Passes:
         self.report = TimeReport(self._clock, transport)
 
     def run(
-        self, items: Items | Counts, start: int | None, source: LoopSource, on_skip: Callable[[int, int], None]
+        self,
+        items: PassItems,
+        start: int | None,
+        source: LoopSource,
+        on_skip: Callable[[int, int], None] = lambda items, steps: None,
     ) -> Iterator[tuple[int, Any]]:
         """Yield this process's items of a pass, each after the position that it stands for.
 
@@ -110,7 +114,7 @@ class Passes:
         self._last_calls = calls
 
     def _count_skipped(
-        self, stride: Stride, position: int, items: Items | Counts, start: int | None, source: LoopSource
+        self, stride: Stride, position: int, items: PassItems, start: int | None, source: LoopSource
     ) -> int:
         """Return how many strides to skip from a position on."""
         clock = self._clock
@@ -124,7 +128,7 @@ class Passes:
             if stop.counter == INDEX:
                 count, size = (start or 0) + position, stride.items
             distance = stop.count_before(count)
-            if stop.counter != OWN and distance is not None and not 0 < stop.period < _SHORTEST_PERIOD * size:
+            if stop.counter != OWN and distance is not None and not 0 < stop.period < SHORTEST_PERIOD * size:
                 limits.append(distance // size)
         return max(0, min(limits))
 
@@ -134,7 +138,7 @@ class Passes:
         clock.skip(count * stride.steps, _MOST_CREDIT * stride.steps * clock.gain)
         self._schedulers.call([count * each for each in self._calls])
 
-    def _forecast(self, stride: Stride, position: int, items: Items | Counts) -> None:
+    def _forecast(self, stride: Stride, position: int, items: PassItems) -> None:
         if self._length is not None:
             self.report.forecast(self._length - self._clock.time, "the run ends")
         elif items.length is None:
@@ -170,8 +174,8 @@ class Passes:
             size = stride.items if stop.counter in (INDEX, OWN) else stride.steps
             if stop.counter == OWN and (stop.period or stop.at) > size:  # not accumulation, nor the first step
                 self.warn(f"{stop.line} counts only this worker's iterations, which are fewer now; {_REMEDY}")
-            elif size < stop.period < _SHORTEST_PERIOD * size:
-                self.warn(f"{stop.line} is skipped at times; periods of {_SHORTEST_PERIOD} steps or more never are")
+            elif size < stop.period < SHORTEST_PERIOD * size:
+                self.warn(f"{stop.line} is skipped at times; periods of {SHORTEST_PERIOD} steps or more never are")
         if source.limit:
             self.warn(f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}")
         if source.wrong_mean:

@@ -7,7 +7,7 @@ import inspect
 import itertools
 import os
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from math import ceil
@@ -30,6 +30,7 @@ from quorate.loops.script._script_objects import ScriptObjects
 _Item = TypeVar("_Item")
 # The script may test its count where its source does not show that, counting from 0 or from 1.
 _USUAL_STOPS = (Stop(INDEX, 0, 50), Stop(INDEX, -1, 50))
+_UNSPLIT: list[str] = []  # where `split_work` has last returned its argument
 
 
 class Work:
@@ -44,25 +45,33 @@ class Work:
         self._objects = objects
         self._length = length
         self._passes: Passes | None = None
-        self._is_split: bool | None = None
+        self._has_compared = False
+        if loop._has_server and _UNSPLIT:
+            loop._transport.warn(
+                f"`quorate.split_work` at {_UNSPLIT.pop()} came before the federation was known, and so has no effect;"
+                " call it within the `with`"
+            )
 
-    def run_pass(
-        self, iterable: Any, start: int | None, source: LoopSource, on_skip: Callable[[int, int], None]
-    ) -> Iterator[tuple[int, Any]]:
+    def open_passes(self, iterable: Any, source: LoopSource) -> Passes | None:
+        """Return the loop's passes; None if the data are split already. The first call is a collective."""
+        if not self._has_compared:
+            self._has_compared = True
+            if not self._compare_workers(iterable, source):
+                script = self.loop._script
+                schedulers = self._objects.list_schedulers(script.optimizers)
+                self._passes = Passes(script, self.loop._transport, schedulers, self._length)
+                self.loop._on_finish = self._passes.report.finish
+        return self._passes
+
+    def run_pass(self, iterable: Any, start: int | None, source: LoopSource) -> Iterator[tuple[int, Any]]:
         """Return this process's items of a pass, each after its position; see `Passes.run`."""
-        script = self.loop._script
-        if self._is_split is None:
-            self._is_split = self._compare_workers(iterable, source)
-        if self._is_split:
+        passes = self.open_passes(iterable, source)
+        if passes is None or is_split(iterable):
             return enumerate(iterable)
-        if self._passes is None:
-            schedulers = self._objects.list_schedulers(script.optimizers)
-            self._passes = Passes(script, self.loop._transport, schedulers, self._length)
-            self.loop._on_finish = self._passes.report.finish
         first = _find_first_count(iterable)
         if first is not None:
-            return self._passes.run(Counts(first, find_length(iterable)), start, source, on_skip)
-        return self._passes.run(Items(iterable, self._passes.place, script.clock.passes), start, source, on_skip)
+            return passes.run(Counts(first, find_length(iterable)), start, source)
+        return passes.run(Items(iterable, passes.place, self.loop._script.clock.passes), start, source)
 
     def _compare_workers(self, iterable: Any, source: LoopSource) -> bool:
         """Return whether each worker has its own part of the data; raise if they would make different steps."""
@@ -118,8 +127,13 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
         (39, 40)
     """
     if not (OPEN.get() or dist.is_initialized() or under_torchrun()):
+        _UNSPLIT[:] = [_describe_place(sys._getframe(1))]
         return iterable
     return cast("Iterable[_Item]", _SplitWork(iterable))
+
+
+def _describe_place(frame: FrameType) -> str:
+    return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
 def _is_bar(value: Any) -> bool:
@@ -177,7 +191,7 @@ def _find_consumer(frame: FrameType) -> tuple[FrameType, list[Any]]:
 def _read_source(frame: FrameType, has_index: bool, loop: Loop) -> LoopSource:
     source = read_loop(frame, has_index, loop)
     if source is None:
-        place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+        place = _describe_place(frame)
         is_for = dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
         source = LoopSource([], limit="" if is_for else f"the loop that takes its items by a call at {place}")
         if has_index and not loop._script.clock.is_used:
@@ -214,7 +228,7 @@ class _SplitWork:
         frame, outer_bars = _find_consumer(sys._getframe(1))
         source = _read_source(frame, start is not None, work.loop)
         del frame
-        items = work.run_pass(iterable, start, source, lambda items, steps: None)
+        items = work.run_pass(iterable, start, source)
         for position, item in _show_progress(items, inner_bars, outer_bars, work.loop):
             yield item if counted_from is None else (counted_from + position, item)
 

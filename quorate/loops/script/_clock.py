@@ -26,13 +26,18 @@ class Place(NamedTuple):
 
     Args:
         seed: One that is equal on all of them.
-        is_fixed: Whether all of them are known, and make each step.
+        is_fixed: Whether there are no others, and all make each step.
     """
 
     number: int
     size: int
     seed: int
     is_fixed: bool = True
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the others count on this process; a federation may have any number of further ones."""
+        return self.is_fixed or (self.size > 1 and self.number < self.size)
 
 
 class Clock:

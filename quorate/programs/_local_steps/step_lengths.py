@@ -34,6 +34,8 @@ LARGEST_BOOST = 32.0
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
+# A script with a clock ends sooner by the boost, so it takes more than that with the best loss in as many steps.
+_CLOCK_POWER, _FRESH_AGE = 0.9, 3.0  # and the age of changes up to which they bear that
 _MEMORY = 0.95  # of the agreement, in each step
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
 _LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE = 1.5, 10.0
@@ -120,7 +122,11 @@ class RateControl:
 
     @property
     def _power(self) -> float:
-        return _UNWATCHED_POWER if self.has_fixed_length else _POWER
+        if self.has_fixed_length:
+            return _UNWATCHED_POWER
+        if not self.has_clock:
+            return _POWER
+        return _POWER + (_CLOCK_POWER - _POWER) * min(1.0, _FRESH_AGE / self._age)
 
     @property
     def boost(self) -> float:

@@ -1,0 +1,153 @@
+"""`split_work` on two workers, against the same script in plain PyTorch."""
+
+from __future__ import annotations
+
+import io
+import warnings
+from contextlib import redirect_stderr
+from functools import partial
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, DistributedSampler
+
+import quorate
+from quorate.core.errors import QuorateError, QuorateWarning
+from tests.integrations.launch import run_cases
+from tests.loops import habits
+from tests.loops.federation.virtual import World
+from tests.loops.transports import gather, join, run_in_federation, run_in_group
+from tests.loops.work import scripts
+from tests.loops.work.scripts import STREAM, Noise
+
+
+def require_work_of_one_machine(script, run, settings):
+    plain = script()
+    first, second = run(lambda rank, distribute, pause: script(rank, partial(distribute, **settings), pause))
+    assert first.events == second.events == plain.events, (script, first.events, second.events, plain.events)
+    assert 0.5 * plain.made <= first.made < 0.8 * plain.made, (script, first.made)
+    assert first.decayed == pytest.approx(plain.decayed, rel=0.05), (script, first.decayed, plain.decayed)
+    if hasattr(plain, "seen"):
+        assert {*first.seen, *second.seen} == set(plain.seen)
+        assert not set(first.seen[:20]) & set(second.seen[:20])
+
+
+def case_a_group_does_the_work_of_one_machine_in_fewer_steps(folder):
+    join()
+    for script in scripts.ALL:
+        for settings in ({}, STREAM):
+            require_work_of_one_machine(script, run_in_group, settings)
+
+
+def case_a_federation_does_so_too(folder):
+    for script in scripts.ALL[join() :: 2]:
+        require_work_of_one_machine(script, run_in_federation, STREAM)
+
+
+def case_a_latecomer_reaches_the_clock_and_the_speed_up_is_the_measured_one(folder):
+    def work(machine, federation):
+        distribute = partial(quorate.distributed, federation=federation, workers=2, **STREAM)
+        return scripts.count_steps(machine.number, distribute, partial(machine.sleep, 1.0)), machine.now()
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorate.loops.distributed._count_processes", lambda: 1)
+        world = World(patch)
+        for number, time in enumerate((0, 0, 25.5)):
+            world.start(work, number, at=time)
+        (first, seconds), _, (late, _) = world.run()
+    assert first.events == scripts.count_steps().events
+    assert late.events[-4:] == first.events[-4:]
+    assert late.made < first.made - 20
+    assert late.decayed == first.decayed
+    assert float(world.machines[0].lines[-1].rpartition("speed-up of ")[2]) == pytest.approx(80 / seconds, rel=0.03)
+
+
+def case_the_raised_rate_moves_the_model_as_far_as_one_machine(folder):
+    def train(distribute, drift, optimizer):
+        run = Noise(join(), 60, weight_decay=0.0, **optimizer)
+        with distribute(run.model, run.optimizer):
+            for _ in quorate.split_work(range(60)):
+                run.step(drift)
+        return run.model[0].mean().item(), run.made
+
+    for optimizer in ({}, {"kind": torch.optim.SGD, "momentum": 0.85}):
+        distance, made = train(quorate.distributed, 0.15, optimizer)
+        assert distance == pytest.approx(train(scripts.plainly, 0.15, optimizer)[0], rel=0.15)
+        assert made < 48
+    assert train(quorate.distributed, 30.0, {})[1] == 60  # more samples don't help
+
+
+def case_a_checkpoint_has_the_clock(folder):
+    def train(run, first, last):
+        with quorate.distributed(run.model, run.optimizer) as loop:
+            assert loop.steps == first
+            for step in quorate.split_work(range(first, last)):
+                run.step()
+                assert loop.steps == step + 1
+            assert 1.4 < loop.gain < 2
+            return habits.save(run.optimizer.state_dict())
+
+    resumed = Noise(join(), 40)
+    resumed.optimizer.load_state_dict(train(Noise(join(), 40), 0, 20))
+    train(resumed, 20, 40)
+
+
+def listen(script, **settings):
+    """Return all that rank 0 has been told."""
+    run = Noise(join(), 100)
+    with warnings.catch_warnings(record=True) as caught, redirect_stderr(io.StringIO()) as output:
+        warnings.simplefilter("always", QuorateWarning)
+        with quorate.distributed(run.model, run.optimizer, **settings):
+            script(run)
+    return gather(output.getvalue() + "\n".join(str(each.message) for each in caught))[0]
+
+
+def case_a_script_that_counts_for_itself_is_told_the_line(folder):
+    def script(run):
+        done = 0
+        total = 0
+        rows = list(range(40))
+        for index, row in enumerate(quorate.split_work(rows)):
+            run.step()
+            done += 1  # noqa: SIM113
+            total += row
+            if done % 10 == 0 or index == 30:
+                run.note(total / len(rows))
+
+    said = listen(script, scheduler=[])
+    for text in ("`done % 10 == 0` at work_cases.py:", "`index == 30`", "`total / len(rows)`", "will not finish"):
+        assert text in said, said
+
+
+def take_steps(items, run):
+    for _ in items:
+        run.step()
+
+
+def case_what_can_not_be_shortened_is_said(folder):
+    rank = join()
+    assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
+    assert "has run out" in listen(partial(take_steps, quorate.split_work(each for each in range(12))))
+    assert "no step" in listen(lambda run: list(quorate.split_work(range(3))))
+    with pytest.raises(QuorateError, match="differ between the processes"):
+        listen(partial(take_steps, quorate.split_work(range(2 + rank))))
+    with pytest.raises(QuorateError, match="run at once"):
+        listen(lambda run: [take_steps(quorate.split_work(range(2)), run) for _ in quorate.split_work(range(2))])
+
+
+def case_split_data_are_not_split_again_and_others_are_said_to_multiply(folder):
+    def script(loader, run):
+        for batch in quorate.split_work(loader):
+            run.events.append(batch)
+            run.step()
+        assert run.events == list(loader)
+
+    rows = list(range(16))
+    for loader in (DataLoader(rows[join() :: 2]), DataLoader(rows, sampler=DistributedSampler(rows))):
+        assert "its own part" in listen(partial(script, loader))
+        assert not listen(partial(take_steps, loader))
+    assert listen(partial(take_steps, DataLoader(rows))).count("passes over them multiply") == 1
+
+
+if __name__ == "__main__":
+    run_cases(globals())
