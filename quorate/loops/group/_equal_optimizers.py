@@ -122,6 +122,8 @@ def _equalize_parameters_state(optimizer: Optimizer, replicas: Replicas, average
             continue
         if not has_one_form and replicas.node.rank != source:
             optimizer.state[parameter] = _allocate_state(wanted, parameter)
+        if averages and has_one_form:
+            _average_quantised(optimizer.state.get(parameter, {}), replicas)
         part = _Part(optimizer.state.get(parameter, {}))
         part.write_numbers(wanted["numbers"])
         tensors = list(part.tensors.values())
@@ -133,6 +135,15 @@ def _equalize_parameters_state(optimizer: Optimizer, replicas: Replicas, average
     replicas.average(replicas.find_different(averaged), 1 / replicas.node.size)
     for source, tensors in copied.items():
         replicas.broadcast(tensors, source)
+
+
+def _average_quantised(state: dict[str, Any], replicas: Replicas) -> None:
+    """Average the moments that can decode themselves, as torchao's; one worker's zeros could stay 0 in so few bits."""
+    for name in sorted(state):
+        if hasattr(state[name], "__tensor_flatten__") and "dequantize" in vars(type(state[name])):
+            values = state[name].dequantize()
+            replicas.average([values], 1 / replicas.node.size)
+            state[name].copy_(values)
 
 
 def _allocate_state(description: dict[str, Any], parameter: Tensor) -> dict[str, Any]:

@@ -44,7 +44,7 @@ def list_optimizers(words):
 
 
 def tune(make):
-    """Return the optimizer with the best rate for the pooled data at which one worker's data train, too."""
+    """Return the optimizer with the best rate for the pooled data at which one worker's data train, too, if any."""
     if "lr" in make.keywords:
         return make
     errors = {}
@@ -55,8 +55,8 @@ def tune(make):
     for rate in sorted(RATES, key=(first | second).get):
         tuned = partial(make, lr=rate)
         if measure_plainly(partial(train, tuned, torch.float32, WIDTH, STEPS, rank=0)) < 1:
-            break
-    return tuned
+            return tuned
+    return None
 
 
 def print_matrix(optimizers, folder):
@@ -64,6 +64,10 @@ def print_matrix(optimizers, folder):
     show = print if join() == 0 else lambda *_, **__: None
     for label, untuned in optimizers.items():
         make = tune(untuned)
+        if make is None:  # as with an optimizer that moves weights whose gradient is 0
+            show(f"{label} diverges in plain PyTorch on one worker's data, at every rate")
+            counts["optimizers that diverge alone"] += 1
+            continue
         verdicts, plain = run_row(make, WIDTH, STEPS)
         counts.update(each.partition(":")[0] for each in verdicts.values())
         others = [f"{way} in {dtype}: {each}" for (way, dtype), each in verdicts.items() if each != "equal"]
