@@ -116,8 +116,8 @@ def distributed(
             worker, which connects only to the federation's server, and may join or leave at any time. The program
             must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then compressed by default, and
             `timeout` also limits the wait for a server.
-        scheduler: The loop's learning rate scheduler, or a list of them, which a worker in a federation keeps at the
-            run's place. None searches for those of `torch.optim.lr_scheduler`.
+        scheduler: The loop's learning rate scheduler, or a list of them, which `split_work` and a federation keep at
+            the run's place. None searches for those of `torch.optim.lr_scheduler`.
         sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
             worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.

@@ -153,6 +153,7 @@ async def streaming_sgd(
             of their own for it, at the addresses that gloo uses.
         adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
             round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
+            With `quorate.split_work`, the limit is workers^0.92.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -165,7 +166,7 @@ async def streaming_sgd(
     rounds = Rounds(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
     averager = StreamAverager(node, training, exchange, rounds, own, average)
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
-    averager.control.has_clock = script is not None and script.has_clock
+    averager.control.clock_workers = node.size if script is not None and script.has_clock else 0
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -197,7 +198,7 @@ async def streaming_sgd(
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         if script is not None:
-            averager.control.has_clock = script.has_clock
+            averager.control.clock_workers = node.size if script.has_clock else 0
             averager.rate = None if script.is_uneven else float(script.largest_lr)
         elif adaptive_rate:
             averager.rate = learning_rate(step, node.size)

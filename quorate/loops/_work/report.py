@@ -9,7 +9,8 @@ from statistics import median
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._transport import Transport
 
-_EARLY = 32  # steps after which the gain has settled
+_EARLY = 32  # steps before the first forecast
+_NEWS = 1.5  # times the gain of the last forecast, from which on there is another one
 _TIMED_EVERY = 8  # steps, later on; reading a time waits for a GPU
 _KEPT = 33
 _NO_GAIN = 1.1
@@ -35,7 +36,7 @@ class TimeReport:
         self._step_seconds: deque[float] = deque(maxlen=_KEPT)
         self._mark: float | None = None
         self._skipped = 0
-        self._has_forecast = False
+        self._told_gain = 0.0
 
     def begin_steps(self) -> None:
         """Note that the script begins an iteration after a step."""
@@ -50,13 +51,13 @@ class TimeReport:
             self._skipped += skipped
 
     def forecast(self, left: int | None, what: str) -> None:
-        """Say once when the run or a pass will end, given the steps that one machine would have left."""
+        """Say when the run or a pass will end, given the steps that one machine would have left."""
         began, made_before = self._first
         made = self._clock.made - made_before
-        if self._has_forecast or made < _EARLY or not self._step_seconds:
-            return
-        self._has_forecast = True
         gain = self._clock.gain
+        if gain < _NEWS * self._told_gain or made < _EARLY or not self._step_seconds:
+            return
+        self._told_gain = gain
         text = f"step {self._clock.time}: a step of all workers counts as {gain:.1f} of one machine"
         if left is not None:
             seconds = left / gain * (self._transport.now() - began) / made

@@ -17,7 +17,9 @@ from quorate.programs._local_steps.step_lengths import RateControl
 
 _SAMPLED = 2048  # entries, at least
 _MOMENTUM, _SQUARES = 0.9, 0.99
-_LONGEST_MEMORY = 1000  # steps
+# Of a stream's gain. Averaged gradients have no lookahead, and need a slower clock.
+# Adam divides by a shorter gradient, which lengthens its steps already.
+_GAIN_POWER, _RATE_POWER = 0.85, 0.55
 
 
 class GradientGain:
@@ -27,12 +29,11 @@ class GradientGain:
         self._loop = loop
         self._replicas = replicas
         self._control = RateControl()
-        self._control.has_clock = True
+        self._control.clock_workers = replicas.node.size
         self._control.has_fixed_length = loop.training._tolerance.has_fixed_length
         self._own: Tensor | None = None
         self._moments = torch.zeros(2, 0, device="cpu")
         self._steps = 0
-        self._shrinkage = 1.0  # the squared length of the mean gradient over that of a worker's
 
     def sample(self) -> None:
         """Copy a sample of this worker's gradients, before they are exchanged."""
@@ -49,32 +50,23 @@ class GradientGain:
         mean, squares = self._moments
         mean.lerp_(gradient, 1 - _MOMENTUM)
         squares.lerp_(gradient.square(), max(1 - _SQUARES, 1 / self._steps))
-        rows = torch.stack([mean, gradient])
-        if self._normalises:
-            rows = (rows / squares.sqrt()).nan_to_num_(0.0, 0.0, 0.0)
-        lengths = torch.linalg.vector_norm(rows, dim=1, keepdim=True)
+        step = (mean / squares.sqrt()).nan_to_num_(0.0, 0.0, 0.0) if self._normalises else mean
+        length = torch.linalg.vector_norm(step)
         node = self._replicas.node
-        own = torch.cat([(rows / lengths).nan_to_num_(0.0, 0.0, 0.0), lengths], dim=1)
-        total = node.all_reduce(own.flatten(), 1 / node.size).wait().view(2, -1).cpu().double()
-        agreement, shrinkage = total[:, :-1].square().sum(1).clamp(1 / node.size, 1.0).tolist()
-        if not total[1, -1] > 0:
-            return
-        self._shrinkage += (shrinkage - self._shrinkage) * max(1 / self._steps, self._find_forgetting())
-        weight = (float(total[0, -1]) * self._control.boost * self._control.stretch) ** 2
-        self._control.add(0, [total.new_tensor([agreement * weight, weight])], 1.0)
+        own = torch.cat([(step / length).nan_to_num_(0.0, 0.0, 0.0), length[None]])
+        total = node.all_reduce(own, 1 / node.size).wait().cpu().double()
+        agreement = float(total[:-1].square().sum().clamp(1 / node.size, 1.0))
+        # The control expects the squared length of changes that were made with its factors.
+        square = (float(total[-1]) * self._control.boost * self._control.stretch) ** 2
+        self._control.add(0, [total.new_tensor([agreement * square, square])], 1.0)
 
     @property
     def _normalises(self) -> bool:
         """Whether the optimizer divides by the size of the gradients; of those whose rate adapts, only SGD does not."""
         return not isinstance(self._loop.optimizer, torch.optim.SGD)
 
-    def _find_forgetting(self) -> float:
-        """Return the share of a step in the optimizer's mean of squares."""
-        group = self._loop.optimizer.param_groups[0]
-        return max(1 / _LONGEST_MEMORY, 1 - float(group.get("betas", (0, group.get("alpha", 0.9)))[1]))
-
     def apply(self, factors: RateFactors) -> RateFactors:
-        """Return the factors of the next update. Adam divides by a shorter gradient now, which is part of the gain."""
-        gain = max(1.0, self._control.boost)
-        boost = gain * self._shrinkage**0.5 if self._normalises else gain
-        return factors._replace(boost=boost, gain=gain)
+        """Return the factors of the next update."""
+        streamed = max(1.0, self._control.boost)
+        gain = streamed**_GAIN_POWER
+        return factors._replace(boost=streamed**_RATE_POWER if self._normalises else gain, gain=gain)

@@ -46,7 +46,7 @@ class Chooser(Policy):
         if not before.way.until:
             return await self._begin(before)
         if before.timings is not None and not before.timings.alone:  # the first steps have just been timed
-            limits = _FIRST_LIMITS if self._follows_stream else before.limits
+            limits = _FIRST_LIMITS if self._must_stream else before.limits
             return await self._choose(before, Drift(), before.way.seconds, limits, must_measure=True)
         if self.gpu is not None and _is_planned_stream(before):
             await self.gpu.stop_timing(self.node.done)
@@ -56,8 +56,12 @@ class Chooser(Policy):
         return await self._choose(before, drift, taken, limits)
 
     @property
-    def _follows_stream(self) -> bool:
-        return self.training.script is not None and self.training.script.follows_stream
+    def _must_stream(self) -> bool:
+        """Whether to stream on any link: behind another stream, or since a clock gains more by it than by gradients."""
+        script = self.training.script
+        if script is None or self.undoes_merges:
+            return False
+        return script.follows_stream or (script.has_clock and self.optimizer._tolerance.adaptive_rate)
 
     async def _begin(self, first: Choice) -> Choice:
         """Choose the strategy of a loop's first steps, which tell how long it computes.
@@ -139,14 +143,13 @@ class Chooser(Policy):
         )
         # No worker is left out, so a cycle must be as long as the link needs.
         cycle = 0.0 if self.undoes_merges else limits.cycle
-        options = replace(forecaster.options, keeps_loss=False, must_stream=self._follows_stream)
+        options = replace(forecaster.options, keeps_loss=False, must_stream=self._must_stream)
         forecaster.options = replace(options, longest_cycle=cycle)
         longest = longest_period(max(2 * done, LOOP_STEPS), workers.size)
         period = self._limit_period(min(longest, limits.period))
-        if self.training.script is not None and self.training.script.has_clock and workers.adaptive_rate:
-            # `local_sgd` measures no gain.
+        if self._must_stream and self.training.script is not None and self.training.script.has_clock:
             forecaster.options = replace(forecaster.options, longest_cycle=max(cycle, period))
-            period = 1
+            period = 1  # `local_sgd` measures no gain
         await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
         way = forecaster.best(period, limits.compression)
         forecaster.options = replace(options, longest_cycle=inf)

@@ -34,8 +34,9 @@ LARGEST_BOOST = 32.0
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
-# A script with a clock ends sooner by the boost, so it takes more than that with the best loss in as many steps.
-_CLOCK_POWER, _FRESH_AGE = 0.9, 3.0  # and the age of changes up to which they bear that
+# A script with a clock ends sooner by the boost. Fresh changes that are nearly all noise bear nearly their sum.
+_CLOCK_POWER, _FRESH_AGE = 0.92, 3.0
+_LOCAL_SHARE, _MOST_LOCAL_BOOST = 0.8, 5.0  # of such a boost; a smaller share computes gradients behind the model
 _MEMORY = 0.95  # of the agreement, in each step
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
 _LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE = 1.5, 10.0
@@ -95,8 +96,8 @@ class RateControl:
         self._largest = largest
         self.has_fixed_length = False
         """Whether the optimizer's steps are equally long for all gradients."""
-        self.has_clock = False
-        """Whether the script skips the steps that the boost saves."""
+        self.clock_workers = 0
+        """The number of workers, if their script skips the steps that the boost saves; otherwise 0."""
         self._agreement = 1.0
         self._rounds = 0.0
         self._ceiling = _NO_CEILING  # of both factors, after an instability
@@ -116,7 +117,8 @@ class RateControl:
 
     def assume_boost(self, boost: float) -> None:
         """Continue from the result of rounds that are no longer known."""
-        self._agreement = min(1.0, boost ** (-1 / self._power))
+        power = _CLOCK_POWER if self.clock_workers else self._power  # the highest, so that the boost does not rise
+        self._agreement = min(1.0, boost ** (-1 / power))
         if boost < 1:
             self._ceiling = boost
 
@@ -124,9 +126,10 @@ class RateControl:
     def _power(self) -> float:
         if self.has_fixed_length:
             return _UNWATCHED_POWER
-        if not self.has_clock:
+        if self.clock_workers < 2:
             return _POWER
-        return _POWER + (_CLOCK_POWER - _POWER) * min(1.0, _FRESH_AGE / self._age)
+        noise = min(1.0, -log(self._agreement) / log(self.clock_workers))  # 1 for independent changes
+        return _POWER + (_CLOCK_POWER - _POWER) * noise**2 * min(1.0, _FRESH_AGE / self._age)
 
     @property
     def boost(self) -> float:
@@ -138,6 +141,8 @@ class RateControl:
         """The further factor of local steps: the lookahead, less the part of the boost that they can't bear."""
         ahead = 1 + self._lookahead / self._age
         local_boost = max(_LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE / self._age**2)
+        if self.clock_workers and self._age <= _FRESH_AGE:
+            local_boost = max(local_boost, min(_LOCAL_SHARE * self.boost, _MOST_LOCAL_BOOST))
         return min(ahead * min(1.0, local_boost / self.boost), self._ceiling / self.boost)
 
     def add(self, fragment: int, measured: Sequence[Tensor], rate: float) -> None:

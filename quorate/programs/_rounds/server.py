@@ -193,7 +193,7 @@ class Server:
         self._coding = Coding(self._method, record.pace)
         self._control = RateControl(_LARGEST_ROBUST_BOOST if self._method.is_robust else LARGEST_BOOST)
         self._control.has_fixed_length = self._method.has_fixed_length
-        self._control.has_clock = bool(record.scripts.clock)
+        self._control.clock_workers = len(record.workers) if record.scripts.clock else 0
         self._control.assume_boost(record.pace.boost)
         if record.pace.adaptive_rate:
             self._adapt_rate()
@@ -514,7 +514,7 @@ class Server:
         """Set the pace's factors of the learning rate."""
         method, pace, control = self._method, self.record.pace, self._control
         overlap = method.overlap or min(pace.overlap, pace.cycle) or 1
-        control.has_clock = bool(self.record.scripts.clock)
+        control.clock_workers = len(self.record.workers) if self.record.scripts.clock else 0
         control.set_rounds(pace.fragments, pace.period, overlap, method.lookahead)
         self.record.pace = pace.model_copy(update={"boost": control.boost, "stretch": control.stretch})
 

@@ -26,7 +26,7 @@ OTHERS = (
     ("transformers.optimization", "Adafactor", {"relative_step": False}),
     *(("timm.optim", "create_optimizer_v2", {"opt": name}) for name in OF_TIMM),
     *(("schedulefree", f"{name}ScheduleFree", {}) for name in ("AdamW", "SGD", "RAdam")),
-    ("prodigyopt", "Prodigy", {"lr": 1.0}),
+    ("prodigyopt", "Prodigy", {"lr": 1.0, "d0": 1e-3}),  # in bfloat16, plain PyTorch rounds the default's steps to 0
 )
 
 
