@@ -29,14 +29,14 @@ class Interval(NamedTuple):
     Args:
         name: The framework's setting.
         period: Less than 1 if the setting is off.
-        count: The counter's present value.
+        value: The counter's present value.
         kind: A "log" may be skipped if it is very frequent, an "event" only by a federation's latecomer, and the "end"
             never.
     """
 
     name: str
     period: int
-    count: int
+    value: int
     kind: Literal["log", "event", "end"] = "event"
     counts_batches: bool = False
 
@@ -152,7 +152,7 @@ class Epoch:
             is_frequent_log = each.kind == "log" and each.period < SHORTEST_PERIOD
             is_done_by_others = each.kind != "end" and self._clock.is_behind
             if each.period > 0 and size and not is_frequent_log and not is_done_by_others:
-                distance = (-1 - each.count) % each.period
+                distance = (-1 - each.value) % each.period
                 positions.append(self.position + distance // size * batches)
         return min(positions) - self._first
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -12,7 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, optimization
 
 from quorate.core._library_versions import require_attributes, require_version
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.integrations._epochs import Epochs, Interval
 from quorate.loops._work.items import find_length
 from quorate.loops.script._hooks import replace_attributes
@@ -28,6 +29,8 @@ def _require_splittable(trainer: Trainer) -> None:
             '`train_sampling_strategy="batch_rebalance"` divides the data itself, so `split_work` can\'t',
             'train_sampling_strategy="group_by_length"',
         )
+    if args.data_seed not in (None, args.seed):
+        warnings.warn("with `split_work`, `seed` orders the data, and not `data_seed`", QuorateWarning, stacklevel=4)
     if hasattr(args, "num_generations"):
         raise QuorateError(
             f"`{type(trainer).__name__}` shares its generations among processes and steps, so no batch can be skipped",

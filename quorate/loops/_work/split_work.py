@@ -181,7 +181,7 @@ def _unwrap(iterable: Any) -> tuple[Any, int | None, list[Any]]:
 
 def _find_consumer(frame: FrameType) -> tuple[FrameType, list[Any]]:
     """Return the frame of the script's loop, and the progress bars through which it gets its items."""
-    bars = []
+    bars: list[Any] = []
     while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
         bars += filter(_is_bar, [frame.f_locals.get("self")])
         frame = frame.f_back

@@ -194,9 +194,13 @@ class _Reader(ast.NodeVisitor):
             outer = function.__builtins__ | function.__globals__ | inspect.getclosurevars(function).nonlocals
             reader = _Reader(code.co_filename, outer | bound.arguments, self._loop, self._depth + 1)
             for each in ast.walk(_read_tree(code.co_filename)):
-                if isinstance(each, ast.FunctionDef) and [*each.decorator_list, each][0].lineno == code.co_firstlineno:
+                if isinstance(each, ast.FunctionDef) and _find_first_line(each) == code.co_firstlineno:
                     reader.visit(each)
             self.stops += reader.stops
+
+
+def _find_first_line(function: ast.FunctionDef) -> int:
+    return min((each.lineno for each in function.decorator_list), default=function.lineno)
 
 
 def _is_whole(value: Any) -> bool:

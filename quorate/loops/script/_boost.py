@@ -66,7 +66,8 @@ class _Replacement(float):
     def _combine(self, function: Callable[[float, float], float], other: Any) -> Any:
         if not isinstance(other, int | float | np.floating):
             return NotImplemented
-        return _Replacement(function(self.real, other.real), function(self.own, getattr(other, "own", other)))
+        value = float(other.real)
+        return _Replacement(function(self.real, value), function(self.own, getattr(other, "own", value)))
 
     def __add__(self, other: Any) -> Any:
         return self._combine(operator.add, other)

@@ -270,6 +270,7 @@ class ServerTransport:
         """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""
         if not self._state.pace.adaptive_rate:
             self.warn(NO_GAIN)
+        self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
         self._follow_clock()
