@@ -8,13 +8,12 @@ from typing import Any, NamedTuple
 from quorate.core.errors import QuorateError
 from quorate.loops._work.items import Counts, PassItems
 from quorate.loops._work.report import TimeReport
-from quorate.loops._work.stops import INDEX, OWN, LoopSource
+from quorate.loops._work.stops import INDEX, OWN, SHORTEST_PERIOD, LoopSource
 from quorate.loops.script._schedulers import Schedulers
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
 
-SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
 _MOST_CREDIT = 4  # times that of one step
 _WATCHED = 16  # steps in which the script's rates are compared
 _REMEDY = "take the count from `quorate.split_work(range(...))` or `quorate.split_work(enumerate(loader, start))`"
@@ -42,8 +41,9 @@ class Passes:
         self._transport = transport
         self._length = length
         self._schedulers = Schedulers(schedulers)
-        self._calls = [0] * len(schedulers)  # in each stride
-        self._last_calls: list[int] = []
+        self._last_calls = [0] * len(schedulers)  # in the last stride
+        self._owed = [0] * len(schedulers)  # the strides that were skipped after a first call
+        self._follows_scheduler = False
         self._stride: Stride | None = None
         self._rates: list[tuple[float, ...]] = []
         self._checked: list[LoopSource] = []
@@ -86,9 +86,9 @@ class Passes:
                     position += 1
                     self._require_latest(number)
                 stride = Stride(position - first, clock.made - made)
-                self._learn_calls(calls)
                 count = self._count_skipped(stride, position, items, start, source)
                 self._skip(count, stride)
+                self._repeat_calls(calls, count)
                 position += count * stride.items
                 on_skip(count * stride.items, count * stride.steps)
                 self._check_script(stride, source, has_count=start is not None)
@@ -105,13 +105,17 @@ class Passes:
                 "wrap only the innermost loop that makes the steps; not the epochs, a second loader or a validation",
             )
 
-    def _learn_calls(self, before: Sequence[int]) -> None:
-        """Take a scheduler's calls for regular if two strides in a row have had equally many."""
+    def _repeat_calls(self, before: Sequence[int], skipped: int) -> None:
+        """Call each scheduler for skipped strides as the script has in the last one, given its position before that.
+
+        A single call may be a rare one, so it is repeated only when the next stride has one, too.
+        """
         calls = [now - then for now, then in zip(self._schedulers.get_positions(), before, strict=True)]
-        for number, (count, last) in enumerate(zip(calls, self._last_calls, strict=False)):
-            if count == last and count > 0:
-                self._calls[number] = count
+        regular = [max(0, min(each)) for each in zip(calls, self._last_calls, strict=True)]
+        self._schedulers.call([count * (skipped + owed) for count, owed in zip(regular, self._owed, strict=True)])
+        self._owed = [0 if each else skipped for each in regular]
         self._last_calls = calls
+        self._follows_scheduler |= any(regular)
 
     def _count_skipped(
         self, stride: Stride, position: int, items: PassItems, start: int | None, source: LoopSource
@@ -136,7 +140,6 @@ class Passes:
         clock = self._clock
         self.report.end_steps(stride.steps, count * stride.steps)
         clock.skip(count * stride.steps, _MOST_CREDIT * stride.steps * clock.gain)
-        self._schedulers.call([count * each for each in self._calls])
 
     def _forecast(self, stride: Stride, position: int, items: PassItems) -> None:
         if self._length is not None:
@@ -162,7 +165,7 @@ class Passes:
         if len(self._rates) == _WATCHED:
             return
         self._rates.append(read_rates(self._script.optimizers))
-        may_follow = any(self._calls) or self._clock.was_read or (has_count and not source.has_own_counter)
+        may_follow = self._follows_scheduler or self._clock.was_read or (has_count and not source.has_own_counter)
         if len(set(self._rates)) > _WATCHED // 2 and not may_follow:
             self.warn(
                 "the script changes its learning rate by a counter of its own, which misses the steps that"
@@ -180,7 +183,7 @@ class Passes:
             self.warn(f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}")
         if source.wrong_mean:
             self.warn(
-                f"{source.wrong_mean} is too small, since this worker gets fewer batches than that length; count"
+                f"{source.wrong_mean} is too small, since this worker gets fewer batches than that; count"
                 " what the loop adds up, and divide by that"
             )
 

@@ -58,7 +58,7 @@ class TimeReport:
         if gain < _NEWS * self._told_gain or made < _EARLY or not self._step_seconds:
             return
         self._told_gain = gain
-        text = f"step {self._clock.time}: a step of all workers counts as {gain:.1f} of one machine"
+        text = f"step {self._clock.made}: a step of all workers counts as {gain:.1f} of one machine"
         if left is not None:
             seconds = left / gain * (self._transport.now() - began) / made
             text += f"; {what} in about {_format(seconds)}, not {_format(left * median(self._step_seconds))}"
@@ -77,7 +77,7 @@ class TimeReport:
             f" about {_format(alone)}: a speed-up of {alone / seconds:.2f}"
         )
         if alone < _NO_GAIN * seconds:
-            text += ". One machine would do as well"
+            text += ". One machine would do as well, or better"
         elif workers > _IDLE * gain:
             text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
         self._transport.log(text)

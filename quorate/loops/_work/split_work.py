@@ -77,12 +77,13 @@ class Work:
         """Return whether each worker has its own part of the data; raise if they would make different steps."""
         transport = self.loop._transport
         self.loop._script.may_repeat_data = False
-        own = [is_split(iterable), compute_fingerprint(iterable), [find_length(iterable), source.stops]]
+        stops = [each._replace(line="") for each in source.stops]
+        own = [is_split(iterable), compute_fingerprint(iterable), [find_length(iterable), stops]]
         are_split, fingerprints, shapes = zip(*transport.gather(own), strict=True)
         if any(are_split) or len(set(fingerprints)) > 1:
             transport.log(
                 "each process has its own part of the data, so `split_work` leaves its passes and rates as they are;"
-                " for the result of one machine, give all processes the whole data"
+                " for one machine's result, give it a loader that no `DistributedSampler` or Accelerate has split"
             )
             return True
         if any(each != shapes[0] for each in shapes):

@@ -25,7 +25,9 @@ _OPERATORS: Mapping[type, Any] = {
     ast.FloorDiv: operator.floordiv,
 }
 _PURE = (len, int, round, min, max)
+_CONTAINERS, _MOST_VALUES = (list, tuple, set, frozenset, dict, range), 10_000
 _DEEPEST = 3  # calls through which a count is followed
+SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
 INDEX, STEPS, OWN = "index", "steps", "own"
 
 
@@ -52,17 +54,21 @@ class Stop(NamedTuple):
 
 
 class _Count(NamedTuple):
-    """The value `(counter + offset) // divisor`."""
+    """The value `(counter + offset) // divisor`, modulo `period` unless that is 0."""
 
     counter: str
     offset: int = 0
     divisor: int = 1
+    period: int = 0
 
 
 def _compute(kind: type, left: Any, right: Any) -> Any:
     if isinstance(right, _Count) and kind is ast.Add:
         left, right = right, left
-    if isinstance(left, _Count) and isinstance(right, int):
+    if isinstance(left, _Count) and not left.period and _is_whole(right):
+        right = int(right)
+        if kind is ast.Mod and right > 0:
+            return left._replace(period=right)
         if kind in (ast.Add, ast.Sub):
             return left._replace(offset=_OPERATORS[kind](left.offset, right * left.divisor))
         if kind is ast.FloorDiv and right > 0:
@@ -147,7 +153,7 @@ class _Reader(ast.NodeVisitor):
                 tests += test.values
             elif isinstance(test, ast.UnaryOp):
                 tests.append(test.operand)
-            elif isinstance(test, ast.BinOp):  # as in `if not step % 100`
+            else:  # as in `if not step % 100`
                 self._add(test, test, 0)
         self.generic_visit(node)
 
@@ -157,20 +163,21 @@ class _Reader(ast.NodeVisitor):
             values = self.evaluate(other)
             if isinstance(other, ast.Tuple | ast.List | ast.Set):
                 values = [self.evaluate(each) for each in other.elts]
-            for each in values if type(values) in (list, tuple, set) else [values]:
-                self._add(node, side, each)
+            if type(values) in _CONTAINERS and len(values) <= _MOST_VALUES:
+                for each in values:
+                    self._add(node, side, each)
+            elif _is_whole(values):
+                # `count > 20` and `count <= 20` change at 21.
+                changes_later = (ast.Gt, ast.LtE) if side is node.left else (ast.Lt, ast.GtE)
+                self._add(node, side, values + isinstance(node.ops[0], changes_later))
 
     def _add(self, condition: ast.expr, side: ast.expr, value: Any) -> None:
         """Note the counts at which one side of a condition has a value."""
-        period = 0
-        if isinstance(side, ast.BinOp) and isinstance(side.op, ast.Mod):
-            period = self.evaluate(side.right)
-            side = side.left
         count = self.evaluate(side)
-        if not isinstance(count, _Count) or not all(map(_is_whole, (value, period))) or period < 0:
+        if not isinstance(count, _Count) or not _is_whole(value):
             return
         at = int(value) * count.divisor - count.offset
-        stop = Stop(count.counter, at, int(period) * count.divisor, self.describe(condition))
+        stop = Stop(count.counter, at, count.period * count.divisor, self.describe(condition))
         self.stops.append(stop)
         if count.counter == STEPS:  # which the script may also read before the step
             self.stops.append(stop._replace(at=at + 1))
@@ -211,8 +218,8 @@ class LoopSource(NamedTuple):
     """What the source of a `for` loop says.
 
     Args:
-        has_own_counter: Whether it counts its iterations itself.
-        wrong_mean: Where the script divides a sum over the iterations by a length, if it does.
+        has_own_counter: Whether it computes with a count of its own, as it may for its learning rate.
+        wrong_mean: Where the script divides a sum over the iterations by a length or an interval, if it does.
         limit: The loop's header, if that ends the pass after a number of items.
     """
 
@@ -235,7 +242,7 @@ def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | N
         return None
     counters, sums = _find_accumulators(node)
     variables = {**frame.f_builtins, **frame.f_globals, **frame.f_locals}
-    wrappers = _list_wrappers(node.iter)
+    wrappers = _list_wrappers(node.iter, _Reader("", variables, loop))
     target = node.target
     if "enumerate" in wrappers and isinstance(target, ast.Tuple):
         counters.add(ast.unparse(target.elts[0]))
@@ -248,29 +255,45 @@ def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | N
     reader = _Reader(frame.f_code.co_filename, variables, loop)
     for statement in node.body:
         reader.visit(statement)
-    means = [reader.describe(each) for each in ast.walk(_find_scope(tree, node)) if _is_mean(each, sums)]  # type: ignore[arg-type]
+    means = [text for each in ast.walk(_find_scope(tree, node)) if (text := _describe_mean(each, sums, reader))]
     limit = reader.describe(node.iter) if {"islice", "zip"} & wrappers else ""
-    return LoopSource(reader.stops, bool(counters), means[0] if means else "", limit)
+    return LoopSource(
+        reader.stops, any(_computes_with(each, counters) for each in node.body), means[0] if means else "", limit
+    )
 
 
-def _list_wrappers(node: ast.expr) -> set[str]:
+def _list_wrappers(node: ast.expr, reader: _Reader) -> set[str]:
     """Return the names of the functions that a loop's header calls around the pass."""
-    if not isinstance(node, ast.Call) or ast.unparse(node.func).endswith("split_work"):
+    if not isinstance(node, ast.Call):
         return set()
-    return {ast.unparse(node.func).rpartition(".")[2]}.union(*map(_list_wrappers, node.args))
+    name = getattr(reader.evaluate(node.func), "__name__", "")
+    if name == "split_work":
+        return set()
+    return {name}.union(*(_list_wrappers(each, reader) for each in node.args))
+
+
+def _computes_with(node: ast.AST, names: set[str]) -> bool:
+    """Return whether a statement reads one of some variables, other than to compare or print it."""
+    if isinstance(node, ast.Name | ast.Attribute) and ast.unparse(node) in names:
+        return isinstance(node.ctx, ast.Load)
+    if isinstance(node, ast.Compare | ast.JoinedStr):
+        return False
+    return any(_computes_with(each, names) for each in ast.iter_child_nodes(node))
 
 
 def _find_accumulators(loop: ast.For) -> tuple[set[str], set[str]]:
-    """Return the variables that a loop only raises: by 1, and by other amounts."""
+    """Return the variables that a loop only raises by 1, and those to which it adds other amounts."""
     counters: set[str] = set()
     sums: set[str] = set()
     reset: set[str] = set()
     for node in ast.walk(loop):
         if isinstance(node, ast.AugAssign) and isinstance(node.op, ast.Add):
             (counters if ast.unparse(node.value) == "1" else sums).add(ast.unparse(node.target))
+        elif isinstance(node, ast.Assign) and ast.unparse(node.value) == f"{ast.unparse(node.targets[0])} + 1":
+            counters.add(ast.unparse(node.targets[0]))
         elif isinstance(node, ast.Assign):
             reset.update(map(ast.unparse, node.targets))
-    return counters - reset, sums - reset
+    return counters - reset, sums
 
 
 def _find_scope(tree: ast.Module, loop: ast.For) -> ast.AST:
@@ -280,8 +303,15 @@ def _find_scope(tree: ast.Module, loop: ast.For) -> ast.AST:
     return around[-1] if around else tree
 
 
-def _is_mean(node: ast.AST, sums: set[str]) -> bool:
+def _describe_mean(node: ast.AST, sums: set[str], reader: _Reader) -> str:
+    """Describe a node that divides a sum by a length or by a stop's period; "" for any other."""
     match node:
         case ast.BinOp(total, ast.Div(), count) | ast.AugAssign(total, ast.Div(), count):
-            return "len(" in ast.unparse(count) and any(ast.unparse(each) in sums for each in ast.walk(total))
-    return False
+            if not any(ast.unparse(each) in sums for each in ast.walk(total)):
+                return ""
+            value = reader.evaluate(count)
+            periods = [each.period for each in reader.stops if each.counter != OWN and each.period >= SHORTEST_PERIOD]
+            is_count = isinstance(value, _Count) and value.counter != OWN
+            if "len(" in ast.unparse(count) or is_count or (_is_whole(value) and value in periods):
+                return reader.describe(node)
+    return ""

@@ -19,7 +19,7 @@ _SAMPLED = 2048  # entries, at least
 _MOMENTUM, _SQUARES = 0.9, 0.99
 # Of a stream's gain. Averaged gradients have no lookahead, and need a slower clock.
 # Adam divides by a shorter gradient, which lengthens its steps already.
-_GAIN_POWER, _RATE_POWER = 0.85, 0.55
+_GAIN_POWER, _RATE_POWER = 0.8, 0.4
 
 
 class GradientGain:

@@ -16,8 +16,9 @@ _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unkn
 _STATE = ("time", "credit", "passes")
 _PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
 NO_GAIN = (
-    "with this program or optimizer, a step of all workers counts as one, so `quorate.split_work` shortens nothing, and"
-    ' the passes over the data multiply; use "auto" with PyTorch\'s Adam or AdamW, or SGD with a momentum of 0.9'
+    "`quorate.split_work` shortens nothing here, and the passes over the data multiply. It needs both an optimizer"
+    " whose rate can be raised, such as PyTorch's Adam, AdamW, or SGD with a momentum of 0.9, and a program that"
+    ' measures the gain, such as "auto"'
 )
 
 

@@ -72,9 +72,46 @@ def case_the_raised_rate_moves_the_model_as_far_as_one_machine(folder):
 
     for optimizer in ({}, {"kind": torch.optim.SGD, "momentum": 0.85}):
         distance, made = train(quorate.distributed, 0.15, optimizer)
-        assert distance == pytest.approx(train(scripts.plainly, 0.15, optimizer)[0], rel=0.15)
-        assert made < 48
+        # The rate is never below the script's, at which Adam moves further with the mean of two gradients.
+        assert 0.85 < distance / train(scripts.plainly, 0.15, optimizer)[0] < (1.15 if optimizer else 1.25), distance
+        assert made < 48, made
     assert train(quorate.distributed, 30.0, {})[1] == 60  # more samples don't help
+
+
+def case_each_scheduler_gets_the_calls_of_one_machine(folder):
+    def train(distribute):
+        run = Noise(join(), 60)
+        schedulers = [torch.optim.lr_scheduler.ExponentialLR(run.optimizer, 0.99) for _ in range(3)]
+        with distribute(run.model, run.optimizer, scheduler=schedulers):
+            for step in quorate.split_work(range(60)):
+                run.step()
+                schedulers[step > 21].step()
+                if step % 10 == 5:
+                    schedulers[2].step()
+        return [each.last_epoch for each in schedulers]
+
+    assert train(quorate.distributed) == train(scripts.plainly) == [22, 38, 6]
+
+
+def case_an_overflow_keeps_the_gain_and_the_slowest_optimizer_decides(folder):
+    run = Noise(join(), 30)
+    scaler = torch.amp.GradScaler("cpu")
+    torch.manual_seed(join())
+    with quorate.distributed(run.model, run.optimizer) as loop:
+        for step in quorate.split_work(range(30)):
+            run.optimizer.zero_grad()
+            scaler.scale(run.model[0] @ torch.randn(512) / step).backward()
+            scaler.step(run.optimizer)
+            scaler.update()
+        assert loop.gain > 1.4
+    optimizers = [torch.optim.Adam([each]) for each in run.model]
+    with quorate.distributed(run.model, optimizers) as loop:
+        for _ in quorate.split_work(range(10)):
+            run.model.zero_grad()
+            (run.model[0] @ torch.randn(512) + run.model[1]).backward()
+            for each in optimizers:
+                each.step()
+        assert loop.gain == 1
 
 
 def case_a_checkpoint_has_the_clock(folder):
