@@ -16,6 +16,7 @@ from quorate.core.global_generators import seed_all_temporarily
 from quorate.loops.script._checksums import compute_checksum
 
 _SIZES = ("num_replicas", "num_processes", "world_size")
+_FIRST, _DEEPEST = 2, 5  # entries of a container, and levels of containers
 _RANKS = {"get_rank", "rank", "_rank", "RANK", "global_rank", "process_index"}
 
 
@@ -33,14 +34,34 @@ def is_split(iterable: Any) -> bool:
 
 
 def compute_fingerprint(iterable: Any) -> int:
-    """Return a checksum of the first sample; 0 if it can't be read by its index."""
+    """Return a checksum of the first sample; 0 if it can't be read by its index, or changes each time."""
     data = iterable.dataset if isinstance(iterable, DataLoader) else iterable
     has_indices = isinstance(iterable, DataLoader | Sequence | Tensor | np.ndarray)
     if has_indices and not isinstance(data, IterableDataset):
-        # Equal seeds give equal augmentations. A data set may take other keys than numbers.
-        with seed_all_temporarily(0), suppress(Exception):
-            return zlib.crc32(repr([_describe(each) for each in tree_leaves(data[0])]).encode())
+        with suppress(Exception):  # a data set may take other keys than numbers
+            first = _read_first_sample(data)
+            return first if first == _read_first_sample(data) else 0
     return 0
+
+
+def _read_first_sample(data: Any) -> int:
+    with seed_all_temporarily(0):  # for equal augmentations
+        return zlib.crc32(repr([_describe(each) for each in tree_leaves(data[0])]).encode())
+
+
+def summarize_contents(data: Any, depth: int = 0) -> int:
+    """Return a checksum of the beginning of what a data set holds. Loading a sample could advance its own generator."""
+    parts: list[Any] = []
+    if isinstance(data, Tensor | np.ndarray):
+        with suppress(IndexError, RuntimeError):  # it has no rows, or is sparse
+            parts = [data.shape, _describe(data[:_FIRST])]
+    elif type(data) in (list, tuple, range) and depth < _DEEPEST:
+        parts = [len(data), *(summarize_contents(each, depth + 1) for each in data[:_FIRST])]
+    elif hasattr(data, "__dict__") and hasattr(type(data), "__len__") and depth < _DEEPEST:
+        parts = [summarize_contents(each, depth + 1) for each in vars(data).values()]
+    elif isinstance(data, str | int | float):
+        parts = [data]
+    return zlib.crc32(repr(parts).encode())
 
 
 def _describe(value: Any) -> Any:

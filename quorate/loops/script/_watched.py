@@ -16,7 +16,7 @@ from quorate.loops.script._clock import Clock
 from quorate.loops.script._hooks import hide_from_copies
 from quorate.loops.script._loads import Loads
 from quorate.loops.script._own_model_uses import OwnModelUses
-from quorate.loops.script._same_data import compute_fingerprint, is_split
+from quorate.loops.script._same_data import is_split, summarize_contents
 from quorate.loops.script._shown_model import ShownModel
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._writes import Writes
@@ -107,7 +107,10 @@ class WatchedScript:
         """Return a checksum of the data of each loader that this process passes over whole, without `split_work`."""
         if not self.may_repeat_data:
             return []
-        return sorted(compute_fingerprint(each) for each in _search.find_loaders() if not is_split(each))
+        loaders = [each for each in _search.find_loaders() if not is_split(each)]
+        # An iterable data set may choose its part in any way.
+        indexed = [each for each in loaders if not isinstance(each.dataset, torch.utils.data.IterableDataset)]
+        return sorted(summarize_contents((each.dataset, each.sampler)) for each in indexed)
 
     def tell_of_repeated_data(self, condition: str) -> None:
         """Say that the passes multiply."""

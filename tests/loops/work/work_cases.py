@@ -183,7 +183,9 @@ def case_split_data_are_not_split_again_and_others_are_said_to_multiply(folder):
     for loader in (DataLoader(rows[join() :: 2]), DataLoader(rows, sampler=DistributedSampler(rows))):
         assert "its own part" in listen(partial(script, loader))
         assert not listen(partial(take_steps, loader))
-    assert listen(partial(take_steps, DataLoader(rows))).count("passes over them multiply") == 1
+    loader = DataLoader(scripts.Rows(), batch_size=61)
+    assert listen(partial(take_steps, loader)).count("passes over them multiply") == 1
+    assert loader.dataset.loaded == list(range(122))
 
 
 if __name__ == "__main__":
