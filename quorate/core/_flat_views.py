@@ -28,6 +28,8 @@ class FlatView(Tensor):
     """Whether two slices may have the same memory, so that all must be read before one is written."""
     has_narrow_entries = False
     """Whether some of its tensors have fewer than 32 bits, whatever the vector's dtype."""
+    compensation: FlatView | None = None
+    """What an optimizer with Kahan summation has yet to add to these entries."""
 
     def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         return torch.empty(0, device="cpu").as_subclass(cls)

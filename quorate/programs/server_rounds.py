@@ -90,7 +90,8 @@ def _check_model(training: Training, *, optimizer: Optimizer | None = None, **_:
     """Refuse what a federation of loops refuses, too."""
     if optimizer is not None and optimizer._tolerance.undoes_merges:
         raise RecipeError(
-            "the optimizer keeps its own copy of the weights, which would undo the averages of `server_rounds`",
+            "the optimizer keeps its own copy of the weights, or lets them drift, which would undo the averages of"
+            " `server_rounds`",
             'name = "auto" in [program], or another optimizer',
         )
     if training.layout.first_steps:

@@ -46,7 +46,7 @@ def _require_lasting_merges(recipe: Recipe, training: Training, optimizer: Optim
     merges = plan.sends_gradients is False and not plan.federated and not plan.divided and training.size > 1
     if merges and optimizer._tolerance.undoes_merges:
         raise RecipeError(
-            "the optimizer computes the weights from a copy of its own, so its steps would undo each average of"
+            "the optimizer keeps its own copy of the weights, or lets them drift, which would undo each average of"
             f" `{recipe.tables['program']['name']}`",
             'use the program "auto" or "synchronous_sgd", or an optimizer that updates the weights in place',
         )

@@ -11,6 +11,7 @@ import random
 from collections import OrderedDict
 from enum import Enum
 from functools import partial
+from math import prod
 from types import MethodType
 from typing import Any
 
@@ -28,14 +29,15 @@ def list_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [each for group in optimizer.param_groups for each in group["params"]]
 
 
-def make_miniature(optimizer: Optimizer, width: int | None, keeps_state: bool) -> Optimizer:
+def make_miniature(optimizer: Optimizer, width: int | None, keeps_state: bool, entries: int = 0) -> Optimizer:
     """Return a copy of an optimizer and of all that it refers to, without its hooks.
 
     Args:
         width: The entries to keep in each dimension of a tensor; None keeps all.
         keeps_state: Whether to copy the state of the parameters, too.
+        entries: The fewest entries to keep of a tensor, for which its width grows.
     """
-    copier = _Copier(width, keeps_state)
+    copier = _Copier(width, keeps_state, entries)
     copier.copy(list_parameters(optimizer))  # first, since a dictionary may have their `id` as keys
     miniature: Optimizer = copier.copy(optimizer)
     return miniature
@@ -60,8 +62,9 @@ def _can_be_cut(parameter: Tensor, state: Any) -> bool:
 class _Copier:
     """Copies each object once; see `make_miniature` for the arguments."""
 
-    def __init__(self, width: int | None, keeps_state: bool) -> None:
+    def __init__(self, width: int | None, keeps_state: bool, entries: int = 0) -> None:
         self._width = width
+        self._entries = entries
         self._keeps_state = keeps_state
         self._copies: dict[int, Any] = {}
         self._originals: list[Any] = []  # keeps their `id` from being used again
@@ -103,7 +106,10 @@ class _Copier:
         values = tensor.detach()
         if hasattr(values, "to_local"):  # a shard of FSDP2
             values = values.to_local()
-        values = values[(slice(self._width),) * values.dim()].clone(memory_format=torch.contiguous_format)
+        width = self._width
+        while width and prod(min(width, each) for each in values.shape) < min(self._entries, values.numel()):
+            width *= 2
+        values = values[(slice(width),) * values.dim()].clone(memory_format=torch.contiguous_format)
         made: Tensor = values.requires_grad_(tensor.requires_grad)
         if isinstance(tensor, nn.Parameter):
             made = nn.Parameter(values, tensor.requires_grad)

@@ -3,6 +3,8 @@
 Local steps assume that an optimizer continues from whatever weights it finds. One with master weights, a schedule-free
 one and MADGRAD compute the weights from their state instead, and so undo each merge. Watching the real steps can't
 show that, since the gradients of a worker's own data also pull against a merge.
+
+They also assume that a weight without a gradient stays where it is, since only other workers may have data for it.
 """
 
 from __future__ import annotations
@@ -24,29 +26,46 @@ from quorate.training._miniature import list_parameters, make_miniature
 
 _WIDTH = 16
 _WHOLE = 1 << 22  # entries up to which an optimizer whose miniature fails is tried at its full size
+_QUANTISED = 4096  # entries from which on bitsandbytes and torchao keep a tensor's state in 8 bits
 _STEPS_BEFORE, _STEPS_AFTER = 2, 5  # of a merge
 _SMALL_RATE = 1e-4  # with which a step is far shorter than the merge
 _LARGE_RATE = 0.05  # with which a step shows in bfloat16
 _GRADIENT = 8.0  # far above the weights, so that weight decay changes no gradient's sign
+_PROBE = 0.25  # a change of the state that shows in bfloat16, and turns no weight's sign
 _LOST = 0.1  # of a merge; Lookahead keeps a fixed share, as it does of its own steps, which does no harm
 _FADING = 0.997  # the share that is kept in each step, below which a merge is lost in the end
+
+
+class Compensation(NamedTuple):
+    """The entry of a parameter's state that Kahan summation adds to the next step, and the sign with which it does."""
+
+    key: str
+    sign: float
 
 
 class Behaviour(NamedTuple):
     """What a trial has shown of an optimizer.
 
     Args:
-        undoes_merges: Whether its steps take the weights back to where they would be without a merge.
+        conflict: What it does that undoes a merge, in words that follow its name; "" if merges last.
         sets_own_rate: Whether it ignores or overwrites the `lr` of its parameter groups.
         decoupled_decay: For each parameter group, whether `weight_decay` times the rate shrinks the weights, and is no
             part of the gradient.
+        rounds_randomly: Whether it rounds weights of 16 bits stochastically.
         failure: The error of the trial, if nothing is known.
     """
 
-    undoes_merges: bool = False
+    conflict: str = ""
     sets_own_rate: bool = False
     decoupled_decay: tuple[bool, ...] = ()
+    compensation: Compensation | None = None
+    rounds_randomly: bool = False
     failure: str = ""
+
+    @property
+    def undoes_merges(self) -> bool:
+        """Whether it rules out local steps."""
+        return bool(self.conflict)
 
 
 def try_optimizer(optimizer: Optimizer) -> Behaviour:
@@ -105,7 +124,7 @@ class _Twin:
         self.parameters = [each for each in list_parameters(self._optimizer) if _can_train(each)]
         for each in self.parameters:
             each.copy_(self.draw(each))
-        self._gradients = [_GRADIENT * self.draw(each) for each in self.parameters]
+        self.gradients = [_GRADIENT * self.draw(each) for each in self.parameters]
 
     def draw(self, like: Tensor) -> Tensor:
         """Return random values between 0.5 and 1.5, with random signs."""
@@ -118,9 +137,18 @@ class _Twin:
             if group.get(key) is not None:
                 group[key] = 0 * group[key] + value  # a tensor stays one
 
+    def list_states(self, key: str | None = None) -> list[tuple[str, Tensor]]:
+        """Return the entries of the state that have a number for each weight, after their keys; or those of a key."""
+        found = []
+        for parameter in self.parameters:
+            for name, each in self._optimizer.state.get(parameter, {}).items():
+                if type(each) is Tensor and each.is_floating_point() and each.shape == parameter.shape:
+                    found.append((name, each))
+        return [each for each in found if key in (None, each[0])]
+
     def step(self, decay: float = 0.0) -> None:
         """Make a step; `decay` times the weights is added to the gradients, whose signs alternate."""
-        for parameter, gradient in zip(self.parameters, self._gradients, strict=True):
+        for parameter, gradient in zip(self.parameters, self.gradients, strict=True):
             parameter.grad = torch.add(decay * parameter, gradient, alpha=(-1) ** self._steps)
             if isinstance(self._optimizer, torch.optim.SparseAdam):
                 parameter.grad = parameter.grad.to_sparse(1)
@@ -154,11 +182,68 @@ def _flatten(tensors: Sequence[Tensor]) -> Tensor:
     return torch.cat(parts).cpu().double() if parts else torch.zeros(0, device="cpu")
 
 
-def _observe(make: Callable[[], Optimizer]) -> Behaviour:
+def _observe(make: Callable[..., Optimizer]) -> Behaviour:
     # An optimizer that clamps or normalises its weights undoes a random shift, but keeps their rows in another order.
     if _is_undone(make, _shift_at_random) and _is_undone(make, _rotate_rows) is not False:
-        return Behaviour(undoes_merges=True)
-    return Behaviour(sets_own_rate=_sets_own_rate(make), decoupled_decay=_find_decoupled_decay(make))
+        return Behaviour("computes the weights from a copy of its own")
+    # Tensors of different widths may not fit together. An optimizer that needs them to has no blocks of codes.
+    with contextlib.suppress(RuntimeError):
+        if _moves_idle_weights(partial(make, entries=_QUANTISED)):
+            return Behaviour("keeps moving weights whose gradient is 0")
+    behaviour = Behaviour(sets_own_rate=_sets_own_rate(make), decoupled_decay=_find_decoupled_decay(make))
+    if any(each.element_size() < 4 for each in list_parameters(make())):
+        return behaviour._replace(compensation=_find_compensation(make), rounds_randomly=_rounds_randomly(make))
+    return behaviour
+
+
+def _moves_idle_weights(make: Callable[[], Optimizer]) -> bool:
+    """Return whether rows without a gradient drift about as fast as the others move, as by a quantised 0's sign."""
+    twin = _Twin(make, _LARGE_RATE)
+    weights, gradient = max(zip(twin.parameters, twin.gradients, strict=True), key=lambda each: each[0].numel())
+    if weights.dim() == 0 or len(weights) < 2:
+        return False
+    gradient[::2] = 0
+    course = []
+    for _ in range(3):  # the first step may clamp the weights, and has no rounded state yet
+        twin.step()
+        course.append(weights.real.to("cpu", torch.float64, copy=True))
+    first, second = (after - before for before, after in pairwise(course))
+    drift = (first[::2] * second[::2]).mean()  # noise cancels in this product
+    return bool(drift > torch.stack([first[1::2], second[1::2]]).square().mean() / 4)
+
+
+def _find_compensation(make: Callable[[], Optimizer]) -> Compensation | None:
+    """Return the entry of the state whose change moves the weights by exactly as much, once."""
+
+    def run(key: str) -> tuple[_Twin, Tensor]:
+        twin = _Twin(make, _SMALL_RATE)
+        twin.step()
+        for _, each in twin.list_states(key):
+            each.add_(_PROBE)
+        twin.step()
+        twin.step()  # a momentum would go on
+        return twin, torch.cat(twin.read())
+
+    plain, expected = run("")
+    for key in dict(plain.list_states()):
+        moved = (run(key)[1] - expected) / _PROBE
+        count = sum(each.numel() for _, each in plain.list_states(key))
+        for sign in (1.0, -1.0):
+            if ((moved - sign).abs() < 0.1).sum() == count:
+                return Compensation(key, sign)
+    return None
+
+
+def _rounds_randomly(make: Callable[[], Optimizer]) -> bool:
+    """Return whether a step far below the gap between two values of 16 bits changes a few of the weights."""
+    twin = _Twin(make, _SMALL_RATE)
+    for each in twin.gradients:
+        each.div_(_GRADIENT)
+    narrow = [each for each in twin.parameters if each.element_size() < 4]
+    before = _flatten(narrow)
+    twin.step()
+    has_changed = (_flatten(narrow) != before)[before.abs() > 1]  # these have equal gaps
+    return 0 < float(has_changed.double().mean()) < 0.25
 
 
 def _shift_at_random(twin: _Twin, weights: Tensor) -> Tensor:

@@ -16,7 +16,8 @@ def train(number, fit, output, **settings):
 
 def compare(fit, folder):
     with Federation(folder) as net:
-        settings = {"program": "auto", "workers": 2}
+        # With `auto`, a worker runs ahead of the rounds, so its number of steps depends on the machine's load.
+        settings = {"program": "streaming_sgd", "fragments": 2, "overlap": 1, "adaptive_rate": True, "workers": 2}
         workers = [net.join(train, number, fit=fit, output=folder, **settings) for number in range(2)]
         states, events, samples = zip(*(each.result() for each in workers), strict=True)
         assert "QuorateWarning" not in workers[0].log, workers[0].log

@@ -69,6 +69,25 @@ class Kahan(OwnAdamW):
         state["lost"] = exact - parameter.copy_(exact)
 
 
+class NegativeKahan(OwnAdamW):
+    """Keeps the excess, as the textbook does, and only for weights of 16 bits."""
+
+    def move(self, parameter, state, change):
+        exact = parameter + change - state.get("excess", 0)
+        parameter.copy_(exact)
+        if parameter.element_size() == 2:
+            state["excess"] = parameter - exact
+
+
+class SignOfCodes(OwnAdamW):
+    """Like Lion with 8 bits, if no code stands for 0. Small tensors have an exact state."""
+
+    def find_direction(self, gradient, state):
+        mean = 0.5 * state.get("mean", 0) + 0.5 * gradient
+        state["mean"] = ((64 * mean).floor() + 0.5) / 64 if mean.numel() >= 4096 else mean
+        return mean.sign()
+
+
 class QuantisedMomentum(OwnAdamW):
     def find_direction(self, gradient, state):
         mean = 0.5 * state.get("codes", 0) * state.get("scale", 0) + 0.5 * super().find_direction(gradient, state)

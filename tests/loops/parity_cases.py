@@ -19,6 +19,7 @@ from quorate.loops.group._equal_optimizers import equalize_optimizer
 from tests.integrations.launch import ROOT, run_cases
 from tests.loops import habits, optimizers
 from tests.loops.transports import gather, join, on_slow_link, run_in_federation, run_in_group
+from tests.programs.fine_tuning import fine_tune
 
 LOCAL = {"program": "local_sgd", "period": 4, "overlap": 0, "codec": "identity"}
 DILOCO = LOCAL | {"program": "diloco"}
@@ -340,6 +341,11 @@ def case_wrappers_are_tried_and_end_with_one_model(folder):
     torch.testing.assert_close(*run_in_federation(partial(script, optimizers.Lookahead)), rtol=0, atol=0)
     with pytest.raises(QuorateError, match="`Anchored` computes the weights"):
         run_in_federation(partial(script, partial(optimizers.Anchored, period=1)))
+
+
+def case_two_workers_with_kahan_summation_are_no_worse_than_one_machine(folder):
+    error = fine_tune(join(), "kahan", program="streaming_sgd", fragments=2, codec="int2")
+    assert error < fine_tune(0, "kahan")
 
 
 def case_gossip_refuses_master_weights(folder):

@@ -77,3 +77,25 @@ def test_a_recipe_with_local_steps_refuses_master_weights(tmp_path):
             workers=2,
             out=tmp_path / "run",
         )
+
+
+@pytest.mark.parametrize(("shape", "drifts"), [((64, 64), True), ((1000, 5), True), ((20, 20), False)])
+def test_weights_that_drift_without_a_gradient_rule_out_local_steps(shape, drifts):
+    found = try_optimizer(optimizers.SignOfCodes([nn.Parameter(torch.zeros(3)), nn.Parameter(torch.zeros(shape))]))
+    assert ("gradient is 0" in found.conflict, found.failure) == (drifts, "")
+
+
+@pytest.mark.parametrize(
+    ("kind", "compensation", "rounds_randomly"),
+    [
+        (optimizers.Kahan, ("lost", 1), False),
+        (optimizers.NegativeKahan, ("excess", -1), False),
+        (optimizers.StochasticRounding, None, True),
+        (torch.optim.AdamW, None, False),
+        (torch.optim.RMSprop, None, False),
+        (torch.optim.Rprop, None, False),
+    ],
+)
+def test_the_rounding_of_16_bits_is_found_by_its_effects(kind, compensation, rounds_randomly):
+    found = try_optimizer(kind(nn.Linear(20, 20).bfloat16().parameters()))
+    assert (found.compensation, found.rounds_randomly) == (compensation, rounds_randomly)

@@ -95,11 +95,13 @@ class GroupTransport:
             )
             for number, optimizer in enumerate(script.optimizers)
         ]
+        self._traits = get_traits(program)
         for loop, layers in zip(self.loops, script.layers, strict=True):
             loop.training.all_of_loop = [each.training for each in self.loops]
             loop.training.undoes_merges = undoes_merges
             loop.training.layers = layers
-        self._traits = get_traits(program)
+            if not self._traits.equal_replicas:
+                loop._view_compensation = script.view_compensation
         if self.model.is_sharded and not self._traits.accepts_sharded_model:
             raise QuorateError(
                 f"`{self.loops[0].name or 'this program'}` can't train a sharded model",

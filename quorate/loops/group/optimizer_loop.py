@@ -122,6 +122,7 @@ class OptimizerLoop:
         self._has_updated = False
         self._comparison_due = 0
         self._after_average: Callable[[], None] = lambda: None
+        self._view_compensation: Callable[[Layout, Sequence[Tensor]], FlatView | None] = lambda *_: None
         self._skipped = 0
         self._has_warned_of_skip = False
         self._has_warned_of_own_model = False
@@ -202,6 +203,7 @@ class OptimizerLoop:
         self._positions = {id(each): position for position, each in enumerate(self._parameters)}
         self.layout = self._make_layout()
         self._view = ParametersView(self.layout, self._parameters, self._get_buffer)
+        self._view.compensation = self._view_compensation(self.layout, self._parameters)
         self._gradients = GradientsView(
             self.layout, self._parameters, self._get_buffer, self._placeholders, self._exchange_in_place
         )
@@ -298,7 +300,7 @@ class OptimizerLoop:
         if not torch.allclose(materialize(self._view)[:end], self.flat[:end], rtol=0, atol=0, equal_nan=True):
             raise QuorateError(
                 f"`{self.name or 'this program'}` changes the weights between steps, but the optimizer computes them"
-                " from a copy of its own, and would undo that",
+                " from a copy of its own, or lets them drift, and would undo that",
                 'use "auto" or "synchronous_sgd", which exchange gradients',
             )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cached_property, partial
 from typing import Any
@@ -11,8 +11,10 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
+from quorate.core.layout import Layout
 from quorate.loops.script import _search
 from quorate.loops.script._clock import Clock
+from quorate.loops.script._compensation import CompensationView
 from quorate.loops.script._hooks import hide_from_copies
 from quorate.loops.script._loads import Loads
 from quorate.loops.script._own_model_uses import OwnModelUses
@@ -66,7 +68,7 @@ class WatchedScript:
         found = []
         for layers in self.layers:
             tried = [try_optimizer(each) for each in layers]
-            found.append(tried[-1]._replace(undoes_merges=any(each.undoes_merges for each in tried)))
+            found.append(tried[-1]._replace(conflict=max(each.conflict for each in tried)))
         return found
 
     def describe_undone_merges(self) -> str:
@@ -74,10 +76,16 @@ class WatchedScript:
         for layers, behaviour in zip(self.layers, self.behaviours, strict=True):
             if behaviour.undoes_merges:
                 return (
-                    f"the optimizer `{type(layers[0]).__name__}` computes the weights from a copy of its own, so its"
+                    f"the optimizer `{type(layers[0]).__name__}` {behaviour.conflict}, so its"
                     " steps would undo each average of the workers' models"
                 )
         return ""
+
+    def view_compensation(self, layout: Layout, parameters: Sequence[Tensor]) -> CompensationView | None:
+        """Return what the optimizers have yet to add to some parameters, if any of them has Kahan summation."""
+        pairs = zip(self.optimizers, self.behaviours, strict=True)
+        found = [(optimizer, each.compensation) for optimizer, each in pairs if each.compensation is not None]
+        return CompensationView(layout, parameters, found) if found else None
 
     def watch(self, transport: Transport, stack: ExitStack) -> None:
         """Start a transport, and register the hooks on the model; closing `stack` removes them."""
@@ -90,7 +98,7 @@ class WatchedScript:
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)
-            self._warn_of_failed_trials()
+            self._warn_of_optimizers()
 
     def _keep_clock(self, stack: ExitStack) -> None:
         """Let the clock travel in the first optimizer's state, which every script saves."""
@@ -119,8 +127,13 @@ class WatchedScript:
             " `quorate.split_work(loader)` within the `with`"
         )
 
-    def _warn_of_failed_trials(self) -> None:
+    def _warn_of_optimizers(self) -> None:
         for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):
+            if behaviour.rounds_randomly and self._transport.extrapolates:
+                self._transport.warn(
+                    f"the optimizer `{type(optimizer).__name__}` rounds stochastically, and outer momentum magnifies"
+                    ' that noise, so the model may be worse than one machine\'s; use "auto" or "local_sgd"'
+                )
             if behaviour.failure:
                 self._transport.warn(
                     f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so it is"

@@ -59,7 +59,7 @@ _REASONS = (
     "the period is limited, as local steps are unstable (squared gradient norms grow {:.1f} times)",
     "compression is limited, as stronger compression would hold back the gradients of about {:.0f} steps",
     "local steps or stronger compression would be faster, but by forecast end with a worse model",
-    "the optimizer keeps its own copy of the weights, which would undo the averages of local steps",
+    "the optimizer keeps its own copy of the weights, or lets them drift, which would undo the averages of local steps",
 )
 NO_REASON, CAUTION, DIFFERENT_DATA, UNSTABLE_STEPS, COMPRESSION_ERROR, FINAL_LOSS, OWN_WEIGHTS = range(len(_REASONS))
 

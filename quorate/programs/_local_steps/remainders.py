@@ -2,6 +2,9 @@
 
 The mean of many workers' changes is often less than the gap between two values of bfloat16. Rounding would undo such a
 merge, and the worker would send the difference to the average as its next progress.
+
+An optimizer with Kahan summation has such a remainder of its own. Merges use that, or each weight would have two
+rounding errors, and the average would lack the progress in the optimizer's.
 """
 
 from __future__ import annotations
@@ -42,14 +45,17 @@ class _UnroundedView(FlatView):
         super().__init__(parameters)
         self._parameters = parameters
         self._remainder = remainder
+        self._compensation = parameters.compensation if isinstance(parameters, FlatView) else None
 
     def read(self, place: slice, out: Tensor, views: dict[str, Any] | None = None) -> Tensor:
         """Copy a slice into `out`, and return `out`."""
         read_slice(self._parameters, place, out, views)
         # A value may have shrunk since its merge. A pruned weight must stay 0, and a variance positive.
         limit = out.abs().mul_(_LARGEST)
-        remainder = torch.minimum(self._remainder[place].to(out), limit)
-        return out.add_(remainder.clamp_(min=limit.neg_()))
+        remainder = self._remainder[place].to(out)
+        if self._compensation is not None:
+            remainder = self._compensation.read(place, torch.empty_like(out)).add_(remainder)
+        return out.add_(torch.minimum(remainder, limit).clamp_(min=limit.neg_()))
 
     def write(self, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> None:
         """Round values into a slice of the parameters, and keep the rest."""
@@ -60,7 +66,11 @@ class _UnroundedView(FlatView):
             rounded = read_slice(self._parameters, place, remainder, own_views)
         else:
             rounded = read_slice(self._parameters, place, torch.empty_like(values))
-        write_slice(self._remainder, place, torch.sub(values, rounded, out=rounded))
+        rest = torch.sub(values, rounded, out=rounded)
+        if self._compensation is not None:
+            self._compensation.write(place, rest)
+            rest.sub_(self._compensation.read(place, torch.empty_like(rest)))
+        write_slice(self._remainder, place, rest)
 
     def add_to(self, place: slice, values: Tensor) -> None:
         """Add values to a slice."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from quorate.core.errors import QuorateWarning
 from tests import emulated_gpu
 from tests.programs import fine_tuning
 from tests.programs.fine_tuning import fine_tune
@@ -35,3 +36,13 @@ def test_fused_merges_keep_the_remainder_as_the_cpus_do(world, monkeypatch, offl
     emulated_gpu.install(monkeypatch)
     emulated_gpu.use_triton(monkeypatch)
     assert run(type(world)(monkeypatch), 2, device="cuda", offload=offload, **STREAM) == pytest.approx(expected)
+
+
+def test_two_workers_with_kahan_summation_are_no_worse_than_one_machine(world):
+    assert run(world, 2, rounding="kahan", **STREAM) < fine_tune(rounding="kahan")
+
+
+def test_outer_momentum_warns_of_stochastic_rounding(world, monkeypatch):
+    monkeypatch.setattr(fine_tuning, "STEPS", 4)
+    with pytest.warns(QuorateWarning, match="rounds stochastically"):
+        run(world, 2, program="diloco", period=2)

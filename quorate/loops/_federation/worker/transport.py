@@ -84,6 +84,8 @@ class ServerTransport:
         self._by_clock: ClockSchedule | None = None
         self._team = team
         self._parts = ModelParts(self._model, self._optimizers, settings)
+        view = self._parts.parameters
+        view.compensation = script.view_compensation(self._parts.setup.make_layout(), view.parameters)
         self._gpu = WorkerGpu(self._parts.parameters.device, offload)
         self._worker: PacedWorker | None = None
         self._now: Callable[[], float] | None = None
