@@ -153,7 +153,7 @@ async def streaming_sgd(
             of their own for it, at the addresses that gloo uses.
         adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
             round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
-            With `quorate.split_work`, the limit is workers^0.92.
+            With `quorate.split_work`, it approaches the number of workers in a long run.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.

@@ -240,6 +240,7 @@ def _rounds_randomly(make: Callable[[], Optimizer]) -> bool:
     for each in twin.gradients:
         each.div_(_GRADIENT)
     narrow = [each for each in twin.parameters if each.element_size() < 4]
+    twin.set("lr", min((torch.finfo(each.dtype).eps for each in narrow), default=0.0) / 12)
     before = _flatten(narrow)
     twin.step()
     has_changed = (_flatten(narrow) != before)[before.abs() > 1]  # these have equal gaps

@@ -32,7 +32,7 @@ from quorate.loops.group.random_streams import separate_streams
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place
+from quorate.loops.script._clock import NO_GAIN, Place, find_gain
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
@@ -147,7 +147,7 @@ class GroupTransport:
         loop = self.loops[optimizer]
         factors = loop._begin_update()
         if loop.training.adapts_rate:
-            return factors._replace(gain=factors.boost)
+            return factors._replace(gain=find_gain(factors.boost, self.workers))
         if loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
             return self._gains[loop].apply(factors)
         return factors
@@ -192,6 +192,8 @@ class GroupTransport:
                 loop._after_average = self._gains[loop].measure
         if not all(each in self._gains or each.training.adapts_rate for each in self.loops):
             self.warn(NO_GAIN)
+        elif self._traits.equal_replicas:
+            self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
         return Place(self._node.rank, self._node.size, self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0])
 
     def gather(self, value: Any) -> list[Any]:

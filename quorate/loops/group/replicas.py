@@ -45,8 +45,8 @@ class Replicas:
         if max(lengths) <= _SHORT:  # such as an empty list, which thus needs no second call
             return [start.to_bytes(length, "little") for start, length in zip(starts, lengths, strict=True)]
         own = torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8)
-        gathered = self.node.all_gather((own,)).wait()
-        return [each[:length].numpy().tobytes() for (each,), length in zip(gathered, lengths, strict=True)]
+        gathered = self.node._gather_numbers(own)
+        return [each[:length].numpy().tobytes() for each, length in zip(gathered, lengths, strict=True)]
 
     def gather_json(self, value: Any) -> list[Any]:
         """All-gather a value that JSON can hold, and return each worker's value, by rank."""

@@ -23,6 +23,8 @@ from quorate.loops.script.sharding import get_local
 from quorate.training._optimizer_trial import Behaviour
 from quorate.training._rate_tolerance import has_decoupled_decay
 
+_LEAST_SECOND_BETA = 0.95  # Adam's steps are bounded only while its mean square lasts longer than its momentum
+
 
 class RateFactors(NamedTuple):
     """How a transport wants one update changed.
@@ -40,8 +42,8 @@ class RateFactors(NamedTuple):
     gain: float = 1.0
 
     def decay_for(self, steps: float) -> RateFactors:
-        """Return the factors with the decoupled weight decay of a number of steps, and the same learning rate."""
-        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps)
+        """Return the factors with which weights and Adam's mean square decay for some steps, at the same rate."""
+        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=steps)
 
 
 class _Replacement(float):
@@ -150,7 +152,7 @@ class Boost:
         return any(tried) or has_decoupled_decay(self._optimizer, group)
 
     def _replace_settings(self, raises_rate: bool) -> None:
-        boost, stretch, rates, _ = self._factors
+        boost, stretch, rates, gain = self._factors
         for number, group in enumerate(self._optimizer.param_groups):
             rate = group.get("lr")
             if rate is not None and rates is not None:
@@ -161,6 +163,16 @@ class Boost:
                 self._replace(group, "lr", rate)
             if boost != 1 and (raises_rate or rate is None) and self._has_decoupled_decay(number):
                 self._replace(group, "weight_decay", group["weight_decay"] / boost)
+            if gain > 1 and self._may_replace_betas(group):
+                first, second = group["betas"]
+                self._replace(group, "betas", (first, max(second**gain, min(second, _LEAST_SECOND_BETA))))
+
+    def _may_replace_betas(self, group: dict[str, Any]) -> bool:
+        """Return whether Adam can forget large early gradients by the clock, and not several times later."""
+        if not isinstance(self._optimizer, torch.optim.Adam | torch.optim.AdamW) or self._expects_writes:
+            return False
+        # Tensors are for a compiled step, which each new number would compile again.
+        return not any(isinstance(each, Tensor) for each in (group["lr"], *group["betas"]))
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
         if self._expects_writes and isinstance(value, float):

@@ -15,11 +15,22 @@ from torch.optim import Optimizer
 _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes")
 _PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
+_RESERVE = 0.18
 NO_GAIN = (
     "`quorate.split_work` shortens nothing here, and the passes over the data multiply. It needs both an optimizer"
     " whose rate can be raised, such as PyTorch's Adam, AdamW, or SGD with a momentum of 0.9, and a program that"
     ' measures the gain, such as "auto"'
 )
+
+
+def find_gain(boost: float, workers: int) -> float:
+    """Return the steps of one machine that a streamed step is worth, given the factor of its learning rate.
+
+    A long step equals several short ones only as far as their gradients are noise. The further the factor is below the
+    number of workers, the less they are.
+    """
+    noise = min(1.0, boost / workers) if workers > 1 else 0.5  # a federation need not say how many it has
+    return max(1.0, boost * (1 - _RESERVE * (1 - noise)))
 
 
 class Place(NamedTuple):

@@ -20,7 +20,7 @@ a server's step size from their changes, from Jhunjhunwala, Wang and Joshi, "Fed
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import inf, log
+from math import inf, log, log2
 from typing import NamedTuple
 
 import torch
@@ -34,10 +34,12 @@ LARGEST_BOOST = 32.0
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
-# A script with a clock ends sooner by the boost. Fresh changes that are nearly all noise bear nearly their sum.
-_CLOCK_POWER, _FRESH_AGE = 0.92, 3.0
-_LOCAL_SHARE, _MOST_LOCAL_BOOST = 0.8, 5.0  # of such a boost; a smaller share computes gradients behind the model
-_MEMORY = 0.95  # of the agreement, in each step
+# A script with a clock ends sooner by the boost. Fresh changes that are all noise bear nearly their sum.
+_STALE_POWER, _FRESH_AGE = 0.55, 3.0
+_NOISE_POWER, _SIGNAL_POWER = 0.98, 0.84  # of four workers; two have 1, and eight or more lack twice as much
+_LONG_RUN, _LONG_RUN_POWER = 1000, 0.06  # rounds, and what they add: the model then changes little from step to step
+_LEAST_CLOCK_STRETCH = 1.05  # below 1, the mean would be extrapolated, and gradients be computed behind the model
+_MEMORY, _CLOCK_MEMORY = 0.95, 0.8  # of the agreement, in each step; a step with a clock stands for several
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
 _LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE = 1.5, 10.0
 _EXPLOSION = 9.0  # times the usual squared length of a change
@@ -117,7 +119,7 @@ class RateControl:
 
     def assume_boost(self, boost: float) -> None:
         """Continue from the result of rounds that are no longer known."""
-        power = _CLOCK_POWER if self.clock_workers else self._power  # the highest, so that the boost does not rise
+        power = 1.0 if self.clock_workers else self._power  # the highest, so that the boost does not rise
         self._agreement = min(1.0, boost ** (-1 / power))
         if boost < 1:
             self._ceiling = boost
@@ -129,7 +131,10 @@ class RateControl:
         if self.clock_workers < 2:
             return _POWER
         noise = min(1.0, -log(self._agreement) / log(self.clock_workers))  # 1 for independent changes
-        return _POWER + (_CLOCK_POWER - _POWER) * noise**2 * min(1.0, _FRESH_AGE / self._age)
+        of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
+        fresh_power = 1 - (1 - of_four) * min(2.0, log2(self.clock_workers / 2))
+        power = _STALE_POWER + min(1.0, _FRESH_AGE / self._age) * (fresh_power - _STALE_POWER)
+        return min(1.0, power + _LONG_RUN_POWER * min(1.0, self._rounds / _LONG_RUN))
 
     @property
     def boost(self) -> float:
@@ -141,9 +146,10 @@ class RateControl:
         """The further factor of local steps: the lookahead, less the part of the boost that they can't bear."""
         ahead = 1 + self._lookahead / self._age
         local_boost = max(_LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE / self._age**2)
-        if self.clock_workers and self._age <= _FRESH_AGE:
-            local_boost = max(local_boost, min(_LOCAL_SHARE * self.boost, _MOST_LOCAL_BOOST))
-        return min(ahead * min(1.0, local_boost / self.boost), self._ceiling / self.boost)
+        stretch = ahead * min(1.0, local_boost / self.boost)
+        if self.clock_workers:
+            stretch = max(stretch, _LEAST_CLOCK_STRETCH)
+        return min(stretch, self._ceiling / self.boost)
 
     def add(self, fragment: int, measured: Sequence[Tensor], rate: float) -> None:
         """Take a round's results of `measure_agreement`; `rate` is proportional to the user's learning rate."""
@@ -159,7 +165,8 @@ class RateControl:
             self._ceiling = max(_LEAST_FACTOR, factor / 2)
             self._held_until = self._rounds + _HOLD
         agreement = sum(each[0] for each in pairs) / square
-        share = max(1 - _MEMORY**interval, 1 / (self._rounds + 2))
+        memory = _CLOCK_MEMORY if self.clock_workers else _MEMORY
+        share = max(1 - memory**interval, 1 / (self._rounds + 2))
         if agreement > (1 + self._agreement) / 2:  # an oscillation may grow faster than the average follows
             share = max(share, 0.5)
         self._agreement += share * (agreement - self._agreement)

@@ -72,10 +72,9 @@ class ClockSchedule:
                 self._warn(f"this worker trains at the run's learning rate {theirs}, though its script sees {its}")
         return self._rates
 
-    def follow(self, step: int, state: State) -> None:
-        """Tell the clock how far the run is after a number of its steps."""
+    def follow(self, step: int, state: State, gain: float) -> None:
+        """Tell the clock how far the run is after a number of its steps, of which each is now worth `gain`."""
         clock = self._clock
-        gain = max(1.0, state.pace.boost)
         if step < self._step:
             self._warn("the run has gone back to an earlier model, but a script's clock can't; start this worker again")
         clock.credit += gain * max(0, step - self._step - 1)  # which the others have made without this worker

@@ -32,7 +32,7 @@ from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, des
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place
+from quorate.loops.script._clock import NO_GAIN, Place, find_gain
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
 from quorate.programs._rounds import messages
@@ -266,7 +266,11 @@ class ServerTransport:
         self._require_no_load()
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
-        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates, gain=self._state.pace.boost)
+        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates, self._gain)
+
+    @property
+    def _gain(self) -> float:
+        return find_gain(self._state.pace.boost, self.workers)
 
     def begin_clock(self) -> Place:
         """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""
@@ -288,7 +292,7 @@ class ServerTransport:
         if not self.is_over and clock.time == self._settings.steps:
             clock.is_behind = False
             self._send_last_steps(has_stepped=True)
-        self._by_clock.follow(self.step, self._state)
+        self._by_clock.follow(self.step, self._state, self._gain)
         if self.is_over:
             clock.due = self._count_clock_steps()
             clock.is_behind = False
