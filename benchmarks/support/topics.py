@@ -42,8 +42,11 @@ TOPICS = (
         " slowest links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as"
         " DDP, and fixed codecs are slower.",
         (
+            Section("finish_sooner", "How much sooner does an ordinary script end?"),
             Section(
-                "eight_machines", "How much faster are up to eight machines than one?", omit=("held-out loss", "time")
+                "eight_machines",
+                "What do up to eight machines gain without `split_work`?",
+                omit=("held-out loss", "time"),
             ),
             Section("gain_chart", "When do more machines stop helping?", digits=2),
             Section(
@@ -292,6 +295,7 @@ _TIMED = (
     *("slow_links.slow_links --only speed", "slow_links.pairs", "slow_links.overlap", "slow_links.frameworks"),
     *("slow_links.selection", "slow_links.collectives", "slow_links.second_machine", "slow_links.rented_machines"),
     *("slow_links.eight_machines", "slow_links.saving_cost", "simulator.fidelity", "simulator.simulator"),
+    "slow_links.finish_sooner",
     *("processes.churn", "processes.loop_cost", "large_models.gpu_steps", "federations.host_costs"),
     *("large_models.text_classifier", "large_models.plain_loop", "large_models.click_streams"),
     *("large_models.pipeline_speed", "large_models.language_machines --only speed"),

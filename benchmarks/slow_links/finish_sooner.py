@@ -1,0 +1,175 @@
+"""How much sooner ordinary scripts end with `split_work`, and whether their models are as good as one machine's.
+
+The scripts call `"auto"` with no further setting. A round trip takes 20 ms, except at 1 Gbit/s, and a server's link
+is ten times as fast as a worker's. Modules are imported before the time begins. The rule was chosen on `ratings`,
+`vae`, `finetuning` and the long runs. QUORATE_DATA names the folder of the data.
+
+Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
+held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
+are emulated; their budget is the bits per parameter and step. Steps are padded by sleeping, so that two cores can play
+all machines. The first seed is timed. Further seeds, DDP and the long runs count their steps, with the rounds and the
+step time of a timed run. DDP has a `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import geometric_mean, mean
+from typing import NamedTuple
+
+import torch
+
+from benchmarks.support import rented_lab
+from benchmarks.support.figures import figure, run
+from benchmarks.support.ordinary_runs import Job, Result, Runs
+from benchmarks.support.ordinary_workloads import FILES
+
+ORDINARY = ("ratings", "images", "vae", "pretraining", "finetuning")
+LONG = ("characters", "digits")
+# Of a step, for each worker, so that two cores are half idle.
+SECONDS = dict(zip(ORDINARY + LONG, (0.025, 0.045, 0.03, 0.05, 0.04, 0.02, 0.02), strict=True))
+
+
+class Case(NamedTuple):
+    """A row of a table.
+
+    Args:
+        link: See `Machines`; None for a budget of 4 bits.
+        timed: The share of a run that is timed; with 0, only steps are counted.
+    """
+
+    label: str
+    goal: float | None = None
+    workloads: tuple[str, ...] = ORDINARY
+    way: str = "auto"
+    workers: int = 8
+    link: tuple[int, str] | None = None
+    timed: float = 1.0
+    rate: float = 1.0
+    batch: int = 1
+    table: str = "speed-up"
+
+
+_COUNTED = {"timed": 0.0, "table": "times fewer steps on eight machines"}
+CASES = {
+    "eight": Case("eight with `split_work`, 4 bits", 3.0),
+    "federation": Case("the same with `federation=`", 2.6, way="federation"),
+    "two": Case("two with `split_work`, 4 bits", 1.5, workers=2),
+    "fast": Case("eight at 1 Gbit/s", 3.0, link=(1_000_000, "100us")),
+    "ddp": Case("eight with DDP, 4 bits", way="ddp", timed=0.03),
+    "long": Case("eight, over 10,000 steps, 4 bits", 5.5, LONG, timed=0.06, table="speed-up of long runs"),
+    "large": Case(
+        "two at 100 Mbit/s, unpadded",
+        1.4,
+        ("transformer", "lstm"),
+        workers=2,
+        link=(100_000, "10ms"),
+        table="speed-up with 5 million parameters",
+    ),
+    "half-rate": Case("half the rate", rate=0.5, **_COUNTED),
+    "twice-rate": Case("twice the rate", rate=2.0, **_COUNTED),
+    "batch": Case("eight times the batch", batch=8, **_COUNTED),
+}
+
+
+def make_timed_job(case: Case, workload: str) -> Job:
+    """Return one machine's job with padded steps."""
+    share = 1.0 if case.way == "ddp" else case.timed
+    return Job(workload, share=share, step=round(SECONDS.get(workload, 0.0) * case.workers, 3))
+
+
+def read_rounds(log: str, job: Job, optimizer: torch.optim.Optimizer) -> str:
+    """Return the settings that `auto` has chosen last, or else chooses at 4 bits; they don't depend on time."""
+    if job.way == "ddp":
+        return "{}"
+    found = re.findall(r"streaming_sgd, (\d+) fragments?(?:, a round every (\d+) steps)?(.*)", log)
+    fragments, interval, rest = found[-1] if log else ("2", "", "")
+    settings = {
+        "program": "streaming_sgd",
+        "fragments": int(fragments),
+        "interval": int(interval or 1),
+        "overlap": int(interval or 1),
+        "lookahead": 0.5 if isinstance(optimizer, torch.optim.SGD) else 1.0,
+        "adaptive_rate": True,
+        "codec": "sparse_sign" if "sparse_sign" in rest else "int2",
+    }
+    if job.way != "federation":
+        settings["scatter"] = job.workers > 2
+    return json.dumps(settings)
+
+
+def find_target(runs: Runs, jobs: Sequence[Job], reached: float) -> float:
+    """Return the worst metric that is as good as one machine's; its shorter runs are made only if they matter."""
+    worst = max(each.metric for each in runs.run_together(jobs))
+    if reached <= worst:
+        return worst
+    shorter = runs.run_together([each._replace(share=0.9 * each.share) for each in jobs])
+    return max(worst, mean(each.metric for each in shorter))
+
+
+def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> float | None:
+    """Record a cell, and return its speed-up; None if the model is worse."""
+    work = runs.find_workload(workload)()
+    many = {"way": case.way, "workers": case.workers}
+    jobs = [Job(workload, seed=seed, share=share, rate=case.rate, batch=case.batch) for seed in range(seeds)]
+    results: list[Result] = []
+    log = ""
+    if case.timed:
+        job = make_timed_job(case, workload)
+        bits = 4 * sum(each.numel() for each in work.model.parameters())
+        link = case.link or (round(bits / job.step / 1000), "10ms")
+        one = runs.run(job)
+        timed = runs.run(job._replace(link=link, share=case.timed, **many))
+        log = timed.log
+        if case.timed == share:
+            results.append(timed)
+    for job in jobs[len(results) :]:
+        job = job._replace(**many)
+        results.append(runs.run(job._replace(settings=read_rounds(log, job, work.optimizer))))
+    metric = mean(each.metric for each in results)
+    target = find_target(runs, jobs, metric)
+    steps = runs.run(jobs[0]).steps
+    gains = [steps / each.steps for each in results]
+    more = {"metrics": [each.metric for each in results], "limit": target, "steps": [each.steps for each in results]}
+    if case.timed:
+        gains = [one.count_seconds(steps) / timed.count_seconds(each.steps) for each in results]
+        printed = [float(each) for each in re.findall(r"a speed-up of (\d+\.\d+)", log)]
+        more |= {"seconds": [one.seconds, timed.seconds], "printed": printed, "idle": timed.idle}
+    gain = mean(gains)
+    text = f"{gain:.1f}" if metric <= target else f"none: {gain:.1f}, but {100 * (metric / target - 1):.1f} % worse"
+    if seeds == 1:
+        text += " (one seed)"
+    figure(f"{case.label}: {workload}", gain, table=case.table, row=case.label, column=workload, text=text, **more)
+    return gain if metric <= target else None
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, and one seed")
+    parser.add_argument("--case", nargs="+", choices=CASES, default=["eight"])
+    parser.add_argument("--workload", nargs="+", help="default: all of a case")
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    parser.add_argument("--script", type=Path, help="another version of the training script and its workloads")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    options = parser.parse_args()
+    runs = Runs(rented_lab.require_lab(options.netlab, *FILES), options.store, options.script)
+    for case in map(CASES.get, options.case):
+        if options.quick:
+            measure(runs, case._replace(timed=min(0.1, case.timed)), case.workloads[0], 1, 0.1)
+            continue
+        workloads = options.workload or case.workloads
+        if case.timed:  # side by side, since the many share the processor, too
+            runs.run_together([make_timed_job(case, each) for each in workloads])
+        gains = [measure(runs, case, each, options.seeds, 1.0) for each in workloads]
+        if case.goal and all(gains) and not options.workload:
+            gain = geometric_mean(gains)
+            figure(case.label, gain, case.goal, table=case.table, row=case.label, column="mean", text=f"{gain:.1f}")
+
+
+if __name__ == "__main__":
+    run(main)

@@ -1,0 +1,89 @@
+"""The training script of the ordinary workloads, on one machine, with Quorate, or with DDP."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import math
+import os
+import time
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+import quorate
+from benchmarks.support.ordinary_workloads import Workload
+
+
+class _Loss(nn.Module):
+    """Lets DDP see the forward pass of a workload."""
+
+    def __init__(self, work: Workload) -> None:
+        super().__init__()
+        self.model = work.model
+        self._loss = work.loss
+
+    def forward(self, rows: Tensor) -> Tensor:
+        return self._loss(rows)
+
+
+def _distribute(work: Workload, way: str, steps: int) -> Any:
+    if way in ("alone", "ddp"):
+        return contextlib.nullcontext()
+    settings = {"program": "auto", **json.loads(os.environ["SETTINGS"])}
+    if way == "federation":
+        settings |= {"federation": os.environ["INVITATION"], "workers": int(os.environ["WORKERS"]), "steps": steps}
+    return quorate.distributed(work.model, work.optimizer, **settings)
+
+
+def train(
+    kind: type[Workload], way: str, share: float, rate: float, batch: int, step: float, seed: int, split: bool
+) -> None:
+    """Train a workload; the first machine then computes its metric.
+
+    Args:
+        way: "alone", "auto", "federation" or "ddp". The variable SETTINGS has arguments of `quorate.distributed`.
+        share: The part of each epoch that is run.
+        rate: The factor of the learning rate.
+        batch: The factor of the batch size; the number of steps stays.
+        step: The seconds to which a step is padded by sleeping, as if a GPU computed it.
+    """
+    torch.manual_seed(seed)
+    work = kind()
+    rows = list(range(work.rows)) * batch
+    if way != "alone":
+        rows = rows[: math.ceil(share * len(rows))]
+        share = 1.0
+    compute_loss = work.loss
+    sampler = None
+    if way == "ddp":
+        torch.distributed.init_process_group("gloo")
+        compute_loss = nn.parallel.DistributedDataParallel(_Loss(work))
+        sampler = DistributedSampler(rows, seed=seed)
+        rate *= sampler.num_replicas ** (1 if isinstance(work.optimizer, torch.optim.SGD) else 0.5)
+        torch.manual_seed(seed + sampler.rank)
+    work.optimizer.param_groups[0]["lr"] *= rate
+    loader = DataLoader(rows, work.batch * batch, shuffle=sampler is None, sampler=sampler, drop_last=sampler is None)
+    per_epoch = math.ceil(len(loader) * share)
+    schedule = work.make_schedule(work.optimizer, work.epochs * per_epoch)
+    with _distribute(work, way, work.epochs * per_epoch):
+        for epoch in range(work.epochs):
+            if sampler is not None:
+                sampler.set_epoch(epoch)
+            for indices in quorate.split_work(loader) if split else itertools.islice(loader, per_epoch):
+                began = time.thread_time()
+                work.optimizer.zero_grad()
+                loss = compute_loss(indices)
+                time.sleep(max(0, step - 3 * (time.thread_time() - began)))  # the backward pass takes twice as long
+                loss.backward()
+                if work.clip:
+                    nn.utils.clip_grad_norm_(work.model.parameters(), work.clip)
+                work.optimizer.step()
+                schedule.step()
+    if os.environ.get("WORKER", os.environ.get("RANK", "0")) == "0":
+        work.model.eval()
+        with torch.no_grad():
+            work.metric()
