@@ -3,6 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
+from quorate.loops.script._clock import find_gain
 from quorate.programs._local_steps.step_lengths import RateControl
 
 
@@ -28,3 +29,26 @@ def test_the_mean_of_steps_with_a_fixed_length_is_as_long_as_one_also_after_resu
     resumed = RateControl()
     resumed.load_state(control.state())
     assert resumed.boost == control.boost == pytest.approx(2, rel=0.02)
+
+
+def follow_clock(agreement, rounds, workers=8, fragments=2):
+    control = RateControl()
+    control.clock_workers = workers
+    control.set_rounds(fragments, 1, 1, 1.0)
+    for _ in range(rounds):
+        control.add(0, [torch.tensor([agreement, 1.0])], 0.0)
+    return control
+
+
+def test_the_gain_approaches_that_of_adascale_only_in_long_noisy_runs_with_fresh_rounds():
+    assert find_gain(follow_clock(1 / 8, 1000).boost, 8) == pytest.approx(8)
+    assert 7 < follow_clock(1 / 8, 20).boost < 7.5
+    assert follow_clock(1 / 8, 20, fragments=16).boost < 4.5
+    assert follow_clock(1 / 1.7, 40, workers=2).boost == pytest.approx(1.7, rel=0.01)
+    boost = follow_clock(1 / 4, 20).boost
+    assert 2.5 < find_gain(boost, 8) < 0.9 * boost < 2.7
+
+
+@pytest.mark.parametrize(("workers", "fragments"), [(8, 2), (8, 32), (64, 2)])
+def test_a_clock_never_extrapolates_the_mean(workers, fragments):
+    assert follow_clock(1 / workers, 50, workers, fragments).stretch >= 1

@@ -179,6 +179,13 @@ class Passes:
                 self.warn(f"{stop.line} counts only this worker's iterations, which are fewer now; {_REMEDY}")
             elif size < stop.period < SHORTEST_PERIOD * size:
                 self.warn(f"{stop.line} is skipped at times; periods of {SHORTEST_PERIOD} steps or more never are")
+        for line in source.unknown:
+            self.warn(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
+        if source.divided_batch:
+            self.warn(
+                f"{source.divided_batch} divides the work already, and `split_work` does so again, so the model gets"
+                " too few samples; leave out that division"
+            )
         if source.limit:
             self.warn(f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}")
         if source.wrong_mean:

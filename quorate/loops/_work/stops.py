@@ -11,6 +11,7 @@ import inspect
 import linecache
 import operator
 import os
+import re
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -26,6 +27,8 @@ _OPERATORS: Mapping[type, Any] = {
 }
 _PURE = (len, int, round, min, max)
 _CONTAINERS, _MOST_VALUES = (list, tuple, set, frozenset, dict, range), 10_000
+_BATCH = re.compile(r"accum|batch_size|micro_steps", re.IGNORECASE)
+_PROCESSES = re.compile(r"world_size|num_processes|n(um)?_?gpus", re.IGNORECASE)
 _DEEPEST = 3  # calls through which a count is followed
 SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
 INDEX, STEPS, OWN = "index", "steps", "own"
@@ -103,6 +106,8 @@ class _Reader(ast.NodeVisitor):
         self._loop = loop
         self._depth = depth
         self.stops: list[Stop] = []
+        self.unknown: list[str] = []
+        """The conditions on a count whose stops are not known."""
 
     def describe(self, node: ast.expr | ast.stmt) -> str:
         """Return a node's text and place."""
@@ -153,9 +158,31 @@ class _Reader(ast.NodeVisitor):
                 tests += test.values
             elif isinstance(test, ast.UnaryOp):
                 tests.append(test.operand)
-            else:  # as in `if not step % 100`
-                self._add(test, test, 0)
-        self.generic_visit(node)
+            else:
+                self._read_test(test)
+        for statement in (*node.body, *node.orelse):
+            self.visit(statement)
+
+    def _read_test(self, test: ast.expr) -> None:
+        known = len(self.stops)
+        self._add(test, test, 0)  # as in `if not step % 100`
+        self.visit(test)
+        if len(self.stops) == known and any(map(self._selects_counts, ast.walk(test))):
+            self.unknown.append(self.describe(test))
+
+    def _selects_counts(self, node: ast.AST) -> bool:
+        """Return whether an expression may single out some counts; a comparison by size holds for later ones, too."""
+        match node:
+            case ast.BinOp(_, ast.Mod(), ast.Name() | ast.Attribute() as period) if self._is_off(period):
+                return False
+            case ast.BinOp(op=ast.Mod() | ast.BitAnd()) | ast.Call():
+                values = [self.evaluate(each) for each in ast.walk(node) if isinstance(each, ast.expr)]
+                return any(isinstance(each, _Count) and each.counter != OWN for each in values)
+        return False
+
+    def _is_off(self, period: ast.expr) -> bool:
+        value = self.evaluate(period)
+        return value is None or (_is_whole(value) and value <= 0)
 
     def visit_Compare(self, node: ast.Compare) -> None:
         self.generic_visit(node)
@@ -204,6 +231,7 @@ class _Reader(ast.NodeVisitor):
                 if isinstance(each, ast.FunctionDef) and _find_first_line(each) == code.co_firstlineno:
                     reader.visit(each)
             self.stops += reader.stops
+            self.unknown += reader.unknown
 
 
 def _find_first_line(function: ast.FunctionDef) -> int:
@@ -221,12 +249,16 @@ class LoopSource(NamedTuple):
         has_own_counter: Whether it computes with a count of its own, as it may for its learning rate.
         wrong_mean: Where the script divides a sum over the iterations by a length or an interval, if it does.
         limit: The loop's header, if that ends the pass after a number of items.
+        unknown: See `_Reader`.
+        divided_batch: Where the file divides its batch or its accumulation by the number of processes, if it does.
     """
 
     stops: list[Stop]
     has_own_counter: bool = False
     wrong_mean: str = ""
     limit: str = ""
+    unknown: tuple[str, ...] = ()
+    divided_batch: str = ""
 
 
 def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | None:
@@ -258,8 +290,30 @@ def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | N
     means = [text for each in ast.walk(_find_scope(tree, node)) if (text := _describe_mean(each, sums, reader))]
     limit = reader.describe(node.iter) if {"islice", "zip"} & wrappers else ""
     return LoopSource(
-        reader.stops, any(_computes_with(each, counters) for each in node.body), means[0] if means else "", limit
+        reader.stops,
+        has_own_counter=any(_computes_with(each, counters) for each in node.body),
+        wrong_mean=means[0] if means else "",
+        limit=limit,
+        unknown=tuple(reader.unknown),
+        divided_batch=_describe_divided_batch(tree, reader),
     )
+
+
+def _describe_divided_batch(tree: ast.Module, reader: _Reader) -> str:
+    """Describe an assignment by which all processes together have one machine's batch; its names tell that."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign([target]) | ast.AugAssign(target) if _BATCH.search(ast.unparse(target)):
+                if any(_divides_by_processes(each, reader) for each in ast.walk(node)):
+                    return reader.describe(node)
+    return ""
+
+
+def _divides_by_processes(node: ast.AST, reader: _Reader) -> bool:
+    match node:
+        case ast.BinOp(_, ast.Div() | ast.FloorDiv(), count) | ast.AugAssign(_, ast.Div() | ast.FloorDiv(), count):
+            return bool(_PROCESSES.search(ast.unparse(count))) and reader.evaluate(count) != 1
+    return False
 
 
 def _list_wrappers(node: ast.expr, reader: _Reader) -> set[str]:

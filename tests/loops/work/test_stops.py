@@ -41,6 +41,36 @@ def test_the_stops_are_the_counts_at_which_a_condition_holds(body, tmp_path):
     assert [count for count in range(100) if any(each.count_before(count) == 0 for each in source.stops)] == noted
 
 
+@pytest.mark.parametrize(
+    ("test", "is_unknown"),
+    [
+        ("i * 32 % 1000 == 0", True),
+        ("i & i - 1 == 0", True),
+        ("i % config.get('n') == 0", True),
+        ("i % 10 == 0", False),
+        ("total and i % total == 0", False),
+        ("i * 32 > 1000", False),
+    ],
+)
+def test_a_condition_that_can_not_be_followed_is_named(test, is_unknown, tmp_path):
+    source, _ = run_loop([f"if {test}: note(i)"], tmp_path)
+    assert source.unknown == (f"`{test}` at loop.py:2",) * is_unknown
+
+
+@pytest.mark.parametrize(
+    ("line", "divides"),
+    [
+        ("accumulation //= world_size", True),
+        ("batch_size = int(64 / world_size)", True),
+        ("total /= world_size", False),
+        ("accumulation //= 2", False),
+    ],
+)
+def test_a_batch_that_the_processes_divide_is_named(line, divides, tmp_path):
+    source, _ = run_loop(["world_size = accumulation = 8", line], tmp_path)
+    assert source.divided_batch == f"`{line}` at loop.py:3" * divides
+
+
 def test_own_counters_and_means_over_an_interval_are_found(tmp_path):
     source, _ = run_loop(["own = own + 1", "if own % 20 == 0: note(own)"], tmp_path)
     assert [each.counter for each in source.stops] == [OWN]

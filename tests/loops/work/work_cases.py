@@ -17,7 +17,7 @@ from tests.integrations.launch import run_cases
 from tests.loops import habits
 from tests.loops.federation.virtual import World
 from tests.loops.transports import gather, join, run_in_federation, run_in_group
-from tests.loops.work import scripts
+from tests.loops.work import scripts, unclear_script
 from tests.loops.work.scripts import STREAM, Noise
 
 
@@ -154,6 +154,12 @@ def case_a_script_that_counts_for_itself_is_told_the_line(folder):
     said = listen(script, scheduler=[])
     for text in ("`done % 10 == 0` at work_cases.py:", "`index == 30`", "`total / len(rows)`", "will not finish"):
         assert text in said, said
+
+
+def case_what_the_source_does_not_tell_is_said(folder):
+    said = listen(unclear_script.train)
+    assert "may miss counts" in said
+    assert "divides the work already" in said
 
 
 def take_steps(items, run):
