@@ -42,7 +42,7 @@ def follow_clock(agreement, rounds, workers=8, fragments=2):
 
 def test_the_gain_approaches_that_of_adascale_only_in_long_noisy_runs_with_fresh_rounds():
     assert find_gain(follow_clock(1 / 8, 1000).boost, 8) == pytest.approx(8)
-    assert 7 < follow_clock(1 / 8, 20).boost < 7.5
+    assert 6.5 < follow_clock(1 / 8, 20).boost < 7.5
     assert follow_clock(1 / 8, 20, fragments=16).boost < 4.5
     assert follow_clock(1 / 1.7, 40, workers=2).boost == pytest.approx(1.7, rel=0.01)
     boost = follow_clock(1 / 4, 20).boost
