@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
@@ -7,14 +9,27 @@ from quorate.loops.script._boost import Boost, RateFactors
 from quorate.training._optimizer_trial import Behaviour
 
 
-@pytest.mark.parametrize(("beta", "plain_steps"), [(0.999, 4), (0.95, 1), (0.9, 1)])
-def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(beta, plain_steps):
+@pytest.mark.parametrize(("betas", "plain_steps"), [((0.9, 0.999), 4), ((0.9, 0.95), 1), ((0.99, 0.99), 1)])
+def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(betas, plain_steps):
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = torch.ones(1)
-    plain, boosted = (torch.optim.Adam([weight], betas=(0.9, beta)) for _ in range(2))
+    plain, boosted = (torch.optim.Adam([weight], betas=betas) for _ in range(2))
     for _ in range(plain_steps):
         plain.step()
-    with Boost(boosted, Behaviour()).apply(RateFactors(boost=5, gain=5).decay_for(4)):
+    with Boost(boosted, Behaviour()).apply(
+        RateFactors(boost=5, gain=5).follow_clock(SimpleNamespace(gain=4, time=0, made=0))
+    ):
         boosted.step()
     torch.testing.assert_close(boosted.state[weight]["exp_avg_sq"], plain.state[weight]["exp_avg_sq"])
-    assert boosted.param_groups[0]["betas"] == (0.9, beta)
+    assert boosted.param_groups[0]["betas"] == betas
+
+
+def test_a_jump_of_the_gain_lengthens_adams_step_by_less_than_half():
+    weight = torch.zeros(1, requires_grad=True)
+    weight.grad = -torch.ones(1)
+    optimizer = torch.optim.Adam([weight], lr=1.0)
+    for _ in range(50):
+        optimizer.step()
+    with Boost(optimizer, Behaviour()).apply(RateFactors().follow_clock(SimpleNamespace(gain=8, time=50, made=50))):
+        optimizer.step()
+    assert 51 < weight.item() < 51.5

@@ -183,7 +183,7 @@ class Passes:
             self.warn(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
         if source.divided_batch:
             self.warn(
-                f"{source.divided_batch} divides the work already, and `split_work` does so again, so the model gets"
+                f"if {source.divided_batch} divides the work already, `split_work` does so again, and the model gets"
                 " too few samples; leave out that division"
             )
         if source.limit:

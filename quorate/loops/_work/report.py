@@ -74,7 +74,7 @@ class TimeReport:
         gain = (made + self._skipped) / made
         text = (
             f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; this machine alone would need"
-            f" about {_format(alone)}: a speed-up of {alone / seconds:.2f}"
+            f" about {_format(alone)}: if the model is as good, a speed-up of {alone / seconds:.2f}"
         )
         if alone < _NO_GAIN * seconds:
             text += ". One machine would do as well, or better"

@@ -27,7 +27,8 @@ _OPERATORS: Mapping[type, Any] = {
 }
 _PURE = (len, int, round, min, max)
 _CONTAINERS, _MOST_VALUES = (list, tuple, set, frozenset, dict, range), 10_000
-_BATCH = re.compile(r"accum|batch_size|micro_steps", re.IGNORECASE)
+_BATCH = re.compile(r"accumulat|accum_(steps|iter)|grad_accum|batch_size|micro_steps", re.IGNORECASE)
+_VALIDATION = re.compile(r"val|test", re.IGNORECASE)
 _PROCESSES = re.compile(r"world_size|num_processes|n(um)?_?gpus", re.IGNORECASE)
 _DEEPEST = 3  # calls through which a count is followed
 SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
@@ -65,6 +66,14 @@ class _Count(NamedTuple):
     period: int = 0
 
 
+_UNKNOWN = object()  # a variable that the loop sets; None may also be an interval that is turned off
+_DERIVED = object()  # a number that depends on the clock in a way that `_Count` can't hold
+
+
+def _follows_clock(value: Any) -> bool:
+    return value is _DERIVED or (isinstance(value, _Count) and value.counter != OWN)
+
+
 def _compute(kind: type, left: Any, right: Any) -> Any:
     if isinstance(right, _Count) and kind is ast.Add:
         left, right = right, left
@@ -78,7 +87,7 @@ def _compute(kind: type, left: Any, right: Any) -> Any:
             return left._replace(divisor=left.divisor * right)
     if isinstance(left, int | float) and isinstance(right, int | float):
         return _OPERATORS[kind](left, right)
-    return None
+    return _DERIVED if _follows_clock(left) or _follows_clock(right) else None
 
 
 @lru_cache(maxsize=16)
@@ -109,7 +118,7 @@ class _Reader(ast.NodeVisitor):
         self.unknown: list[str] = []
         """The conditions on a count whose stops are not known."""
 
-    def describe(self, node: ast.expr | ast.stmt) -> str:
+    def describe(self, node: ast.expr | ast.stmt | ast.keyword) -> str:
         """Return a node's text and place."""
         return f"`{ast.unparse(node)}` at {os.path.basename(self._file)}:{node.lineno}"
 
@@ -142,8 +151,9 @@ class _Reader(ast.NodeVisitor):
 
     def visit_Assign(self, node: ast.Assign) -> None:
         self.generic_visit(node)
+        value = self.evaluate(node.value)
         for target in node.targets:
-            self._variables[ast.unparse(target)] = self.evaluate(node.value)
+            self._variables[ast.unparse(target)] = _UNKNOWN if value is None else value
 
     def visit_AugAssign(self, node: ast.AugAssign) -> None:
         self.generic_visit(node)
@@ -167,22 +177,30 @@ class _Reader(ast.NodeVisitor):
         known = len(self.stops)
         self._add(test, test, 0)  # as in `if not step % 100`
         self.visit(test)
-        if len(self.stops) == known and any(map(self._selects_counts, ast.walk(test))):
+        if len(self.stops) == known and self._selects_counts(test):
             self.unknown.append(self.describe(test))
 
-    def _selects_counts(self, node: ast.AST) -> bool:
-        """Return whether an expression may single out some counts; a comparison by size holds for later ones, too."""
-        match node:
-            case ast.BinOp(_, ast.Mod(), ast.Name() | ast.Attribute() as period) if self._is_off(period):
+    def _selects_counts(self, test: ast.expr) -> bool:
+        """Return whether a test may single out some counts; a comparison by size holds for later ones, too."""
+        match test:
+            case ast.BinOp(_, ast.Mod(), period) if self._is_off(period):
                 return False
-            case ast.BinOp(op=ast.Mod() | ast.BitAnd()) | ast.Call():
-                values = [self.evaluate(each) for each in ast.walk(node) if isinstance(each, ast.expr)]
-                return any(isinstance(each, _Count) and each.counter != OWN for each in values)
+            case ast.BinOp(op=ast.Mod() | ast.BitAnd()):
+                return _follows_clock(self.evaluate(test))
+            case ast.Compare(ast.BinOp(op=ast.Mod()) as remainder):
+                return self._selects_counts(remainder)
+            case ast.Compare(left, [ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()], [right]):
+                return not self._is_off(right) and any(_follows_clock(self.evaluate(each)) for each in (left, right))
+            case ast.Call(_, arguments):
+                return any(_follows_clock(self.evaluate(each)) for each in arguments)
         return False
 
-    def _is_off(self, period: ast.expr) -> bool:
-        value = self.evaluate(period)
-        return value is None or (_is_whole(value) and value <= 0)
+    def _is_off(self, setting: ast.expr) -> bool:
+        """Return whether a variable turns its condition off, as None, 0 or an empty list do."""
+        if not isinstance(setting, ast.Name | ast.Attribute):
+            return False
+        value = self.evaluate(setting)
+        return value is None or (_is_whole(value) and value <= 0) or (type(value) in _CONTAINERS and not value)
 
     def visit_Compare(self, node: ast.Compare) -> None:
         self.generic_visit(node)
@@ -303,9 +321,15 @@ def _describe_divided_batch(tree: ast.Module, reader: _Reader) -> str:
     """Describe an assignment by which all processes together have one machine's batch; its names tell that."""
     for node in ast.walk(tree):
         match node:
-            case ast.Assign([target]) | ast.AugAssign(target) if _BATCH.search(ast.unparse(target)):
-                if any(_divides_by_processes(each, reader) for each in ast.walk(node)):
-                    return reader.describe(node)
+            case ast.Assign([target]) | ast.AugAssign(target):
+                name = ast.unparse(target)
+            case ast.keyword(str(name)):
+                pass
+            case _:
+                continue
+        is_batch = _BATCH.search(name) and not _VALIDATION.search(name)
+        if is_batch and any(_divides_by_processes(each, reader) for each in ast.walk(node)):
+            return reader.describe(node)
     return ""
 
 

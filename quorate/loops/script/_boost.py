@@ -19,6 +19,7 @@ from torch import Tensor
 
 from quorate.core._torch_internals import count_writes
 from quorate.core.errors import QuorateError
+from quorate.loops.script._clock import Clock
 from quorate.loops.script.sharding import get_local
 from quorate.training._optimizer_trial import Behaviour
 from quorate.training._rate_tolerance import has_decoupled_decay
@@ -41,9 +42,15 @@ class RateFactors(NamedTuple):
     rates: Sequence[float] | None = None
     gain: float = 1.0
 
-    def decay_for(self, steps: float) -> RateFactors:
-        """Return the factors with which weights and Adam's mean square decay for some steps, at the same rate."""
-        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=steps)
+    def follow_clock(self, clock: Clock) -> RateFactors:
+        """Return the factors with which weights and Adam's mean square decay by the clock, at the same rate.
+
+        Adam corrects its bias as if its present beta had always applied. Until that correction has faded, a step thus
+        grows by the root of the gain over the mean gain so far. That helps short runs, but a jump must be limited.
+        """
+        steps = clock.gain
+        mean_gain = (clock.time + steps) / (clock.made + 1)
+        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=min(steps, 2 * mean_gain))
 
 
 class _Replacement(float):
@@ -165,7 +172,8 @@ class Boost:
                 self._replace(group, "weight_decay", group["weight_decay"] / boost)
             if gain > 1 and self._may_replace_betas(group):
                 first, second = group["betas"]
-                self._replace(group, "betas", (first, max(second**gain, min(second, _LEAST_SECOND_BETA))))
+                least = min(second, max(first, _LEAST_SECOND_BETA))
+                self._replace(group, "betas", (first, max(second**gain, least)))
 
     def _may_replace_betas(self, group: dict[str, Any]) -> bool:
         """Return whether Adam can forget large early gradients by the clock, and not several times later."""

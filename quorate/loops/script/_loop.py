@@ -98,7 +98,7 @@ class Loop(ABC):
         factors = transport.before_update(number)
         self._check_writes()
         script.clock.set_gain(number, factors.gain)
-        with boost.apply(factors.decay_for(self.gain), self._hooks[number].has_later_hooks):
+        with boost.apply(factors.follow_clock(script.clock), self._hooks[number].has_later_hooks):
             yield closure  # the optimizer updates the parameters
         yield None  # the script's own hooks run
 

@@ -21,7 +21,7 @@ def run_loop(body, tmp_path):
     (tmp_path / "loop.py").write_text("for i in count():\n    " + "\n    ".join(body))
     linecache.checkcache(str(tmp_path / "loop.py"))
     names = {"count": count, "note": noted.append, "own": 0, "total": 0, "some": range(0, 99, 13), "config": {"n": 7}}
-    runpy.run_path(str(tmp_path / "loop.py"), names)
+    runpy.run_path(str(tmp_path / "loop.py"), names | {"save": save_at_times})
     return found[0], noted
 
 
@@ -47,14 +47,30 @@ def test_the_stops_are_the_counts_at_which_a_condition_holds(body, tmp_path):
         ("i * 32 % 1000 == 0", True),
         ("i & i - 1 == 0", True),
         ("i % config.get('n') == 0", True),
+        ("i % period == 0", True),
+        ("seen % 3200 == 0", True),
+        ("i * 32 == 3200", True),
+        ("i == some[0]", True),
+        ("bool(note(i))", False),
+        ("min(i, 20) > 10", False),
         ("i % 10 == 0", False),
         ("total and i % total == 0", False),
         ("i * 32 > 1000", False),
     ],
 )
 def test_a_condition_that_can_not_be_followed_is_named(test, is_unknown, tmp_path):
-    source, _ = run_loop([f"if {test}: note(i)"], tmp_path)
-    assert source.unknown == (f"`{test}` at loop.py:2",) * is_unknown
+    source, _ = run_loop(["seen = i * 32; period = config.get('n')", f"if {test}: note(i)"], tmp_path)
+    assert source.unknown == (f"`{test}` at loop.py:3",) * is_unknown
+
+
+def save_at_times(step):
+    if step * 32 % 1000 == 0:
+        pass
+
+
+def test_such_a_condition_is_also_named_within_a_function(tmp_path):
+    (line,) = run_loop(["save(i)"], tmp_path)[0].unknown
+    assert line.startswith("`step * 32 % 1000 == 0` at test_stops.py")
 
 
 @pytest.mark.parametrize(
@@ -62,6 +78,7 @@ def test_a_condition_that_can_not_be_followed_is_named(test, is_unknown, tmp_pat
     [
         ("accumulation //= world_size", True),
         ("batch_size = int(64 / world_size)", True),
+        ("eval_batch_size = 64 // world_size", False),
         ("total /= world_size", False),
         ("accumulation //= 2", False),
     ],

@@ -114,6 +114,20 @@ def case_an_overflow_keeps_the_gain_and_the_slowest_optimizer_decides(folder):
         assert loop.gain == 1
 
 
+def case_the_clock_stays_behind_the_rate_with_both_transports(folder):
+    def script(rank, distribute, pause):
+        run = Noise(rank, 12)
+        with distribute(run.model, run.optimizer, "streaming_sgd", fragments=2, adaptive_rate=True) as loop:
+            for _ in quorate.split_work(range(12)):
+                pause()
+                run.step()
+            return loop.gain
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorate.programs._local_steps.step_lengths.RateControl.boost", 1.5)
+        assert 1.4 < run_in_group(script)[0] == run_in_federation(script)[0] < 1.5
+
+
 def case_a_checkpoint_has_the_clock(folder):
     def train(run, first, last):
         with quorate.distributed(run.model, run.optimizer) as loop:
