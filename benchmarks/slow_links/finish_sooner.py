@@ -2,7 +2,8 @@
 
 The scripts call `"auto"` with no further setting. A round trip takes 20 ms, except at 1 Gbit/s, and a server's link
 is ten times as fast as a worker's. Modules are imported before the time begins. The rule was chosen on `ratings`,
-`vae`, `finetuning` and the long runs. QUORATE_DATA names the folder of the data.
+`vae`, `finetuning` and the long runs. It was then made more cautious with three fragments or more, since `images`
+had ended worse with `federation=`. QUORATE_DATA names the folder of the data.
 
 Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
 held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
@@ -103,7 +104,9 @@ def read_rounds(log: str, job: Job, optimizer: torch.optim.Optimizer) -> str:
 
 
 def find_target(runs: Runs, jobs: Sequence[Job], reached: float) -> float:
-    """Return the worst metric that is as good as one machine's; its shorter runs are made only if they matter."""
+    """Return the worst metric that is as good as one machine's; further runs are made only if they matter."""
+    if len(jobs) == 1 and reached > runs.run(jobs[0]).metric:
+        jobs = [jobs[0]._replace(seed=seed) for seed in range(3)]
     worst = max(each.metric for each in runs.run_together(jobs))
     if reached <= worst:
         return worst

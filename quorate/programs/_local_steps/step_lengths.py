@@ -35,7 +35,7 @@ _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
 # A script with a clock ends sooner by the boost. Fresh changes that are all noise bear nearly their sum.
-_STALE_POWER, _FRESH_AGE = 0.55, 3.0
+_STALE_POWER, _FRESH_AGE = 0.55, 2.0
 _NOISE_POWER, _SIGNAL_POWER = 0.98, 0.84  # of four workers; two have 1, and eight or more lack twice as much
 _LONG_RUN, _LONG_RUN_POWER = 1000, 0.06  # rounds, and what they add: the model then changes little from step to step
 _LEAST_CLOCK_STRETCH = 1.05  # below 1, the mean would be extrapolated, and gradients be computed behind the model
