@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from quorate.loops.script._clock import find_gain
+from quorate.programs._local_steps.planner import IN_GROUP, WITH_SERVER, Link, Workers, plan_rounds
 from quorate.programs._local_steps.step_lengths import RateControl
 
 
@@ -52,3 +53,10 @@ def test_the_gain_approaches_that_of_adascale_only_in_long_noisy_runs_with_fresh
 @pytest.mark.parametrize(("workers", "fragments"), [(8, 2), (8, 32), (64, 2)])
 def test_a_clock_never_extrapolates_the_mean(workers, fragments):
     assert follow_clock(1 / workers, 50, workers, fragments).stretch >= 1
+
+
+@pytest.mark.parametrize("limits", [IN_GROUP, WITH_SERVER])
+@pytest.mark.parametrize(("size", "has_clock", "fragments"), [(8, True, 2), (8, False, 1), (2, True, 1)])
+def test_many_workers_with_a_clock_keep_two_fragments_on_a_fast_link(limits, size, has_clock, fragments):
+    workers = Workers(size, 1.0, adaptive_rate=True, has_clock=has_clock)
+    assert plan_rounds([Link(0.001, 0.001, 0.0, 0.0)], workers, limits).rounds.fragments == fragments

@@ -171,6 +171,7 @@ class Policy(ABC):
             has_momentum=optimizer.has_momentum(self.training.layout),
             adaptive_rate=adaptive_rate,
             lookahead=optimizer._tolerance.lookahead if adaptive_rate or optimizer.adaptive else 0.0,
+            has_clock=self.training.script is not None and self.training.script.has_clock,
         )
 
     def _limit_period(self, period: int) -> int:

@@ -75,6 +75,7 @@ class Workers(NamedTuple):
         is_adaptive: Whether the optimizer is like Adam.
         has_momentum: Whether it has a `momentum`, with which late averages cause oscillation.
         adaptive_rate: The setting of `streaming_sgd` that suits it; likewise `lookahead`.
+        has_clock: Whether their script skips the steps that the raised rate saves.
     """
 
     size: int
@@ -83,6 +84,7 @@ class Workers(NamedTuple):
     has_momentum: bool = False
     adaptive_rate: bool = False
     lookahead: float = 0.0
+    has_clock: bool = False
 
 
 class Link(NamedTuple):
@@ -138,6 +140,8 @@ def plan_rounds(links: Sequence[Link], workers: Workers, limits: RoundLimits) ->
 def _list_candidates(link: Link, workers: Workers, limits: RoundLimits) -> Iterator[tuple[int, int]]:
     """Yield the numbers of fragments and the intervals that the limits allow."""
     fewest = 1 if workers.adaptive_rate else limits.fewest_at_fixed_rate
+    if workers.has_clock and workers.size > 2:  # with one fragment, the rate rises further than some models bear
+        fewest = max(fewest, 2)
     for fragments in _FRAGMENTS:
         if not fewest <= fragments <= limits.most_fragments:
             continue

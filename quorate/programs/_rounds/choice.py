@@ -107,7 +107,7 @@ class Chooser:
         """Note the server's time for a round."""
         self._work.append(seconds * pace.fragments / (_COARSE_WORK if pace.is_coarse else 1.0))
 
-    def choose(self, pace: Pace, step: int, present: Iterable[int], liars: int) -> Pace:
+    def choose(self, pace: Pace, step: int, present: Iterable[int], liars: int, has_clock: bool = False) -> Pace:
         """Return the pace after a round; it is the given one unless another is clearly better."""
         members = set(present)
         if members != self._members:
@@ -126,6 +126,7 @@ class Chooser:
             method.is_adaptive,
             adaptive_rate=pace.adaptive_rate,
             lookahead=method.lookahead,
+            has_clock=has_clock,
         )
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)

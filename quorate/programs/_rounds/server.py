@@ -495,7 +495,9 @@ class Server:
 
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record
-        pace = chooser.choose(record.pace, record.step, self._present, self._rule.count_liars())
+        pace = chooser.choose(
+            record.pace, record.step, self._present, self._rule.count_liars(), record.scripts.clock > 0
+        )
         if not pace.has_same_rounds(record.pace):
             self._coding = Coding(self._method, pace)
         if describe_pace(pace) != describe_pace(record.pace):
