@@ -38,7 +38,7 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "With `auto`, eight machines on slow links gain over half of what a perfect network would give. On the"
+        "With `split_work`, ordinary scripts end about three times sooner on eight machines with slow links. On the"
         " slowest links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as"
         " DDP, and fixed codecs are slower.",
         (
