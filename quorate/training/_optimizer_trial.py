@@ -203,11 +203,13 @@ def _moves_idle_weights(make: Callable[[], Optimizer]) -> bool:
     if weights.dim() == 0 or len(weights) < 2:
         return False
     gradient[::2] = 0
-    course = []
-    for _ in range(3):  # the first step may clamp the weights, and has no rounded state yet
+    course = [weights.real.to("cpu", torch.float64, copy=True)]
+    for _ in range(3):
         twin.step()
         course.append(weights.real.to("cpu", torch.float64, copy=True))
-    first, second = (after - before for before, after in pairwise(course))
+    initial, first, second = (after - before for before, after in pairwise(course))
+    if initial[::2].any():  # by an earlier momentum, or on purpose; no state has been rounded yet
+        return False
     drift = (first[::2] * second[::2]).mean()  # noise cancels in this product
     return bool(drift > torch.stack([first[1::2], second[1::2]]).square().mean() / 4)
 

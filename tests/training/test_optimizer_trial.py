@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -99,3 +100,14 @@ def test_weights_that_drift_without_a_gradient_rule_out_local_steps(shape, drift
 def test_the_rounding_of_16_bits_is_found_by_its_effects(kind, compensation, rounds_randomly):
     found = try_optimizer(kind(nn.Linear(20, 20).bfloat16().parameters()))
     assert (found.compensation, found.rounds_randomly) == (compensation, rounds_randomly)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.NAdam, partial(torch.optim.SGD, momentum=0.9)])
+def test_the_momentum_of_a_resumed_optimizer_is_no_drift(kind, dtype):
+    weight = nn.Parameter(torch.ones(20, 20, dtype=dtype))
+    weight.grad = torch.full_like(weight, 100)
+    optimizer = kind([weight])
+    optimizer.step()
+    found = try_optimizer(optimizer)
+    assert (found.conflict, found.compensation, found.failure) == ("", None, "")
