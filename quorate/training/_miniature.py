@@ -62,7 +62,7 @@ def _can_be_cut(parameter: Tensor, state: Any) -> bool:
 class _Copier:
     """Copies each object once; see `make_miniature` for the arguments."""
 
-    def __init__(self, width: int | None, keeps_state: bool, entries: int = 0) -> None:
+    def __init__(self, width: int | None, keeps_state: bool, entries: int) -> None:
         self._width = width
         self._entries = entries
         self._keeps_state = keeps_state

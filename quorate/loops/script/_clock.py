@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes")
 _PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
-_RESERVE = 0.18
+_RESERVE = 0.18  # the share of a boost that the clock does not count if no gradient is noise
 NO_GAIN = (
     "`quorate.split_work` shortens nothing here, and the passes over the data multiply. It needs both an optimizer"
     " whose rate can be raised, such as PyTorch's Adam, AdamW, or SGD with a momentum of 0.9, and a program that"

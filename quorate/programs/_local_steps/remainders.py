@@ -55,7 +55,8 @@ class _UnroundedView(FlatView):
         remainder = self._remainder[place].to(out)
         if self._compensation is not None:
             remainder = self._compensation.read(place, torch.empty_like(out)).add_(remainder)
-        return out.add_(torch.minimum(remainder, limit).clamp_(min=limit.neg_()))
+        remainder = torch.minimum(remainder, limit)
+        return out.add_(remainder.clamp_(min=limit.neg_()))
 
     def write(self, place: slice, values: Tensor, views: dict[str, Any] | None = None) -> None:
         """Round values into a slice of the parameters, and keep the rest."""
