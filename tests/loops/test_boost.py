@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from quorate.loops.script._boost import Boost, RateFactors
+from quorate.loops.script._clock import Clock
 from quorate.training._optimizer_trial import Behaviour
 
 
@@ -17,19 +18,31 @@ def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(betas, p
     for _ in range(plain_steps):
         plain.step()
     with Boost(boosted, Behaviour()).apply(
-        RateFactors(boost=5, gain=5).follow_clock(SimpleNamespace(gain=4, time=0, made=0))
+        RateFactors(boost=5, gain=5).follow_clock(SimpleNamespace(gain=4, mean_gain=4))
     ):
         boosted.step()
     torch.testing.assert_close(boosted.state[weight]["exp_avg_sq"], plain.state[weight]["exp_avg_sq"])
     assert boosted.param_groups[0]["betas"] == betas
 
 
-def test_a_jump_of_the_gain_lengthens_adams_step_by_less_than_half():
+@pytest.mark.parametrize("history", ["plain", "resumed", "resumed from one machine", "latecomer"])
+def test_a_jump_of_the_gain_lengthens_adams_step_by_less_than_half(history):
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = -torch.ones(1)
     optimizer = torch.optim.Adam([weight], lr=1.0)
+    clock = Clock()
+    clock.is_used = history != "resumed from one machine"
+    if history == "latecomer":
+        clock.skip(1000, 0)
     for _ in range(50):
         optimizer.step()
-    with Boost(optimizer, Behaviour()).apply(RateFactors().follow_clock(SimpleNamespace(gain=8, time=50, made=50))):
+        clock.count_step()
+    if history.startswith("resumed"):
+        clock.save(optimizer.param_groups[0])
+        clock = Clock()
+        clock.load(optimizer)
+    clock.is_running = True
+    clock.set_gain(0, 8)
+    with Boost(optimizer, Behaviour()).apply(RateFactors().follow_clock(clock)):
         optimizer.step()
     assert 51 < weight.item() < 51.5

@@ -49,8 +49,8 @@ class RateFactors(NamedTuple):
         grows by the root of the gain over the mean gain so far. That helps short runs, but a jump must be limited.
         """
         steps = clock.gain
-        mean_gain = (clock.time + steps) / (clock.made + 1)
-        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=min(steps, 2 * mean_gain))
+        limited = min(steps, 2 * clock.mean_gain)
+        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=limited)
 
 
 class _Replacement(float):

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from torch.optim import Optimizer
+from torch.optim import Adam, AdamW, Optimizer
 
 _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
-_STATE = ("time", "credit", "passes")
+_STATE = ("time", "credit", "passes", "surplus")
 _PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
 _RESERVE = 0.18  # the share of a boost that the clock does not count if no gradient is noise
 NO_GAIN = (
@@ -65,6 +65,9 @@ class Clock:
         """The steps that this process has made itself."""
         self.passes = 0
         self.credit = 0.0
+        self.surplus = 0.0
+        """What the updates in the optimizer's state were worth beyond one step each."""
+        self._updates = 0  # in that state
         self.due = 0.0
         """The time that the other workers have reached, if they don't wait for this one."""
         self.is_behind = False
@@ -77,6 +80,11 @@ class Clock:
         """The steps of one machine that the last step was worth; the slowest optimizer decides."""
         return min(self._gains.values(), default=1.0)
 
+    @property
+    def mean_gain(self) -> float:
+        """The mean gain of the updates in the optimizer's state, and of the next one."""
+        return 1 + (self.surplus + self.gain - 1) / (self._updates + 1)
+
     def set_gain(self, optimizer: int, gain: float) -> None:
         """Note what an optimizer's next update is worth."""
         self._gains[optimizer] = max(1.0, round(gain * _PARTS) / _PARTS) if self.is_running else 1.0
@@ -85,7 +93,9 @@ class Clock:
         """Count a step that the script has made."""
         self.time += 1
         self.made += 1
+        self._updates += 1
         self.credit += self.gain - 1
+        self.surplus += self.gain - 1
 
     def count_skippable(self) -> int:
         """Return the steps that the script may skip now."""
@@ -104,5 +114,8 @@ class Clock:
     def load(self, optimizer: Optimizer) -> None:
         """Continue from the state in an optimizer, if it has one."""
         state = optimizer.param_groups[0].pop(_KEY, {})
+        self.surplus = 0.0
+        if isinstance(optimizer, Adam | AdamW):  # whose bias correction depends on it
+            self._updates = int(next((each["step"] for each in optimizer.state.values() if "step" in each), 0))
         for name in state.keys() & _STATE:
             setattr(self, name, state[name])
