@@ -8,7 +8,7 @@ had ended worse with `federation=`. QUORATE_DATA names the folder of the data.
 Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
 held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
 are emulated; their budget is the bits per parameter and step. Steps are padded by sleeping, so that two cores can play
-all machines. The first seed is timed. Further seeds, DDP and the long runs count their steps, with the rounds and the
+all machines. The first seed is timed. Further seeds and DDP count their steps, with the rounds and the
 step time of a timed run. DDP has a `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam.
 """
 
@@ -32,7 +32,7 @@ from benchmarks.support.ordinary_workloads import FILES
 ORDINARY = ("ratings", "images", "vae", "pretraining", "finetuning")
 LONG = ("characters", "digits")
 # Of a step, for each worker, so that two cores are half idle.
-SECONDS = dict(zip(ORDINARY + LONG, (0.025, 0.045, 0.03, 0.05, 0.04, 0.02, 0.02), strict=True))
+SECONDS = dict(zip(ORDINARY + LONG, (0.025, 0.045, 0.03, 0.05, 0.04, 0.0125, 0.0125), strict=True))
 
 
 class Case(NamedTuple):
@@ -62,7 +62,7 @@ CASES = {
     "two": Case("two with `split_work`, 4 bits", 1.5, workers=2),
     "fast": Case("eight at 1 Gbit/s", 3.0, link=(1_000_000, "100us")),
     "ddp": Case("eight with DDP, 4 bits", way="ddp", timed=0.03),
-    "long": Case("eight, over 10,000 steps, 4 bits", 5.5, LONG, timed=0.06, table="speed-up of long runs"),
+    "long": Case("eight, over 10,000 steps, 4 bits", 5.5, LONG, table="speed-up of long runs"),
     "large": Case(
         "two at 100 Mbit/s, unpadded",
         1.4,
@@ -80,6 +80,8 @@ CASES = {
 def make_timed_job(case: Case, workload: str) -> Job:
     """Return one machine's job with padded steps."""
     share = 1.0 if case.way == "ddp" else case.timed
+    if workload in LONG:  # all of one machine's steps take equally long
+        share = 0.01
     return Job(workload, share=share, step=round(SECONDS.get(workload, 0.0) * case.workers, 3))
 
 

@@ -224,7 +224,7 @@ class Finetuning(Pretraining):
 class Transformer(Pretraining):
     """A GPT of 5 million parameters."""
 
-    batch, rows = 8, 2400
+    batch, rows = 16, 8000
     rate, held_out = 1e-3, 300
 
     def __init__(self) -> None:
@@ -234,7 +234,7 @@ class Transformer(Pretraining):
 class Lstm(Pretraining):
     """An LSTM of 5 million parameters, with SGD."""
 
-    batch, rows, held_out = 8, 2400, 300
+    batch, rows, held_out = 16, 8000, 300
 
     def __init__(self) -> None:
         super().__init__(_Lstm(1024))

@@ -150,7 +150,7 @@ async def streaming_sgd(
         scatter: each worker averages one shard of a fragment, and sends it to the others, encoded again. A worker then
             sends less than twice its message, where it otherwise sends it to all others. That pays from three
             workers on. A round costs about 300 more bytes for each other worker. Real workers open TCP connections
-            of their own for it, at the addresses that gloo uses.
+            of their own for it, at the addresses that gloo uses; a script always does.
         adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
             round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
             With `quorate.split_work`, it approaches the number of workers in a long run.

@@ -31,6 +31,7 @@ from quorate.engines.processes.interfaces import _find_ipv6_address, interface_a
 _POLL = 0.02  # seconds between two reads of the store
 _CONNECT_TIMEOUT = 60.0  # seconds, once all ranks listen
 _LONGEST_WAIT = 2e6  # seconds; `poll` takes milliseconds in 32 bits
+_WAKE = 1 << 16  # bytes that are worth waking up for
 _TOKEN, _RANK = 8, 4  # bytes of a connection's first message
 
 
@@ -163,6 +164,7 @@ class SocketMesh:
         with selectors.PollSelector() as selector:
             for rank in others:
                 if events := _find_events(left, rank):
+                    self._expect(rank, len(coming[rank]))
                     selector.register(self._peers[rank], events, rank)
             while selector.get_map():
                 ready = selector.select(min(self._timeout, _LONGEST_WAIT))
@@ -185,6 +187,13 @@ class SocketMesh:
                     if not count:
                         raise ConnectionError("a peer has closed its connection")
                     left[event][rank] = left[event][rank][count:]
+        self._expect(rank, len(left[selectors.EVENT_READ][rank]))
+
+    def _expect(self, rank: int, count: int) -> None:
+        """Sleep until much of a message has arrived, since waking for each packet takes time from the training."""
+        if count:
+            with suppress(OSError):  # not all systems have this option
+                self._peers[rank].setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(count, _WAKE))
 
     def abort(self) -> None:
         """Make the present call fail, here and on the ranks that wait for this one."""

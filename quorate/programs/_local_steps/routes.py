@@ -85,13 +85,15 @@ class AllGather:
 
     Args:
         measures: Whether to measure the agreement.
+        in_script: Whether a script's own loop computes meanwhile.
     """
 
-    def __init__(self, node: Node, measures: bool) -> None:
+    def __init__(self, node: Node, measures: bool, in_script: bool = False) -> None:
         self._node = node
         self._measures = measures
         # The thread of the hops waits for a GPU's messages, so the host goes on, and NCCL stays free for the script.
-        self._start_hops = open_hops(node) if getattr(node, "between_gpus", False) else None
+        # On a CPU, gloo's thread would interrupt the script for each packet.
+        self._start_hops = open_hops(node) if in_script or getattr(node, "between_gpus", False) else None
 
     def start(
         self, fragment: int, sent: Sent, shares: Sequence[float], residuals: Tree, note: Tensor | None

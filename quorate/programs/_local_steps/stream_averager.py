@@ -77,7 +77,7 @@ class StreamAverager:
             self.control.load_state(leaf(own, "rate_control"))
         self.control.set_rounds(rounds.fragments, rounds.interval, rounds.overlap, rounds.lookahead)
         self._residuals: dict[str, Tensor] = {}
-        self._route: Route = AllGather(node, rounds.adaptive_rate)
+        self._route: Route = AllGather(node, rounds.adaptive_rate, training.script is not None)
         if rounds.scatter:
             load_cpu_kernels(exchange.codec, get_template(self.local, torch.device("cpu")))  # the host averages shards
             self._route = ReduceScatter(node, self._layout, exchange.on_coding, rounds.adaptive_rate)
