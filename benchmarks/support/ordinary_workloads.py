@@ -238,7 +238,7 @@ class Lstm(Pretraining):
 
     def __init__(self) -> None:
         super().__init__(_Lstm(1024))
-        self.optimizer = torch.optim.SGD(self.model.parameters(), 1.0, momentum=0.9)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 2.0, momentum=0.9)
 
 
 class Characters(Workload):
