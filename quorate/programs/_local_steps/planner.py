@@ -7,6 +7,7 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from quorate.programs._local_steps.settings import Rounds
+from quorate.programs._local_steps.step_lengths import FRESH_AGE
 
 LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
@@ -192,6 +193,6 @@ def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limi
         overhead *= limits.coarse_steps
     steps = count_stale_steps(age, workers)
     if rounds.adaptive_rate:
-        stale = max(0.0, age - _FRESH)
+        stale = max(0.0, age - (FRESH_AGE if workers.has_clock else _FRESH))
         steps = workers.size ** (stale / (stale + _HALF_AGE_WITH_RATE))
     return steps * (1 + _DRIFT * age) * overhead

@@ -31,11 +31,13 @@ from quorate.core.prng import StepContext
 from quorate.programs._local_steps.change_buckets import ChangeBucket
 
 LARGEST_BOOST = 32.0
+FRESH_AGE = 2.0
+"""The age of changes, in steps, below which a clock runs no faster."""
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
 # A script with a clock ends sooner by the boost. Fresh changes that are all noise bear nearly their sum.
-_STALE_POWER, _FRESH_AGE = 0.55, 2.0
+_STALE_POWER = 0.55
 _NOISE_POWER, _SIGNAL_POWER = 0.98, 0.84  # of four workers; two have 1, and eight or more lack twice as much
 _LONG_RUN, _LONG_RUN_POWER = 1000, 0.06  # rounds, and what they add: the model then changes little from step to step
 _LEAST_CLOCK_STRETCH = 1.05  # below 1, the mean would be extrapolated, and gradients be computed behind the model
@@ -133,7 +135,7 @@ class RateControl:
         noise = min(1.0, -log(self._agreement) / log(self.clock_workers))  # 1 for independent changes
         of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
         fresh_power = 1 - (1 - of_four) * min(2.0, log2(self.clock_workers / 2))
-        power = _STALE_POWER + min(1.0, _FRESH_AGE / self._age) * (fresh_power - _STALE_POWER)
+        power = _STALE_POWER + min(1.0, FRESH_AGE / self._age) * (fresh_power - _STALE_POWER)
         return min(1.0, power + _LONG_RUN_POWER * min(1.0, self._rounds / _LONG_RUN))
 
     @property
