@@ -7,7 +7,7 @@ error feedback without a residual.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import pairwise
@@ -41,6 +41,7 @@ from quorate.programs._local_steps.worker import divide
 
 BUCKET = 1 << 21
 """The most entries of a bucket; this bounds the memory of a codec without kernels."""
+_JOINED = 1 << 18  # entries of several messages that are decoded together, at most
 _SAMPLED = 1 << 13  # entries of a sample, at least
 
 
@@ -159,8 +160,19 @@ class ChangeBucket:
 
     def add(self, total: Tensor, terms: Sequence[tuple[Message, float, StepContext]]) -> None:
         """Add messages to `total` (n,), each with its weight and the context of its encoding."""
-        for message, weight, at in terms:
-            total.add_(self.decode(message, at), alpha=weight)
+        for change, (_, weight, _) in zip(self._decode_all(terms), terms, strict=True):
+            total.add_(change, alpha=weight)
+
+    def _decode_all(self, terms: Sequence[tuple[Message, float, StepContext]]) -> Iterable[Tensor]:
+        """Return the changes (n,) of messages. Many workers have short shards, which one call decodes far sooner."""
+        entries = self._layout.numel
+        can_join = self.block is not None and entries % self.block == 0 and not _is_observed(self._exchange)
+        if not can_join or len(terms) < 2 or entries * len(terms) > _JOINED:
+            return (self.decode(message, at) for message, _, at in terms)
+        parts = zip(*(message for message, _, _ in terms), strict=True)
+        head, *side = (torch.cat(each).to(self._like.device) for each in parts)
+        like = make_template(entries * len(terms), self.dtype, head.device)
+        return self.codec.decode(head, tuple(side), like, terms[0][2]).view(len(terms), entries).unbind()
 
     def merge_change(self, local: Tensor, average: Tensor, change: Tensor, own: Tensor | None, at: StepContext) -> None:
         """Apply a decoded change (n,) of the average, in place; `own` is this worker's decoded part in it, if any."""
