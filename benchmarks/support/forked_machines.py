@@ -28,9 +28,18 @@ class Machines:
 
     Args:
         link: Each machine's kbit/s and one-way delay; None for loopback.
+        thinner: How many times thinner the links of the last workers are.
     """
 
-    def __init__(self, netlab: str, workers: int, has_server: bool, link: tuple[int, str] | None, stack: ExitStack):
+    def __init__(
+        self,
+        netlab: str,
+        workers: int,
+        has_server: bool,
+        link: tuple[int, str] | None,
+        stack: ExitStack,
+        thinner: Sequence[float] = (),
+    ):
         self._netlab = netlab
         self._workers = workers
         self._has_server = has_server
@@ -41,6 +50,8 @@ class Machines:
         self._processes: list[multiprocessing.process.BaseProcess] = []
         if link is not None:
             self._lay_out(*link)
+            for number, factor in enumerate(thinner, workers - len(thinner)):
+                self._call("set", number, "--rate", f"{round(link[0] / factor)}kbit", "--delay", link[1])
 
     def _call(self, verb: str, *words: object) -> str:
         return subprocess.check_output([self._netlab, verb, "--lab", "qforks", *map(str, words)], text=True).strip()

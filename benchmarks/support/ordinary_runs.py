@@ -25,7 +25,11 @@ _PRELOADED = ("torch._dynamo", "quorate.programs.auto", "quorate.loops._federati
 
 
 class Job(NamedTuple):
-    """One training; `ordinary_script.train` and `Machines` describe the fields."""
+    """One training; `ordinary_script.train` and `Machines` describe most fields.
+
+    Args:
+        slower: How many times as long the steps of the last workers take.
+    """
 
     workload: str
     way: str = "alone"
@@ -37,6 +41,8 @@ class Job(NamedTuple):
     step: float = 0.0
     link: tuple[int, str] | None = None
     settings: str = "{}"
+    slower: tuple[float, ...] = ()
+    thinner: tuple[float, ...] = ()
 
 
 class Result(NamedTuple):
@@ -121,7 +127,9 @@ class Runs:
         if job.workload.title() in self._script and job.settings == "{}" and job.way != "ddp":
             train = self._script["train"]
         kind = _watch(self.find_workload(job.workload), ready)
-        train(kind, job.way, job.share, job.rate, job.batch, job.step, job.seed, job.way not in ("alone", "ddp"))
+        factors = [1.0] * (job.workers - len(job.slower)) + list(job.slower)
+        step = job.step * factors[int(os.environ.get("WORKER", os.environ.get("RANK", "0")))]
+        train(kind, job.way, job.share, job.rate, job.batch, step, job.seed, job.way not in ("alone", "ddp"))
 
     def run_together(self, jobs: Sequence[Job]) -> list[Result]:
         """Run those jobs at once whose results are unknown, and return all results."""
@@ -129,7 +137,9 @@ class Runs:
             started = {}
             for job in jobs:
                 if json.dumps(job) not in self._results:
-                    machines = Machines(self._netlab, job.workers, job.way == "federation", job.link, stack)
+                    machines = Machines(
+                        self._netlab, job.workers, job.way == "federation", job.link, stack, job.thinner
+                    )
                     ready = FORK.Barrier(job.workers)
                     machines.start(partial(self._work, job, ready))
                     started[json.dumps(job)] = (machines, ready)  # a freed barrier's memory would serve the next one

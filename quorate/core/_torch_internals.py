@@ -199,3 +199,13 @@ def keep_recurrent_loops() -> ExitStack:
         stack.enter_context(_patches.register_lstm_while_loop_decomposition())
         stack.enter_context(_patches.register_gru_while_loop_decomposition())
     return stack
+
+
+def count_collectives() -> int | None:
+    """Return the number of collective calls in all process groups so far; None if a backend does not count them."""
+    try:
+        groups = list(torch.distributed.distributed_c10d._world.pg_map)
+        backends: list[Any] = [each._get_backend(device) for each in groups for device in each._device_types]
+        return sum(int(each._get_sequence_number_for_group()) for each in backends)
+    except (AttributeError, RuntimeError):
+        return None

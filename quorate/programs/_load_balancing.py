@@ -48,6 +48,8 @@ class LoadBalancer:
         """Restore the workers' measured speeds and compute their batch sizes, if load balancing applies."""
         self._node, self._training, self._batch = node, training, batch
         self._active = active and node.size > 1 and (batch != "full" or training.any_data)
+        self.latest = 0.0
+        """The seconds of the last step whose time is known."""
         if not self._active:
             return
         training.batch(node.rank, 0, batch)  # which refuses a size that is no number of samples
@@ -64,7 +66,6 @@ class LoadBalancer:
         self._began: Mark = 0.0
         self._queued: deque[tuple[Mark, Mark]] = deque()  # the steps that a GPU may not have computed yet
         self._timed = 0
-        self._latest = 0.0
 
     def _compute_batch_sizes(self) -> list[int]:
         """Return each worker's batch size for the current speeds."""
@@ -107,8 +108,8 @@ class LoadBalancer:
 
     def _collect_times(self, waits: bool) -> None:
         while self._queued and (waits or _is_reached(self._queued[0][1])):
-            self._latest = seconds_between(*self._queued.popleft())
-            self._seconds.append(self._latest)
+            self.latest = seconds_between(*self._queued.popleft())
+            self._seconds.append(self.latest)
 
     def due(self) -> bool:
         """Count a synchronisation, and return whether the workers should compare their times after it."""
@@ -152,7 +153,7 @@ class LoadBalancer:
         """Return this worker's state, to be committed."""
         if not self._active:
             return {}
-        seconds = self._seconds + [self._latest] * len(self._queued)  # all workers must have equally many
+        seconds = self._seconds + [self.latest] * len(self._queued)  # all workers must have equally many
         return {LOAD: {"seconds": torch.tensor(seconds, dtype=torch.float64, device="cpu")}}
 
 

@@ -153,7 +153,7 @@ async def auto(
     report = None if script is None else LoopReport(node, script, training.initial(), done)
     try:
         while handover.done < steps:
-            if handover.done >= choice.way.until:
+            if handover.done >= choice.way.until or handover.is_check_due:
                 choice = await chooser.check(choice)
                 handover.begin(choice.way, choice.state())
             if report is not None:
@@ -208,6 +208,7 @@ async def _train(
     if way.is_synchronous:
         await synchronous_sgd(node, training, exchange, **settings)
     elif way.streams:
+        node.skew = choice.limits.skew if way.adaptive_rate else 0.0
         node.hands_over = until < chooser.steps
         await streaming_sgd(node, training, exchange, offload=offload, **asdict(way.rounds), **settings)
     else:

@@ -20,6 +20,7 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import RecipeError, RunError
+from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codec_candidates import build_candidate
@@ -29,6 +30,7 @@ from quorate.programs import ExchangeUse, Plan, Traits, with_model_check, with_p
 from quorate.programs._deltas import require_single_message
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._rounds.choice import Chooser
+from quorate.programs._rounds.different_data import Square
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
 from quorate.programs._rounds.method import (
     Method,
@@ -44,7 +46,7 @@ from quorate.programs._rounds.worker import PacedWorker
 from quorate.programs._schedulers import align_scheduler
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
-from quorate.training.optimizer import Optimizer
+from quorate.training.optimizer import Optimizer, state_key
 from quorate.training.outer_optimizers import OuterOptimizer
 from quorate.training.outer_optimizers.momentum import Momentum
 from quorate.training.outer_optimizers.sgd import Sgd
@@ -199,6 +201,9 @@ async def _train(
     hello = Hello(process=node.rank, checksum=compute_checksum(initial[PARAMETERS]), crc=compute_crc(initial))
     link = NodeLink(node, method.server, hello)
     described: dict[str, float] = {"samples": 0}
+    memory = optimizer._memory
+    if method.pace is None:
+        described["momentum"] = memory.momentum
     worker = PacedWorker(method, link, node.rank, model, initial, lambda: described)
     await worker.begin()
     drawn = committed  # a worker that skips steps does not skip their samples
@@ -214,6 +219,8 @@ async def _train(
             update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, pace.boost, donate=True
         )
         model.flat.copy_(stepped)
+        if pace.skew and memory.squares is not None:
+            optimizer_state = model.watch_squares(optimizer_state, memory.squares, training.layout.parameters)
         drawn += 1
         await worker.after_step()
         for step in range(committed + 1, worker.step + 1):
@@ -246,6 +253,17 @@ class _FlatModel:
         self.parameters = self.flat[: len(flat) - buffers]
         self._statistics = self.flat[len(flat) - buffers :]
         self._dtype = torch.promote_types(flat.dtype, torch.float32)
+        self._squares: list[Square] = []
+
+    def watch_squares(self, state: Tree, beta: float, layout: Layout) -> Tree:
+        """Return a copy of Adam's state, whose mean squares a round may change."""
+        state = map_tree(Tensor.clone, state)
+        parts = [(0, state), *((offset, branch(state, state_key(name))) for name, _, offset in layout.places)]
+        self._squares = [Square.from_state(offset, each, beta) for offset, each in parts if "exp_avg_sq" in each]
+        return state
+
+    def list_squares(self) -> list[Square]:
+        return self._squares
 
     def read_parts(self) -> dict[str, Tensor]:
         return {PARAMETERS: self.parameters.to("cpu", self._dtype, copy=True), **self.read_extras()}

@@ -40,6 +40,7 @@ from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, 
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.settings import Rounds
+from quorate.programs._local_steps.step_lengths import Effort
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._transfer import choose_state_device
@@ -164,9 +165,13 @@ async def streaming_sgd(
     start, shared, own = node.restore({"average": initial, "coming": {}}, {"parameters": initial, "optimizer": {}})
     average = materialize(leaf(shared, "average"), choose_state_device(initial, offload))
     rounds = Rounds(fragments, interval, overlap, lookahead, scatter, adaptive_rate)
-    averager = StreamAverager(node, training, exchange, rounds, own, average)
+    crew = getattr(node, "crew", None)  # that of a program which chooses these rounds
+    averager_type: type[StreamAverager] = StreamAverager if crew is None else crew.get_averager_type()
+    averager = averager_type(node, training, exchange, rounds, own, average)
+    efforts = [Effort()] * node.size if crew is None or crew.roster is None else crew.roster.list_efforts()
+    averager.control.skew = getattr(node, "skew", 0.0)
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
-    averager.control.clock_workers = node.size if script is not None and script.has_clock else 0
+    averager.control.efforts = efforts if script is not None and script.has_clock else ()
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -191,6 +196,8 @@ async def streaming_sgd(
             script.offer_average(partial(average_now, step), is_mean=True)
             boost = averager.control.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
             script.set_factors(boost, averager.control.stretch, adapts_rate=adaptive_rate)
+            script.worth = averager.control.worth
+            script.is_behind = averager.is_behind if script.followers else bool
 
         balancer.begin_step()
         boost = averager.control.boost
@@ -198,7 +205,7 @@ async def streaming_sgd(
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         if script is not None:
-            averager.control.clock_workers = node.size if script.has_clock else 0
+            averager.control.efforts = efforts if script.has_clock else ()
             averager.rate = None if script.is_uneven else float(script.largest_lr)
         elif adaptive_rate:
             averager.rate = learning_rate(step, node.size)
@@ -206,15 +213,23 @@ async def streaming_sgd(
             update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True
         )
         del gradient  # it is as large as the model
-        balancer.end_step()
+        if script is None or not script.sits_out:
+            balancer.end_step()
 
         await worker.merge_due(done)
-        if done == steps:
+        if crew is not None and averager.control.efforts:
+            crew.watch(averager, done, balancer.latest, interval)
+        is_last = done == steps or averager.is_check_due
+        if is_last:
             await worker.merge_all(done)
-            if not getattr(node, "hands_over", False):  # otherwise the next program continues
+            if getattr(node, "hands_over", False):  # the next program continues
+                averager.hand_over(done)
+            else:
                 averager.weights = balancer.weights
                 await worker.finish(done)
         if (done < _BALANCING or done % _BALANCING == 0) and balancer.due():
             await balancer.balance(done)
         commit(done)
+        if is_last:
+            break
     return averager.local

@@ -49,3 +49,28 @@ def find_tolerance(optimizer: torch.optim.Optimizer) -> Tolerance:
 def has_decoupled_decay(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> bool:
     """Return whether a parameter group's weight decay is a factor of its learning rate, and no part of the gradient."""
     return bool(group.get("decoupled_weight_decay")) or _is_muon(optimizer)
+
+
+class Memory(NamedTuple):
+    """The factors by which an optimizer's running means decay in a step.
+
+    Args:
+        momentum: That of its direction; 1 if it is unknown.
+        squares: That of Adam's `exp_avg_sq`; None if it has none.
+    """
+
+    momentum: float = 1.0
+    squares: float | None = None
+
+
+def find_memory(optimizer: torch.optim.Optimizer) -> Memory:
+    """Return an optimizer's memory. Of another library's betas, any may be that of its direction."""
+    is_adam = isinstance(optimizer, (*_ADAM, torch.optim.NAdam, torch.optim.RAdam))
+    found = []
+    for group in optimizer.param_groups:
+        betas = group.get("betas") or ()
+        found += [group.get("momentum"), *(betas[:1] if is_adam else betas)]
+    numbers = [each for each in found if isinstance(each, int | float)]  # a tensor may be on a GPU
+    if not numbers:
+        return Memory()
+    return Memory(min(1.0, max(numbers)), optimizer.param_groups[0]["betas"][1] if is_adam else None)

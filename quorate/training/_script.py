@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from quorate.core.node import Node
+
+NOT_YET_KNOWN = "no ordinary iteration has been watched yet"
+"""The first value of `Script.why_all_step`."""
 
 
 class Rates(Protocol):
@@ -22,8 +25,11 @@ class Rates(Protocol):
     def largest(self) -> float:
         """The largest one that is known."""
 
-    def queue(self, device: torch.device) -> Tensor:
-        """Return this worker's (groups,), which may be read when a later copy from the device has arrived."""
+    def write(self) -> Tensor:
+        """Return this worker's (groups,)."""
+
+    def queue(self, device: torch.device, flag: bool) -> Tensor:
+        """Return those followed by a flag, which may be read when a later copy from the device has arrived."""
 
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take those of all workers, by rank."""
@@ -34,6 +40,18 @@ class Script(Protocol):
 
     streams: bool
     """Whether a program that chooses its strategy keeps the link busy; that program sets it."""
+    followers: Mapping[int, float]
+    """The ranks for which that program does not wait, each with its share of the steps."""
+    is_behind: Callable[[], bool]
+    """Returns whether the others have finished the step that this worker is about to begin; the program sets it."""
+    sits_out: bool
+    """Whether the script has left out its last iteration for that reason, so that the step had no update."""
+    why_all_step: str
+    """Why the script can leave out none; "" if it can."""
+    why_all_lead: Callable[[], str]
+    """Returns why all workers must take part in each round; "" if they need not."""
+    worth: float
+    """The number of fast workers that all together stand for, if the program has measured it; otherwise 0."""
 
     @property
     def undoes_merges(self) -> bool:

@@ -22,7 +22,7 @@ from quorate.core.missing_gradients import find_missing
 from quorate.core.trees import Tree, branch, leaves, map_tree
 
 if TYPE_CHECKING:
-    from quorate.training._rate_tolerance import Tolerance
+    from quorate.training._rate_tolerance import Memory, Tolerance
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -189,6 +189,13 @@ class Optimizer:
         from quorate.training._rate_tolerance import find_tolerance  # which only streaming runs need
 
         return find_tolerance(self._build_example())
+
+    @property
+    def _memory(self) -> Memory:
+        """How long it remembers a gradient."""
+        from quorate.training._rate_tolerance import find_memory
+
+        return find_memory(self._build_example())
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether the optimizer for a model has a `momentum` above 0, also by default; Adam has none."""

@@ -28,7 +28,7 @@ from quorate.core.trees import Tree, branch, leaf, leaves
 from quorate.tasks.models.module_copies import copy_module
 from quorate.training import _optimizer_parts
 from quorate.training._optimizer_trial import Behaviour, try_optimizer
-from quorate.training._rate_tolerance import Tolerance
+from quorate.training._rate_tolerance import Memory, Tolerance
 from quorate.training.optimizer import Optimizer, Update, _Factors, state_key
 
 _STEPS = "steps"
@@ -91,6 +91,11 @@ class OwnOptimizer(Optimizer):
     def _tolerance(self) -> Tolerance:
         """No change, since a user's function may return any optimizers; `check` finds if they undo merges."""
         return Tolerance(undoes_merges=any(each._behaviour.undoes_merges for each in self._updates))
+
+    @property
+    def _memory(self) -> Memory:
+        """Unknown, for the same reason."""
+        return Memory()
 
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether any group of the model's parameters has a `momentum` above 0."""

@@ -1,18 +1,17 @@
 from __future__ import annotations
 
 import pytest
-import torch
 
 from quorate.loops.script._clock import find_gain
 from quorate.programs._local_steps.planner import IN_GROUP, WITH_SERVER, Link, Workers, plan_rounds
-from quorate.programs._local_steps.step_lengths import RateControl
+from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl
 
 
 def add_rounds(control, lengths, rates):
     """Return the factors after rounds of four independent workers, whose changes have these lengths for each factor."""
     factors = []
     for length, rate in zip(lengths, rates, strict=True):
-        control.add(0, [torch.tensor([0.25, 1.0]) * (length * control.boost * control.stretch) ** 2], rate)
+        control.add_round(0, Measured(0.25, (length * control.boost * control.stretch) ** 2), rate)
         factors.append(control.boost)
     return factors
 
@@ -34,10 +33,10 @@ def test_the_mean_of_steps_with_a_fixed_length_is_as_long_as_one_also_after_resu
 
 def follow_clock(agreement, rounds, workers=8, fragments=2):
     control = RateControl()
-    control.clock_workers = workers
+    control.efforts = [Effort()] * workers
     control.set_rounds(fragments, 1, 1, 1.0)
     for _ in range(rounds):
-        control.add(0, [torch.tensor([agreement, 1.0])], 0.0)
+        control.add_round(0, Measured(agreement, 1.0), 0.0)
     return control
 
 

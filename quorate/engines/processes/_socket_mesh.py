@@ -90,7 +90,9 @@ class SocketMesh:
         self._rank = rank
         self._size = size
         self._timeout = timeout
-        self._peers: dict[int, socket.socket] = {}
+        self.peers: dict[int, socket.socket] = {}
+        self.arrivals = [0.0] * size
+        """The seconds that each rank's message has taken in the last `swap`."""
         self._aborted = threading.Event()
 
     def connect(self) -> None:
@@ -109,7 +111,7 @@ class SocketMesh:
             finally:
                 for key in selector.get_map().values():
                     cast(socket.socket, key.fileobj).close()
-        for peer in self._peers.values():
+        for peer in self.peers.values():
             peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             peer.setblocking(False)
 
@@ -124,9 +126,9 @@ class SocketMesh:
     def _complete_connections(self, selector: selectors.BaseSelector, listener: socket.socket) -> None:
         """Call the handler of each socket that is ready; a stray connection holds up no rank."""
         until = time.monotonic() + min(self._timeout, _CONNECT_TIMEOUT)
-        while len(self._peers) < self._size - 1:
+        while len(self.peers) < self._size - 1:
             if self._aborted.is_set() or time.monotonic() > until:
-                missing = format_ranks(sorted(set(range(self._size)) - {self._rank, *self._peers}))
+                missing = format_ranks(sorted(set(range(self._size)) - {self._rank, *self.peers}))
                 raise TimeoutError(f"{listener.getsockname()[0]} has no connection with the ranks {missing}")
             for key, _ in selector.select(_POLL):
                 if key.fileobj is not listener:
@@ -135,7 +137,7 @@ class SocketMesh:
 
     def _introduce(self, rank: int, address: _Address, peer: socket.socket) -> None:
         """Send the first message of a connection that this rank has begun."""
-        self._peers[rank] = peer
+        self.peers[rank] = peer
         if code := peer.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
             raise _describe_failure(address, code)
         peer.sendall(bytes.fromhex(address.token) + self._rank.to_bytes(_RANK))
@@ -149,7 +151,7 @@ class SocketMesh:
         with suppress(OSError):
             first = peer.recv(_TOKEN + _RANK)
             if first[:_TOKEN] == token:
-                self._peers[int.from_bytes(first[_TOKEN:])] = peer
+                self.peers[int.from_bytes(first[_TOKEN:])] = peer
                 return
         peer.close()
 
@@ -161,17 +163,20 @@ class SocketMesh:
             selectors.EVENT_WRITE: {rank: leaving[rank] for rank in others},
             selectors.EVENT_READ: {rank: coming[rank] for rank in others},
         }
+        began = time.monotonic()
         with selectors.PollSelector() as selector:
             for rank in others:
                 if events := _find_events(left, rank):
                     self._expect(rank, len(coming[rank]))
-                    selector.register(self._peers[rank], events, rank)
+                    selector.register(self.peers[rank], events, rank)
             while selector.get_map():
                 ready = selector.select(min(self._timeout, _LONGEST_WAIT))
                 if not ready:
                     raise TimeoutError(f"no bytes were sent or received for {self._timeout:g} s")
                 for key, events in ready:
                     self._transfer(left, key.data, events)
+                    if events & selectors.EVENT_READ:
+                        self.arrivals[key.data] = time.monotonic() - began
                     if remaining := _find_events(left, key.data):
                         selector.modify(key.fileobj, remaining, key.data)
                     else:
@@ -179,7 +184,7 @@ class SocketMesh:
 
     def _transfer(self, left: Mapping[int, dict[int, memoryview]], rank: int, events: int) -> None:
         """Send and receive what a connection takes and has now, and shorten the buffers that are left."""
-        peer = self._peers[rank]
+        peer = self.peers[rank]
         for event, move in ((selectors.EVENT_WRITE, peer.send), (selectors.EVENT_READ, peer.recv_into)):
             if events & event:
                 with suppress(BlockingIOError):
@@ -193,18 +198,18 @@ class SocketMesh:
         """Sleep until much of a message has arrived, since waking for each packet takes time from the training."""
         if count:
             with suppress(OSError):  # not all systems have this option
-                self._peers[rank].setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(count, _WAKE))
+                self.peers[rank].setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, min(count, _WAKE))
 
     def abort(self) -> None:
         """Make the present call fail, here and on the ranks that wait for this one."""
         self._aborted.set()
-        for peer in list(self._peers.values()):
+        for peer in list(self.peers.values()):
             with suppress(OSError):
                 peer.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         """Close the connections; what has been sent still arrives."""
-        for peer in self._peers.values():
+        for peer in self.peers.values():
             peer.close()
 
 

@@ -40,7 +40,7 @@ class TwoHops:
 
     def __init__(self, rank: int, mesh: SocketMesh) -> None:
         self._rank = rank
-        self._mesh = mesh
+        self.mesh = mesh
         self._is_used = False
         self._calls: SimpleQueue[tuple[Call, Callable[[], None]] | None] = SimpleQueue()
         self._thread = threading.Thread(
@@ -55,16 +55,21 @@ class TwoHops:
         combine: Callable[[list[Message]], Message],
         like: Sequence[Message],
         wait: Callable[[], None] | None = None,
+        ranks: Sequence[int] | None = None,
     ) -> Call:
-        """Begin a call; `quorate.exchange.collectives._two_hops` describes the arguments."""
+        """Begin a call; `quorate.exchange.collectives._two_hops` describes the arguments.
 
+        Args:
+            ranks: The workers that make it, if not all do. The lists have an entry for each of them.
+        """
+        members = range(len(parts)) if ranks is None else ranks
         call = Call()
 
         def run() -> None:
             if wait is not None:
                 wait()
-            result = combine(self._swap(parts, [parts[self._rank]] * len(parts)))
-            call.set_result(self._swap([result] * len(parts), like))
+            result = combine(self._swap(parts, [parts[members.index(self._rank)]] * len(parts), members))
+            call.set_result(self._swap([result] * len(parts), like, members))
 
         self._calls.put((call, run))
         self._is_used = True
@@ -72,7 +77,7 @@ class TwoHops:
 
     def _serve(self, threads: int) -> None:
         initialize_thread_count(threads)
-        error = self._attempt(self._mesh.connect)
+        error = self._attempt(self.mesh.connect)
         while (item := self._calls.get()) is not None:
             call, run = item
             # After an error, the workers' messages would no longer match.
@@ -80,29 +85,34 @@ class TwoHops:
             if error is not None:
                 call.set_exception(error)
             del item, call, run  # and the messages' memory
-        self._mesh.close()
+        self.mesh.close()
 
     def _attempt(self, function: Callable[[], None]) -> Exception | None:
         """Call a function, and return its error, which the other workers then notice at once."""
         try:
             function()
         except Exception as error:
-            self._mesh.abort()
+            self.mesh.abort()
             return RuntimeError(str(error)) if isinstance(error, OSError) else error  # the type of gloo's errors
         return None
 
-    def _swap(self, messages: Sequence[Message], like: Sequence[Message]) -> list[Message]:
+    def _swap(self, messages: Sequence[Message], like: Sequence[Message], ranks: Sequence[int]) -> list[Message]:
         """Send one message to each worker, and return each worker's message to this one."""
         unique = {id(each): each for each in messages}  # the second hop has one message for all
         packed = {key: concatenate_bytes(each, _HOST) for key, each in unique.items()}
         received = [torch.empty(size_in_bytes(each), dtype=torch.uint8, device=_HOST) for each in like]
-        self._mesh.swap([packed[id(each)].numpy().data for each in messages], [each.numpy().data for each in received])
-        parts = enumerate(received)
-        return [messages[rank] if rank == self._rank else tuple(split(part, like[rank])) for rank, part in parts]
+        leaving = [memoryview(b"")] * len(self.mesh.arrivals)
+        coming = list(leaving)
+        for rank, message, buffer in zip(ranks, messages, received, strict=True):
+            leaving[rank] = packed[id(message)].numpy().data
+            coming[rank] = buffer.numpy().data
+        self.mesh.swap(leaving, coming)
+        own = ranks.index(self._rank)
+        return [messages[at] if at == own else tuple(split(part, like[at])) for at, part in enumerate(received)]
 
     def abort(self) -> None:
         """Make all unfinished calls fail; any thread may call this."""
-        self._mesh.abort()
+        self.mesh.abort()
 
     def close(self) -> None:
         """End the thread after its last call, and close the connections."""
@@ -111,5 +121,5 @@ class TwoHops:
         if self._is_used:
             self._thread.join(_CLOSE_TIMEOUT)
         if self._thread.is_alive():
-            self._mesh.abort()
+            self.mesh.abort()
             self._thread.join(_CLOSE_TIMEOUT)

@@ -470,8 +470,8 @@ class Communication:
             self._members,
         )
 
-    def _open_hops(self) -> Callable[..., Work[list[Message]]]:
-        """Begin to connect for `quorate.exchange.collectives._two_hops`, and return its `StartHops`."""
+    def _open_hops(self, ranks: Sequence[int] | None = None) -> Callable[..., Work[list[Message]]]:
+        """Begin to connect for `quorate.exchange.collectives._two_hops`, and return the `StartHops` of some ranks."""
         if self._hops is None:
             self._hops = self._worker._connect_hops(tuple(self._members), self.rank)
         hops = self._hops
@@ -483,17 +483,23 @@ class Communication:
             lane: int,
             wait: Callable[[], None] | None = None,
         ) -> Work[list[Message]]:
-            size = sum(map(size_in_bytes, parts)) - size_in_bytes(parts[self.rank])
-            size += (self.size - 1) * size_in_bytes(like[self.rank])
+            own = self.rank if ranks is None else ranks.index(self.rank)
+            size = sum(map(size_in_bytes, parts)) - size_in_bytes(parts[own])
+            size += (len(parts) - 1) * size_in_bytes(like[own])
             return self._worker.start_call(
                 "reduce_scatter" if any(like) else "all_gather",
-                partial(hops.start, parts, combine, like, wait),
+                partial(hops.start, parts, combine, like, wait, ranks),
                 lambda call: call.result(),
-                lambda _: self._trace_collective(size, 2 * (self.size - 1)),
+                lambda _: self._trace_collective(size, 2 * (len(parts) - 1)),
                 self._members,
             )
 
         return start
+
+    def _get_arrivals(self) -> list[float]:
+        """Return the seconds that each rank's part has taken in a first hop, while the parts are being combined."""
+        assert self._hops is not None
+        return self._hops.mesh.arrivals
 
     def _awaitable(self, work: Any, device: torch.device) -> Any:
         """Wrap torch's work handle so that `wait` blocks until the call is complete, on GPUs too."""

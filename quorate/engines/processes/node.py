@@ -31,6 +31,7 @@ from quorate.core.trees import Tree, map_tree
 from quorate.engines import NullRecorder, PeerError, Recorder, describe_wait, make_stop_error
 from quorate.engines.processes._gloo_interface import choose_interface_beside_nccl
 from quorate.engines.processes._gpu_setup import has_cpu_backend
+from quorate.engines.processes._peer_queues import PeerQueues
 from quorate.engines.processes._socket_mesh import SocketMesh
 from quorate.engines.processes._store_polling import StoreGather
 from quorate.engines.processes._two_hops import TwoHops
@@ -101,7 +102,8 @@ class ProcessNode(RealRank, Communication):
         self.timeout = timeout
         self.supports_point_to_point = store is not None
         self._peers: PeerConnections | None = None
-        self._all_hops: list[TwoHops] = []
+        self._all_hops: list[TwoHops | PeerQueues] = []
+        self._queues: PeerQueues | None = None
         self._groups: dict[tuple[int, ...], ProcessGroupNode] = {}
         self.between_gpus = self.device.type == "cuda" and "nccl" in dist.get_backend_config()
         self._init_communication(self, range(self.size))
@@ -125,13 +127,31 @@ class ProcessNode(RealRank, Communication):
 
     def _connect_hops(self, ranks: tuple[int, ...], rank: int) -> TwoHops:
         """Begin to connect some ranks for the two hops; this worker has the number `rank` among them."""
-        prefix = f"two-hops-{zlib.crc32(str(ranks).encode()):x}"
-        if self._store is None and not self._has_own_group:
-            prefix = f"quorate-{prefix}-{next(_NODES)}"
-        mesh = SocketMesh(PrefixStore(prefix, self.store), rank, len(ranks), self.timeout)
-        hops = TwoHops(rank, mesh)
+        hops = TwoHops(rank, self._make_mesh(f"two-hops-{zlib.crc32(str(ranks).encode()):x}", rank, len(ranks)))
         self._all_hops.append(hops)
         return hops
+
+    def _make_mesh(self, prefix: str, rank: int, size: int) -> SocketMesh:
+        if self._store is None and not self._has_own_group:
+            prefix = f"quorate-{prefix}-{next(_NODES)}"
+        return SocketMesh(PrefixStore(prefix, self.store), rank, size, self.timeout)
+
+    def _open_queues(self) -> PeerQueues:
+        """Return the queues between all ranks, which connect when all have called this."""
+        if self._queues is None:
+            self._queues = PeerQueues(self._make_mesh("queues", self.rank, self.size), self.size, self.timeout)
+            self._all_hops.append(self._queues)
+        return self._queues
+
+    def _receive_queued(self, rank: int) -> bytearray:
+        """Wait for the next message in a rank's queue."""
+        what = f"recv from rank {rank}"
+        start = self.now()
+        try:
+            with self.waiting(what):
+                return self._open_queues().receive(rank)
+        except RuntimeError as error:
+            raise self.failure(what, *self.progress, start, error) from error
 
     def _abort_hops(self) -> None:
         """Make the two hops fail, also on the other ranks; they don't notice the end of the process group."""

@@ -127,3 +127,11 @@ def load_cpu_kernels(codec: Codec, like: Tensor) -> None:
 
         if len(like) >= _cpu_kernels.LARGE:
             _cpu_kernels.load()
+
+
+def get_fidelity(codec: Codec) -> float:
+    """Return the typical share of a streamed message's squared length that is progress, and not the codec's error."""
+    if keeps_residual(codec):
+        codec = codec.codec
+    guess = 1.0 if get_independent_block(codec) is not None else max(0.1, 1 - codec.bound(1 << 20))
+    return float(getattr(codec, "_fidelity", guess))

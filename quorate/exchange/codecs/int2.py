@@ -28,6 +28,7 @@ class Int2(UniformQuantizer):
     block: Block = 256
     clipped: ClassVar[bool] = True
     encoding_time: ClassVar[tuple[float, float]] = (125e-6, 3.0e-9)  # seconds per call and per entry
+    _fidelity: ClassVar[float] = 0.58
     _has_cpu_kernels: ClassVar[bool] = True
 
     @property

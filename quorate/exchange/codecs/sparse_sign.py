@@ -44,6 +44,7 @@ class SparseSign(Plain):
     """Send at most one entry of each group, as plus or minus a magnitude that 128 groups share; biased."""
 
     encoding_time: ClassVar[tuple[float, float]] = (200e-6, 2.0e-9)  # seconds per call and per entry
+    _fidelity: ClassVar[float] = 0.42
 
     @property
     def _independent_block(self) -> int:

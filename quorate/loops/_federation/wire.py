@@ -23,8 +23,10 @@ from quorate.network.frames import Count, MalformedMessage, MessageHeader, Spec,
 from quorate.network.serialization import Blob, byte_ranges, deserialize
 from quorate.programs._rounds.messages import HEADERS, Arrival, Header, Hello, Packet, dump_header
 
-CONFIGURATION = {"own loop": "2"}
+CONFIGURATION = {"own loop": "3"}
 """In place of a recipe's hashes, so that servers refuse the clients of recipes, and the loops of other revisions."""
+SERVED = (CONFIGURATION, {"own loop": "2"})
+"""Those that a server accepts; the workers of 0.6 lack only optional fields."""
 TIMEOUTS = FederationSettings(reconnect_most=2.0)
 # Pieces double, so that few calls carry a large packet, and yet one of them arrives soon on the slowest link.
 _FIRST_PIECE, _LARGEST_PIECE = 1 << 16, 1 << 20

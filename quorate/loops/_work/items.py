@@ -67,7 +67,23 @@ def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: in
         if lap or not place.is_known:
             random.Random(seed).shuffle(entries)
         yield from entries[offset :: place.size]
+        if not lap:
+            yield from _take_over(entries, place, number)
         offset = (offset - len(entries)) % place.size
+
+
+def _take_over(entries: list[Any], place: Place, number: int) -> list[Any]:
+    """Return this process's part of the entries of a first lap that slow processes won't reach."""
+    speeds = place.get_speeds()
+    if place.number in speeds:
+        return []
+    fast = [each for each in range(place.size) if each not in speeds]
+    mean = (len(fast) + sum(speeds.values())) / place.size
+    left = []
+    for slow, speed in speeds.items():
+        theirs = entries[(slow + number) % place.size :: place.size]
+        left += theirs[int(len(theirs) * speed / mean) :]
+    return left[fast.index(place.number) :: len(fast)] if left else []
 
 
 class _Stream:
@@ -183,6 +199,13 @@ class Items:
         if position == self.length:  # which has just become known
             raise StopIteration
         return item
+
+    def pass_over(self, position: int) -> None:
+        """Count an item as the other processes do, but keep it for later; only a stream must read on with them."""
+        if self._stream is None:
+            self._taken += 1
+        else:
+            self.take(position)
 
 
 class Counts:

@@ -6,15 +6,17 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.items import Counts, PassItems
+from quorate.loops._work.items import Counts, Items, PassItems
 from quorate.loops._work.report import TimeReport
+from quorate.loops._work.sitting_out import SittingOut
 from quorate.loops._work.stops import INDEX, OWN, SHORTEST_PERIOD, LoopSource
 from quorate.loops.script._schedulers import Schedulers
 from quorate.loops.script._shared_rates import read_rates
-from quorate.loops.script._transport import Transport
+from quorate.loops.script._transport import InStep, Transport
 from quorate.loops.script._watched import WatchedScript
 
 _MOST_CREDIT = 4  # times that of one step
+_RARE = 1.001  # strides; a condition with a longer period is not met in each
 _WATCHED = 16  # steps in which the script's rates are compared
 _REMEDY = "take the count from `quorate.split_work(range(...))` or `quorate.split_work(enumerate(loader, start))`"
 
@@ -43,6 +45,8 @@ class Passes:
         self._schedulers = Schedulers(schedulers)
         self._last_calls = [0] * len(schedulers)  # in the last stride
         self._owed = [0] * len(schedulers)  # the strides that were skipped after a first call
+        self._regular_calls = [0] * len(schedulers)
+        self._sitting_out = SittingOut(transport) if isinstance(transport, InStep) else None
         self._follows_scheduler = False
         self._stride: Stride | None = None
         self._rates: list[tuple[float, ...]] = []
@@ -76,16 +80,18 @@ class Passes:
                 first, made = position, clock.made
                 calls = self._schedulers.get_positions()
                 self.report.begin_steps()
-                while clock.made == made:
-                    try:
-                        item = items.take(position)
-                    except StopIteration:
-                        self._check_end(position, items.length, clock.made - made_before)
-                        return
-                    yield position, item
-                    position += 1
-                    self._require_latest(number)
+                try:
+                    position += self._sit_out(position, items, start, source)
+                    while clock.made == made:
+                        yield position, items.take(position)
+                        position += 1
+                        self._require_latest(number)
+                except StopIteration:
+                    self._check_end(position, items.length, clock.made - made_before)
+                    return
                 stride = Stride(position - first, clock.made - made)
+                if self._sitting_out is not None and stride == self._stride:
+                    self._sitting_out.end_step(source, *stride)
                 count = self._count_skipped(stride, position, items, start, source)
                 self._skip(count, stride)
                 self._repeat_calls(calls, count)
@@ -97,6 +103,25 @@ class Passes:
         finally:
             if clock.passes == number:
                 clock.is_running = False
+
+    def _sit_out(self, position: int, items: PassItems, start: int | None, source: LoopSource) -> int:
+        """Pass the next stride without the script if this process is behind, and may; return its number of items."""
+        stride = self._stride
+        if self._sitting_out is None or stride is None:
+            return 0
+        # With accumulation, the first stride of a pass may be incomplete.
+        is_ordinary = position > stride.items or (position > 0 and self._clock.made == 1)
+        is_ordinary &= items.length is None or position + stride.items < items.length
+        is_ordinary &= all(self._list_distances(stride, position, start, source, shortest_period=_RARE))
+        if not self._sitting_out.is_due(is_ordinary):
+            return 0
+        if isinstance(items, Items):
+            for offset in range(stride.items):
+                items.pass_over(position + offset)
+        self._sitting_out.sit_out()
+        self._schedulers.call(self._regular_calls)
+        self.report.sit_out()
+        return stride.items
 
     def _require_latest(self, number: int) -> None:
         if self._clock.passes != number:
@@ -115,6 +140,7 @@ class Passes:
         self._schedulers.call([count * (skipped + owed) for count, owed in zip(regular, self._owed, strict=True)])
         self._owed = [0 if each else skipped for each in regular]
         self._last_calls = calls
+        self._regular_calls = regular
         self._follows_scheduler |= any(regular)
 
     def _count_skipped(
@@ -125,6 +151,14 @@ class Passes:
         if stride != self._stride:  # the first one of a pass may be incomplete
             return 0
         limits = [clock.count_skippable() // stride.steps, (items.last_reachable - position) // stride.items]
+        return max(0, min(limits + self._list_distances(stride, position, start, source, SHORTEST_PERIOD)))
+
+    def _list_distances(
+        self, stride: Stride, position: int, start: int | None, source: LoopSource, shortest_period: float
+    ) -> list[int]:
+        """Return the strides from a position to the run's last one, and to each stop that is not too frequent."""
+        clock = self._clock
+        limits = []
         if self._length is not None and clock.time < self._length:
             limits.append((self._length - clock.time - 1) // stride.steps)
         for stop in () if clock.is_behind else source.stops:
@@ -132,9 +166,10 @@ class Passes:
             if stop.counter == INDEX:
                 count, size = (start or 0) + position, stride.items
             distance = stop.count_before(count)
-            if stop.counter != OWN and distance is not None and not 0 < stop.period < SHORTEST_PERIOD * size:
+            is_frequent = 0 < stop.period < shortest_period * size
+            if stop.counter != OWN and distance is not None and not is_frequent:
                 limits.append(distance // size)
-        return max(0, min(limits))
+        return limits
 
     def _skip(self, count: int, stride: Stride) -> None:
         clock = self._clock

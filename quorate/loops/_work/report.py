@@ -36,12 +36,18 @@ class TimeReport:
         self._step_seconds: deque[float] = deque(maxlen=_KEPT)
         self._mark: float | None = None
         self._skipped = 0
+        self._sat_out = 0
         self._told_gain = 0.0
 
     def begin_steps(self) -> None:
         """Note that the script begins an iteration after a step."""
         is_timed = self._clock.made < _EARLY or self._clock.made % _TIMED_EVERY == 1
         self._mark = self._transport.read_own_seconds() if is_timed else None
+
+    def sit_out(self) -> None:
+        """Note that the script has left that iteration to faster workers."""
+        self._mark = None
+        self._sat_out += 1
 
     def end_steps(self, made: int, skipped: int) -> None:
         """Count the steps since `begin_steps`, and those that are skipped after them."""
@@ -70,7 +76,7 @@ class TimeReport:
         seconds = self._transport.now()
         if not self._step_seconds or seconds <= 0:
             return
-        alone = own_ended - self._own_began + self._skipped * median(self._step_seconds)
+        alone = own_ended - self._own_began + (self._skipped + self._sat_out) * median(self._step_seconds)
         gain = (made + self._skipped) / made
         text = (
             f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; this machine alone would need"

@@ -269,6 +269,7 @@ class LoopSource(NamedTuple):
         limit: The loop's header, if that ends the pass after a number of items.
         unknown: See `_Reader`.
         divided_batch: Where the file divides its batch or its accumulation by the number of processes, if it does.
+        is_read: Whether the source was found.
     """
 
     stops: list[Stop]
@@ -277,6 +278,7 @@ class LoopSource(NamedTuple):
     limit: str = ""
     unknown: tuple[str, ...] = ()
     divided_batch: str = ""
+    is_read: bool = False
 
 
 def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | None:
@@ -314,6 +316,7 @@ def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | N
         limit=limit,
         unknown=tuple(reader.unknown),
         divided_batch=_describe_divided_batch(tree, reader),
+        is_read=True,
     )
 
 

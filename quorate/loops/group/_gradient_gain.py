@@ -6,6 +6,9 @@ The agreement of these steps then sets the gain, as that of real local steps doe
 
 from __future__ import annotations
 
+import random
+from math import sqrt
+
 import torch
 from torch import Tensor
 
@@ -13,7 +16,7 @@ from quorate.exchange.encoding.top_k import _prime_up_to
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
-from quorate.programs._local_steps.step_lengths import RateControl
+from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl
 
 _SAMPLED = 2048  # entries, at least
 _MOMENTUM, _SQUARES = 0.9, 0.99
@@ -29,21 +32,25 @@ class GradientGain:
         self._loop = loop
         self._replicas = replicas
         self._control = RateControl()
-        self._control.clock_workers = replicas.node.size
+        self._control.efforts = [Effort()] * replicas.node.size
         self._control.has_fixed_length = loop.training._tolerance.has_fixed_length
         self._own: Tensor | None = None
         self._moments = torch.zeros(2, 0, device="cpu")
+        self._difference = torch.zeros(0, device="cpu")
+        self._signs = random.Random(0)
         self._steps = 0
 
     def sample(self) -> None:
         """Copy a sample of this worker's gradients, before they are exchanged."""
+        self._own = self._take_sample()
+
+    def _take_sample(self) -> Tensor:
         entries = self._loop.layout.parameters.numel
-        self._own = self._loop._gradients.sample(_prime_up_to(entries // _SAMPLED), entries).real.float()
+        return self._loop._gradients.sample(_prime_up_to(entries // _SAMPLED), entries).real.float()
 
     def measure(self) -> None:
         """Compare the workers' samples."""
-        assert self._own is not None
-        gradient = torch.where(self._own.isfinite().all(), self._own, 0.0)  # a `GradScaler` skips such a step
+        gradient = self._remove_skew()
         if self._moments.shape[1] != len(gradient):
             self._moments = gradient.new_zeros(2, len(gradient))
         self._steps += 1
@@ -58,7 +65,18 @@ class GradientGain:
         agreement = float(total[:-1].square().sum().clamp(1 / node.size, 1.0))
         # The control expects the squared length of changes that were made with its factors.
         square = (float(total[-1]) * self._control.boost * self._control.stretch) ** 2
-        self._control.add(0, [total.new_tensor([agreement * square, square])], 1.0)
+        self._control.add_round(0, Measured.add_up([total.new_tensor([agreement * square, square])]), 1.0)
+
+    def _remove_skew(self) -> Tensor:
+        """Return a gradient with this worker's noise, but without the lasting difference that its data cause."""
+        assert self._own is not None
+        both = torch.stack([self._own, self._take_sample()])
+        own, mean = torch.where(both.isfinite().all(), both, 0.0).unbind()  # a `GradScaler` skips such a step
+        before, self._difference = self._difference, own - mean
+        if before.shape != own.shape:
+            return mean
+        sign = self._signs.choice((-1, 1))  # or successive ones would cancel in the momentum
+        return mean.add(self._difference - before, alpha=sign / sqrt(2))
 
     @property
     def _normalises(self) -> bool:

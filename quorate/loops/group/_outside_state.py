@@ -310,13 +310,19 @@ class BufferSync:
         buffers = {name: slot for name, slot in slots if slot.is_buffer and slot.key != "num_batches_tracked"}
         return {name: slot for name, slot in buffers.items() if _is_whole_buffer(slot)}
 
+    @property
+    def are_changing(self) -> bool:
+        """Whether this worker's training has changed any buffer."""
+        self._read_buffers(audits=False)
+        return bool(self._changing)
+
     def count_buffers(self) -> None:
         """Find out whether any worker has buffers, before a comparison must wait behind a fragment; all call this."""
         self._has_buffers = any(count for (count,) in self._state.everyone.gather_numbers([len(self._find_slots())]))
 
     def after_step(self, loop: OptimizerLoop, has_synchronised: bool) -> None:
         """Broadcast the buffers if the program has synchronised."""
-        if not has_synchronised or not self._has_buffers or self.is_paused:
+        if not has_synchronised or not self._has_buffers or self.is_paused or loop.training.followers:
             return
         # A comparison would wait behind the fragments in transit, so buffers that seem constant get audits only.
         seem_constant = self._steps >= _FIRST_AUDITS and not self._may_change

@@ -32,7 +32,7 @@ from quorate.loops.group.random_streams import separate_streams
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place, find_gain
+from quorate.loops.script._clock import NO_GAIN, Place
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
@@ -146,8 +146,8 @@ class GroupTransport:
         """Exchange the gradients, unless the script has read them before."""
         loop = self.loops[optimizer]
         factors = loop._begin_update()
-        if loop.training.adapts_rate:
-            return factors._replace(gain=find_gain(factors.boost, self.workers))
+        if loop._gain is not None:
+            return factors._replace(gain=loop._gain)
         if loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
             return self._gains[loop].apply(factors)
         return factors
@@ -187,6 +187,8 @@ class GroupTransport:
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
         for loop in self.loops:
             loop.training.has_clock = True
+            loop.training.why_all_lead = self._explain_why_all_lead
+            loop.training._collectives.is_active = self._traits.chooses_strategy
             if may_average and loop.training._tolerance.adaptive_rate:
                 self._gains[loop] = GradientGain(loop, self.model.replicas)
                 loop._after_average = self._gains[loop].measure
@@ -194,7 +196,40 @@ class GroupTransport:
             self.warn(NO_GAIN)
         elif self._traits.equal_replicas:
             self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
-        return Place(self._node.rank, self._node.size, self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0])
+        seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
+        return Place(self._node.rank, self._node.size, seed, get_speeds=lambda: self.loops[0].training.followers)
+
+    def _explain_why_all_lead(self) -> str:
+        if len(self.loops) > 1:
+            return "the loop has several optimizers"
+        if self.loops[0].training.weights is not None or self._uneven.is_joining:
+            return "the loop has `weights`, `split_batches` or `join()`"
+        if self.buffers.are_changing:
+            return "the model changes buffers that all must share"
+        return ""
+
+    def count_collectives(self) -> int | None:
+        """Count only while `auto` streams, since averaged gradients leave during the script's backward pass."""
+        training = self.loops[0].training
+        return training._collectives.count() if training.streams else None
+
+    def note_obstacle(self, text: str) -> None:
+        """Pass it on to the program."""
+        self.loops[0].training.why_all_step = text
+
+    def is_behind(self) -> bool:
+        """Ask the program."""
+        training = self.loops[0].training
+        return self._node.rank in training.followers and training.is_behind()
+
+    def sit_out(self) -> None:
+        """Pass the step as one whose update the script has left out."""
+        (loop,) = self.loops
+        loop.training.sits_out = True
+        with self.time_communication():
+            loop.exchange_nothing(is_scaled=False)
+            loop.finish_step()
+        loop.training.sits_out = False
 
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each rank."""
@@ -239,6 +274,8 @@ class GroupTransport:
     @property
     def weight(self) -> float | None:
         """This worker's weight in averages; None for equal weights."""
+        if followers := self.loops[0].training.followers:  # whose models are older
+            return (self._node.rank not in followers) / (self.workers - len(followers))
         weights = self.loops[0].training.weights
         return None if weights is None else weights[self.model.replicas.node.rank]
 
@@ -317,6 +354,7 @@ class GroupTransport:
         """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
         for loop in self.loops:
             loop.finish_step()
+        self.loops[0].training._collectives.add()
         self._uneven.announce(Event.AVERAGE)
         self.buffers.catch_up()
         self.buffers.expect_forward()

@@ -60,6 +60,11 @@ class UnevenInputs:
         self._has_joined = False
         self._is_announced = False
 
+    @property
+    def is_joining(self) -> bool:
+        """Whether the script is within a `Join`."""
+        return self._wrapper is not None
+
     def add_wrapper(self, wrapper: DistributedDataParallel) -> None:
         """Take over the `Join` contexts of a wrapper, also one that encloses the loop."""
         if not self.wrappers:

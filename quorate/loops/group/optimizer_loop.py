@@ -40,6 +40,7 @@ from quorate.loops.group.local_gradients import LocalGradients
 from quorate.loops.group.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._clock import find_gain
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import get_local, is_sharded
@@ -120,6 +121,8 @@ class OptimizerLoop:
         self._backward_pass = -1  # the last one that has computed a gradient
         self._draws = CommonDraws(Replicas(node, process.device), process.device)
         self._has_updated = False
+        self._has_followers = False
+        self._gain: float | None = None  # of the present step, if the program measures it
         self._comparison_due = 0
         self._after_average: Callable[[], None] = lambda: None
         self._view_compensation: Callable[[Layout, Sequence[Tensor]], FlatView | None] = lambda *_: None
@@ -371,6 +374,9 @@ class OptimizerLoop:
         finally:
             self._is_scaled = False
             self._gradients.drop_dense_copies()
+        self._gain = None
+        if self.training.adapts_rate:
+            self._gain = find_gain(self.training.boost, self.training.worth or self._replicas.size)
         self._compare_rates_if_due(follows_average)
         if self._has_synchronised and self.traits.resumable_in_loop:  # all have got the same gradients
             with self.training.time_program():
@@ -385,6 +391,16 @@ class OptimizerLoop:
     def _compare_rates_if_due(self, follows_average: bool) -> None:
         """Compare the learning rates just after the workers have waited for each other anyway."""
         rates = self.training.rates
+        had_followers = self._has_followers
+        self._has_followers = bool(self.training.followers)
+        if self._has_followers:  # the rates travel with the rounds
+            return
+        if had_followers:  # each has known only of its own differences
+            with self.training.time_program():
+                rates.have_differed = any(
+                    Replicas(self._replicas, self._process.device).gather_json(rates.have_differed)
+                )
+            self.compare_rates()
         # In the other programs, some workers may synchronise without the rest.
         have_all_met = self.traits.resumable_in_loop and (follows_average or self._has_synchronised)
         if rates.is_due(have_all_met, self.node.is_exchanging) and not self.training.is_uneven:

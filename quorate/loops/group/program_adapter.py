@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -19,11 +19,12 @@ from quorate.core.prng import Rand
 from quorate.core.trees import Tree, map_tree
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
+from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
-from quorate.training._rate_tolerance import Tolerance, find_tolerance
-from quorate.training._script import Script
+from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
+from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training.gradient import Batch
 
 UNLIMITED = 1 << 62
@@ -206,6 +207,14 @@ class LoopTraining:
         """The objects of all optimizers of the loop, which share the link."""
         self.is_uneven = False
         """Whether some workers have run out of inputs within `join()`."""
+        # `Script` describes these.
+        self.followers: Mapping[int, float] = {}
+        self.is_behind: Callable[[], bool] = bool
+        self.sits_out = False
+        self.why_all_step = NOT_YET_KNOWN
+        self.why_all_lead: Callable[[], str] = str
+        self.worth = 0.0
+        self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()
         self.shares: Sequence[int] | None = None
         """How much of a batch each worker should get, relative to the others; None: all the same."""
@@ -221,6 +230,7 @@ class LoopTraining:
         """Set the layout and the parameters (d,) with which a program starts."""
         self.layout, self._initial = layout, initial
         self.average = None
+        self.followers = {}
         self.set_factors(1.0)
 
     def set_factors(self, boost: float, stretch: float = 1.0, *, adapts_rate: bool = False) -> None:
@@ -229,9 +239,11 @@ class LoopTraining:
         self.stretch = stretch
         self.adapts_rate = adapts_rate
 
-    def time_program(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def time_program(self) -> Iterator[None]:
         """Return a context whose time counts as the program's; such contexts may be nested."""
-        return self._stopwatch.measure(self._initial.device)
+        with self._stopwatch.measure(self._initial.device), self._collectives.ignore():
+            yield
 
     @property
     def program_seconds(self) -> float:
@@ -315,6 +327,11 @@ class LoopTraining:
     def _tolerance(self) -> Tolerance:
         """What streaming may change about the optimizer's steps."""
         return find_tolerance(self._optimizer)
+
+    @property
+    def _memory(self) -> Memory:
+        """How long the optimizer remembers a gradient."""
+        return find_memory(self._optimizer)
 
     def has_momentum(self, _: Layout) -> bool:
         """Return whether any group of parameters has a `momentum` above 0."""

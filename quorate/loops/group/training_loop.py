@@ -102,6 +102,13 @@ class DistributedLoop(Loop):
             loop.on_step_end = partial(self._skip_update, number)
         self._open(script, self._group)
 
+    def _skip_update(self, number: int) -> None:
+        """Count the step as the other workers do, who may have made their update."""
+        gain = self._loops[number]._gain
+        if gain is not None:
+            self._script.clock.set_gain(number, gain)
+        super()._skip_update(number)
+
     @property
     def steps(self) -> int:
         """The number of gradients that have been exchanged, by the busiest optimizer; with `split_work`, the clock."""

@@ -8,6 +8,7 @@ Source: Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from torch.optim import Adam, AdamW, Optimizer
@@ -23,7 +24,7 @@ NO_GAIN = (
 )
 
 
-def find_gain(boost: float, workers: int) -> float:
+def find_gain(boost: float, workers: float) -> float:
     """Return the steps of one machine that a streamed step is worth, given the factor of its learning rate.
 
     A long step equals several short ones only as far as their gradients are noise. The further the factor is below the
@@ -38,13 +39,15 @@ class Place(NamedTuple):
 
     Args:
         seed: One that is equal on all of them.
-        is_fixed: Whether there are no others, and all make each step.
+        is_fixed: Whether there are no others, and all pass each step.
+        get_speeds: Returns the share of the steps that each process makes, for those that the others don't wait for.
     """
 
     number: int
     size: int
     seed: int
     is_fixed: bool = True
+    get_speeds: Callable[[], Mapping[int, float]] = dict
 
     @property
     def is_known(self) -> bool:

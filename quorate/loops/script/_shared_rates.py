@@ -40,10 +40,10 @@ def _find_gpu(optimizers: Sequence[torch.optim.Optimizer]) -> torch.device | Non
     return None
 
 
-def _queue_copy(optimizers: Sequence[torch.optim.Optimizer], gpu: torch.device) -> Tensor:
-    """Queue a copy (groups,) of the rates to the host; see `copy_to_host`."""
+def _queue_copy(optimizers: Sequence[torch.optim.Optimizer], gpu: torch.device, *more: float) -> Tensor:
+    """Queue a copy of the rates and of further numbers to the host; see `copy_to_host`."""
     tensors = []
-    for rate in _list_rates(optimizers):
+    for rate in (*_list_rates(optimizers), *more):
         if isinstance(rate, Tensor):
             tensors.append(rate.reshape(()))
         else:
@@ -142,11 +142,11 @@ class SharedRates:
             return max(self._common)
         return max(self.choose() or read_rates([self._optimizer]))
 
-    def queue(self, device: torch.device) -> Tensor:
-        """Return the result of `write`, which may be read when a later copy from the device has arrived."""
+    def queue(self, device: torch.device, flag: bool) -> Tensor:
+        """Return the result of `write` and a flag, which may be read when a later copy from the device has arrived."""
         if _find_gpu([self._optimizer]) == device:
-            return _queue_copy([self._optimizer], device)
-        return self.write()
+            return _queue_copy([self._optimizer], device, flag)
+        return torch.tensor([*read_rates([self._optimizer]), flag], dtype=torch.float64, device="cpu")
 
     def write(self) -> Tensor:
         """Return the script's rates (groups,), for a comparison."""

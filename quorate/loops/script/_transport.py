@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor
 
@@ -65,3 +65,20 @@ class Transport(Protocol):
 
     def log(self, text: str) -> None:
         """Print a line on the script's first process."""
+
+
+@runtime_checkable
+class InStep(Protocol):
+    """A transport whose workers all pass the same steps, so that a slow one keeps up only by sitting some out."""
+
+    def count_collectives(self) -> int | None:
+        """Return a number that rises with each of the script's own collective calls; None if that is unknown."""
+
+    def note_obstacle(self, text: str) -> None:
+        """Learn why the script must run all its iterations; "" if it need not."""
+
+    def is_behind(self) -> bool:
+        """Return whether the others have finished the next step."""
+
+    def sit_out(self) -> None:
+        """Pass that step without the script."""

@@ -19,6 +19,7 @@ from quorate.programs._auto.timings import (
     gather_scalar,
 )
 from quorate.programs._auto.ways import (
+    DIFFERENT_DATA,
     OWN_WEIGHTS,
     STREAMED,
     Way,
@@ -53,7 +54,7 @@ class Chooser(Policy):
         drift, taken, limits = await self._measure_drift(before)
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
-        return await self._choose(before, drift, taken, limits)
+        return await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)
 
     @property
     def _must_stream(self) -> bool:
@@ -98,6 +99,9 @@ class Chooser(Policy):
         seconds = SKETCH_BYTES / timings.rate
         if seconds > _COSTLY_CHECK:
             steps = max(steps, ceil(seconds / _CHECK_SHARE / way.seconds))
+        roster = self.node.crew and self.node.crew.roster
+        if roster:  # the followers must first catch up, and get the model
+            steps = max(steps, ceil(max(each.lag for each in roster.followers.values()) / _CHECK_SHARE))
         return steps
 
     async def _measure(self, known: Timings | None, limits: Limits, way: Way) -> Timings:
@@ -106,6 +110,8 @@ class Chooser(Policy):
         timings = await self._measure_loop_speeds()
         computing = timings.step_seconds(self.total, training.smallest_batch)
         keeps_up = way.streams and way.seconds < DIFFERS * computing
+        if self.node.crew is not None and self.node.is_check_due:  # the mean since the last check says little then
+            keeps_up = min(await gather_scalar(node, training, self.node.crew.recent_seconds)) < DIFFERS * computing
         if known is not None and (keeps_up or not known.alone):  # the latter were measured before the first steps
             timings = replace(timings, latency=known.latency, rate=known.rate)
         else:
@@ -124,8 +130,11 @@ class Chooser(Policy):
         """Gather the workers' speeds, in samples per second, from the latest steps of a user's own loop."""
         node = self.node
         load, own = branch(node.shared, LOAD), branch(node.own, LOAD)
-        sizes = split_by_speed(self.total, leaf(load, "rates").tolist() if load else [1.0] * node.size)
+        known = leaf(load, "rates").tolist() if load else [1.0] * node.size
+        sizes = split_by_speed(self.total, known, self.training.smallest_batch)
         times: list[float] = leaf(own, "seconds").tolist() if own else []
+        if node.crew is not None and node.crew.step_seconds:
+            times = [node.crew.step_seconds]
         seconds = await gather_scalar(node.worker, self.training, median(times) if times else node.step_seconds())
         rates = tuple(size / each for size, each in zip(sizes, seconds, strict=True))
         return Timings(rates, self.total / max(rates))
@@ -153,7 +162,13 @@ class Chooser(Policy):
         await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
         way = forecaster.best(period, limits.compression)
         forecaster.options = replace(options, longest_cycle=inf)
-        return self._add_reason(way, forecaster, limits, longest), forecaster.timings
+        way = self._add_reason(way, forecaster, limits, longest)
+        if self._must_stream and limits.skew:
+            way = replace(way, reason=DIFFERENT_DATA, evidence=limits.skew)
+        if self.node.crew is not None and workers.has_clock:
+            is_free = not limits.skew
+            way = await self.node.crew.plan(way, last.way, timings, workers, self.exchange, done, is_free)
+        return way, forecaster.timings
 
 
 def _is_planned_stream(choice: Choice) -> bool:

@@ -7,7 +7,8 @@ of norms and inner products in expectation. One small all-reduce of them gives t
   workers. Sampling noise is independent from period to period, whereas different data push a worker the same way each
   time. So the correlation of successive drifts is H z / (H z + s), for a period of H steps, gradient dissimilarity z
   and sampling variance s. The error of local SGD grows with H z + s (Woodworth, Patel and Srebro, "Minibatch vs local
-  SGD for heterogeneous distributed learning", NeurIPS 2020).
+  SGD for heterogeneous distributed learning", NeurIPS 2020). In a loop's stream, each worker's model adapts to its
+  data until its gradients hide that. So its optimizer's steps are sketched instead; see `_local_steps.skew`.
 - The growth of the gradients: their squared norm at the workers' own parameters over that at the average. It is
   large if the learning rate is too high for a worker's share of the samples, also with identically distributed data.
 - The lag of compression: the squared norm of all that error feedback holds back, over that of a step's gradient.
@@ -22,6 +23,7 @@ from typing import Self
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from quorate.core._flat_views import FlatView
 from quorate.core.node import Node
@@ -37,10 +39,12 @@ from quorate.programs._auto.ways import (
     UNSTABLE_STEPS,
     Way,
 )
+from quorate.programs._local_steps.skew import CHANCE, LAG, find_skew
 
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _SAMPLED = 1 << 16  # entries of a large gradient that are sketched, at least; reading all would slow the steps
 _KEPT = 8  # periods whose sketches are kept
+_COMPARED = 4  # pairs of periods with updates, at most
 SKETCH_BYTES = 4 * _WIDTH * (_KEPT + 1)
 """The size of the all-reduce of a check."""
 _MAX_SYSTEMATIC = 0.5  # systematic drift over drift by sampling noise, at most
@@ -110,11 +114,14 @@ class DriftMonitor:
 
     def _sketch(self, gradient: Tensor) -> Tensor:
         """Return the sketch of a gradient (d,); zeros if it has overflowed, as its step is then skipped."""
-        if isinstance(gradient, FlatView):
-            sketch = self._project(gradient.sample(self._stride, self._entries))
-        else:
-            sketch = self._project(gradient[: self._entries : self._stride].contiguous())
+        sketch = self._project(self._sample(gradient))
         return torch.where(sketch.isfinite().all(), sketch, 0.0)
+
+    def _sample(self, values: Tensor) -> Tensor:
+        """Return a copy of evenly spaced entries of a vector (d,)."""
+        if isinstance(values, FlatView):
+            return values.sample(self._stride, self._entries)
+        return values[: self._entries : self._stride].clone(memory_format=torch.contiguous_format)
 
     def _project(self, x: Tensor) -> Tensor:
         """Return the sketch of a gradient's sampled entries."""
@@ -136,11 +143,23 @@ class DriftMonitor:
         norm, (last, before, after) = sketch.square().sum(), self._norms
         follows_average = averages and period > 1 and self._steps > 0 and step % period == 0
         self._norms = torch.stack([norm, before + last, after + norm] if follows_average else [norm, before, after])
+        self._add_sketch(sketch, step, period)
+
+    def _add_sketch(self, sketch: Tensor, step: int, period: int) -> None:
         self._steps += 1
         rows = [self._sums[:-1], (self._sums[-1] + sketch)[None]]
         if (step + 1) % period == 0:
             rows, self._periods = [rows[0][1:], rows[1], torch.zeros_like(rows[1])], self._periods + 1
         self._sums = torch.cat(rows)
+
+    def begin_update(self, parameters: Tensor) -> None:
+        """Note this worker's parameters (d,) before a step of its optimizer."""
+        self._before = self._sample(parameters)
+
+    def end_update(self, parameters: Tensor, step: int, period: int) -> None:
+        """Record that step in place of its gradient."""
+        change = self._sample(parameters).sub_(self._before)
+        self._add_sketch(self._project(change).nan_to_num_(0.0, 0.0, 0.0), step, period)
 
     def add_aggregate(self, aggregate: Tensor, weight: float) -> None:
         """Record the compressed mean (d,) of the gradients of a step, in which this worker has the given weight."""
@@ -191,6 +210,30 @@ class DriftMonitor:
         lag = float(held_back.square().sum() / of_mean[0]) * periods if of_mean[0] > 0 else 0.0
         return Drift(systematic, before / after if after > 0 else 1.0, lag), seconds
 
+    async def measure_updates(
+        self, node: Node, weight: float, seconds: float, period: int, momentum: float
+    ) -> tuple[Drift, float]:
+        """Do the same as `measure`, if updates have been recorded."""
+        periods = min(self._periods, _KEPT)
+        distance = min(max(2, round(LAG / period)), periods - 1)
+        count = periods - distance if distance > 1 else 0  # of the periods on either side
+        first = self._sums[_KEPT - periods :][: min(count, _COMPARED)]
+        pair = torch.stack([first.flatten(), self._sums[_KEPT - periods + distance :][: len(first)].flatten()])
+        pair = functional.normalize(functional.pad(pair, (0, _COMPARED * _WIDTH - pair.shape[1])), eps=1e-30)
+        mine = torch.cat([pair.flatten(), (pair @ pair.T).flatten(), pair.new_tensor([weight, bool(count), seconds])])
+        total = (await node.all_reduce(weight * mine)).cpu().double()
+        self._sums = torch.zeros_like(self._sums)
+        self._periods = self._steps = 0
+        means, products, rest = total.split([pair.numel(), 4, 3])
+        own_share, has_periods, seconds = rest.tolist()
+        if has_periods < 0.5:
+            return Drift(), seconds
+        (before, product), (_, now) = (products.view(2, 2) - means.view(2, -1) @ means.view(2, -1).T).tolist()
+        if min(before, now, 1 - own_share) < 1e-4:  # equal steps, or a single worker
+            return Drift(0.0), seconds
+        lag = (distance - 0.5) * period
+        return Drift(find_skew(product / sqrt(before * now), now / (1 - own_share), momentum, lag)), seconds
+
 
 def _squares_and_successive_products(sums: Tensor) -> Tensor:
     """Return the sum of the rows' squared norms and that of the inner products of successive rows, as (2,)."""
@@ -234,6 +277,11 @@ class Limits:
         period, compression, boost, reason, evidence, lag, growth, *rest = state.tolist()
         limits = cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, rest[:2]))
         return replace(limits, cycle=rest[2]) if len(rest) > 2 else limits
+
+    @property
+    def skew(self) -> float:
+        """The share of the drift that the data cause, if that is clear."""
+        return self.period_evidence if self.period_reason == DIFFERENT_DATA and self.period_evidence > CHANCE else 0.0
 
     def reason(self, faster: Way) -> tuple[int, float]:
         """Return the reason code for why a faster strategy is not allowed, and the measured value behind it."""

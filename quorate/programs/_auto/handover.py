@@ -15,9 +15,11 @@ from quorate.core.device_time import finish
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, flatten, leaf, leaves, nest
 from quorate.exchange.exchange import Exchange
+from quorate.programs._auto.crew import Crew
 from quorate.programs._auto.drift import DriftMonitor
 from quorate.programs._auto.ways import CHOICE, LOW_RANK, STREAMED, Way
 from quorate.programs._load_balancing import LOAD, weights_at
+from quorate.programs._local_steps.skew import can_find_skew
 from quorate.programs._local_steps.stream_averager import OWN_STATE, StreamAverager
 from quorate.training.gradient import Batch
 from quorate.training.lr_schedules import LearningRate
@@ -114,10 +116,16 @@ class HandoverNode:
         self._last_batch: Batch | None = None
         self._ticks = list[Awaitable[None]]()
         self._loss = nan
+        self.crew = None if training.script is None else Crew(worker, training, training.script)
+        self.skew = 0.0
+        """See `RateControl`."""
         self.hands_over = False
         """Whether another program follows the present one, which then needs no final average."""
         self.exchange_seconds = inf
         """The shortest time from a gradient to its update, since the strategy began."""
+        self.watches_updates = False
+        """Whether the monitor gets the optimizer's steps, and not the gradients."""
+        self._awaits_update = False
         self._gradient_time = 0.0
         self._next_gradient: tuple[float, Tensor] | None = None
 
@@ -131,9 +139,16 @@ class HandoverNode:
         return leaf(self.own, "parameters")
 
     @property
+    def is_check_due(self) -> bool:
+        """Whether a worker has asked for a check before its time."""
+        return self.crew is not None and self.crew.is_check_due
+
+    @property
     def weight(self) -> float:
         """This worker's weight in averages; 0 if it waits."""
         members, rank = self._way.members(self.worker.size), self.worker.rank
+        if self.crew is not None and self.crew.roster is not None:
+            return (rank in self.crew.roster.leaders) / len(self.crew.roster.leaders)
         if rank not in members or len(members) == 1:
             return float(rank in members)
         group: Any = GroupTraining(self._training, members, self._total)
@@ -149,6 +164,9 @@ class HandoverNode:
         """
         members = way.members(self.worker.size)
         self._way, self._choice = way, choice
+        self.watches_updates = (
+            way.streams and self._training.as_loop and can_find_skew(self._optimizer._memory.momentum)
+        )
         self.exchange_seconds = inf
         self._group = self.worker.among(members) if way.left_out and self.worker.rank in members else self.worker
 
@@ -180,22 +198,36 @@ class HandoverNode:
     def compute(self, function: Callable[..., Any], *args: Any, samples: float = 0, donate: bool = False) -> Any:
         """Run a function on the worker's node, recording gradients and their compressed mean in the drift monitor."""
         if function == self._training.gradient:
-            return self._record_gradient(self.worker.compute(function, *args, samples=samples), args[1])
+            return self._record_gradient(self.worker.compute(function, *args, samples=samples), *args)
+        if self._awaits_update:
+            self._awaits_update = False
+            return self._record_update(self.worker.compute(function, *args, donate=donate))
         if donate and self._way.is_synchronous:
             self.exchange_seconds = min(self.exchange_seconds, self.worker.now() - self._gradient_time)
         if donate and self._way.codec in LOW_RANK:  # the optimizer's step, the only such call of `synchronous_sgd`
             self.monitor.add_aggregate(args[1], self.weight)
         return self.worker.compute(function, *args, samples=samples, donate=donate)
 
-    async def _record_gradient(self, computed: Awaitable[tuple[float, Tensor]], batch: Batch) -> tuple[float, Tensor]:
+    async def _record_gradient(
+        self, computed: Awaitable[tuple[float, Tensor]], parameters: Tensor, batch: Batch
+    ) -> tuple[float, Tensor]:
         """Await a loss and gradient, record the gradient in the drift monitor, and return both."""
         loss, gradient = self._next_gradient or await computed
         self._next_gradient = None
-        self.monitor.add_gradient(gradient, self.done, self._way.drift_period, averages=not self._way.streams)
+        self._awaits_update = self.watches_updates
+        if self.watches_updates:
+            self.monitor.begin_update(parameters)
+        else:
+            self.monitor.add_gradient(gradient, self.done, self._way.drift_period, averages=not self._way.streams)
         self._last_batch = batch
         if self._way.is_synchronous:  # where the host waits for the exchange next anyway
             self._gradient_time = self._read_device_clock()
         return loss, gradient
+
+    async def _record_update(self, computed: Awaitable[tuple[Tensor, Tree]]) -> tuple[Tensor, Tree]:
+        parameters, state = await computed
+        self.monitor.end_update(parameters, self.done, self._way.drift_period)
+        return parameters, state
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return (steps done, shared, own) from the carried-over state, using the given values for missing entries."""

@@ -185,7 +185,10 @@ class Policy(ABC):
         taken = before.way.seconds
         if before.timings is None:
             return drift, taken, before.limits
-        if before.way.alone < 0:
+        if node.watches_updates:
+            settings = (before.way.drift_period, self.optimizer._memory.momentum)
+            drift, taken = await node.monitor.measure_updates(node.worker, node.weight, node.step_seconds(), *settings)
+        elif before.way.alone < 0:
             drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
         return drift, taken, before.limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
 

@@ -2,15 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from functools import partial
+from math import nan
 from statistics import mean
+from typing import Any
 
 import torch
+from torch import Tensor
 
 from quorate.core.messages import Message
 from quorate.core.node import MAX_FULL_MESH, Node
-from quorate.exchange.collectives._two_hops import open_hops
-from quorate.programs._auto.timings import _ATTEMPTS, _ENTRIES, _QUICK, Timings, gather_scalar, time_all_reduce
+from quorate.exchange.collectives._two_hops import StartHops, open_hops
+from quorate.programs._auto.timings import (
+    _ATTEMPTS,
+    _ENTRIES,
+    _QUICK,
+    Timings,
+    _gather_rows,
+    gather_scalar,
+    time_all_reduce,
+)
 from quorate.training.training import Training
 
 _MOST_ENTRIES = 1 << 21  # of the last all-reduce, since a script sends buckets
@@ -18,6 +30,8 @@ _DISTANT = 0.01  # seconds of a small all-to-all from which on a ring takes long
 _LONG_PROBE = 0.1  # seconds, so that the delays of a busy processor matter little
 _FIRST_PROBE = 1 << 9  # bytes for each peer
 _PROBE_LANE = -1  # which no fragment has
+_THINNER = 1.8  # times the best link's time, from which on a link is measured apart
+_LEAST_PER_BYTE = 1e-10  # seconds
 _STEADY = 4  # latencies that a transfer must take, so that TCP's slow start does not decide its time
 
 
@@ -38,26 +52,74 @@ async def _probe_distant_links(node: Node, training: Training) -> list[float]:
     await gather_scalar(node, training, 0.0)
     if min(await gather_scalar(node, training, node.now() - began)) < _DISTANT:  # the last worker waits for nobody
         return []
-    start_hops = open_hops(node)
-    like = [(torch.empty(1, dtype=torch.float64, device="cpu"),)] * node.size
+    latency, per_byte, _ = await _probe(node, open_hops(node), range(node.size))
+    return _convert_to_ring(latency, per_byte, node.size)
 
-    async def probe(size: int) -> float:
-        """Send `size` bytes to each worker, and return the mean of the seconds until a worker has all of its own."""
+
+def _convert_to_ring(latency: float, per_byte: float, size: int) -> list[float]:
+    """A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each."""
+    return [latency * (size - 1), 2 * per_byte * (size - 1) / size]
+
+
+async def _probe(
+    node: Node, start_hops: StartHops, ranks: Sequence[int], get_arrivals: Callable[[], list[float]] | None = None
+) -> tuple[float, float, Tensor]:
+    """Let some workers send ever more bytes to each other.
+
+    Returns:
+        The latency, a link's seconds for each byte, and for each worker the seconds until it had all its bytes. These
+        are followed by the seconds of each sender's bytes, if `get_arrivals` tells them.
+    """
+    length = 1 if get_arrivals is None else 1 + len(ranks)
+    like = [(torch.empty(length, dtype=torch.float64, device="cpu"),)] * len(ranks)
+
+    async def send(size: int) -> Tensor:
         began = node.now()
 
         def read_clock(_: list[Message]) -> Message:
-            return (torch.tensor([node.now() - began], dtype=torch.float64, device="cpu"),)
+            arrivals = [] if get_arrivals is None else [get_arrivals()[each] for each in ranks]
+            return (torch.tensor([node.now() - began, *arrivals], dtype=torch.float64, device="cpu"),)
 
-        parts = [(torch.zeros(size, dtype=torch.uint8, device="cpu"),)] * node.size
-        return mean(float(each) for (each,) in await start_hops(parts, read_clock, like, _PROBE_LANE))
+        parts = [(torch.zeros(size, dtype=torch.uint8, device="cpu"),)] * len(ranks)
+        return torch.stack([each for (each,) in await start_hops(parts, read_clock, like, _PROBE_LANE)])
 
-    await probe(1)  # which waits for the connections
-    latency = await probe(1)
+    await send(1)  # which waits for the connections
+    latency = mean((await send(1))[:, 0].tolist())
     size = _FIRST_PROBE
-    while (taken := await probe(size)) < max(_LONG_PROBE, _STEADY * latency) and size < 4 * _MOST_ENTRIES // node.size:
+    while True:
+        times = await send(size)
+        taken = mean(times[:, 0].tolist())
+        if taken >= max(_LONG_PROBE, _STEADY * latency) or size >= 4 * _MOST_ENTRIES // len(ranks):
+            return latency, max(0.0, taken - latency) / size / (len(ranks) - 1), times
         size *= 4
-    # A ring has a hop for each peer, and an all-reduce moves 2 / n of its bytes to each.
-    return [latency * (node.size - 1), 2 * max(0.0, taken - latency) / size / node.size]
+
+
+async def measure_each_link(node: Any, training: Training, timings: Timings) -> tuple[Timings, list[float]]:
+    """Return the timings that real workers would have on their best links, and how many times slower each one's is."""
+    if not 2 < node.size <= MAX_FULL_MESH:
+        return timings, [1.0] * node.size
+    ranks = list(range(node.size))
+    while True:  # a thin link hides the rate of all others, which are therefore measured again without it
+        latency, per_byte, times = await _probe(node, node._open_hops(ranks), ranks, node._get_arrivals)
+        others = [ranks[each] for each in list_good_links(times[:, 1:])]
+        if node.rank not in others:  # the others have waited only for a part of its bytes
+            per_byte *= float(times[:, 0].max() / times[:, 0].mean())
+        if node.rank not in others or not 2 <= len(others) < len(ranks):
+            break
+        ranks = others
+    rows = await _gather_rows(node, training, [max(per_byte, _LEAST_PER_BYTE), latency, node.progress[1]])
+    for _ in range(int(max(row[2] for row in rows) - rows[node.rank][2])):
+        node.count_call()  # by their counts, the workers tell who waits for whom
+    best, latency, _ = min(rows)
+    return timings.with_links(*_convert_to_ring(latency, best, node.size)), [row[0] / best for row in rows]
+
+
+def list_good_links(seconds: Tensor) -> list[int]:
+    """Return the workers that don't have the thinnest links, given the time (n, n) by receiver and sender."""
+    seconds = seconds.clone().fill_diagonal_(nan)
+    typical = torch.maximum(seconds.nanmedian(0).values, seconds.nanmedian(1).values).tolist()
+    limit = max(_THINNER * min(typical), max(typical) / 2)
+    return [number for number, each in enumerate(typical) if each <= limit]
 
 
 async def _time_all_reduces(node: Node, training: Training) -> list[float]:

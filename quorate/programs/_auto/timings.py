@@ -22,6 +22,7 @@ from quorate.core.node import MAX_FULL_MESH, Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaf
 from quorate.exchange.aggregators._properties import is_mean
+from quorate.exchange.codecs._properties import get_independent_block
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.coding_time import decoding_seconds, encoding_seconds
 from quorate.exchange.collectives._halves import _native_all_to_all, all_to_all
@@ -242,14 +243,18 @@ def forecast_streams(
     for codec in STREAMED:
         way = Way(codec=codec)
         # Either route moves as many bytes as an all-reduce of one message.
-        transfer = way.exchange(exchange, training.layout).message_bytes(like) / timings.rate
+        own = way.exchange(exchange, training.layout)
+        transfer = own.message_bytes(like) / timings.rate
+        block = 0.0
+        if hops == 2:
+            block = transfer * size * min(1.0, (get_independent_block(own.codec) or 1) / len(like))
         is_coarse = codec == STREAMED[-1]
         slowdown = _WITHOUT_KERNELS if is_coarse else 1
         coding = 1.5 * hops * _ONE_PASS * len(like) * slowdown
         if gpu is not None:
             coding = gpu.coding * len(like)
             transfer += (gpu.delay + (gpu.copying if hops == 1 else gpu.averaging * slowdown)) * len(like)
-        streams.append(Link(latency, transfer, coding, _STREAM_CALLS * (size - 1), is_coarse=is_coarse))
+        streams.append(Link(latency, transfer, coding, _STREAM_CALLS * (size - 1), is_coarse=is_coarse, block=block))
     return streams
 
 

@@ -7,13 +7,18 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import FRESH_AGE
+from quorate.programs._local_steps.step_lengths import FRESH_AGE, find_clock_boost
 
 LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
+RESERVE = 1.15
+"""Times a transfer's time that is planned for, since steps and transfers vary."""
+USUAL_CORRELATION = 0.05
+"""That of two workers' fresh changes, in forecasts; long runs have less, and short ones more."""
+_CORRELATION_GROWTH = 0.4  # the power of the age by which it grows
+_LONGEST_COARSE_CYCLE = 16  # with a clock; the coarse codec needs three cycles for a dense change
 _FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 _INTERVALS = tuple(1 << power for power in range(16))
-_RESERVE = 1.15  # times a transfer's time that is planned for, since steps and transfers vary
 _JITTER = 1.3  # times its delay that a result may need, since the workers don't end their steps exactly together
 # The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
 _HALF_AGE = 20.0
@@ -100,6 +105,8 @@ class Link(NamedTuple):
         waiting: The time for which a typical change waits for the last one of its round.
         size: The size of the messages, relative to the usual codec's.
         is_coarse: Whether the codec is `sparse_sign`.
+        block: The `transfer` of a round in which each worker averages one block of the codec. Shards consist of whole
+            blocks, so with many workers, a shorter fragment takes as long.
     """
 
     latency: float
@@ -110,10 +117,14 @@ class Link(NamedTuple):
     waiting: float = 0.0
     size: float = 1.0
     is_coarse: bool = False
+    block: float = 0.0
 
     def find_delay(self, fragments: int) -> float:
         """Return the seconds from the last change of a round to its result."""
-        return self.latency + self.transfer / fragments
+        transfer = self.transfer / fragments
+        if self.block:
+            transfer = ceil(transfer / self.block) * self.block
+        return self.latency + transfer
 
     def find_load(self, cycle: int) -> float:
         """Return the share of the model's changes that is sent in a step."""
@@ -148,13 +159,15 @@ def _list_candidates(link: Link, workers: Workers, limits: RoundLimits) -> Itera
             continue
         intervals = _INTERVALS
         if not limits.is_pipelined:  # nobody waits for a round, unless the cycle is limited
-            needed = max(1, ceil(_RESERVE * link.find_delay(fragments) / workers.step_seconds))
+            needed = max(1, ceil(RESERVE * link.find_delay(fragments) / workers.step_seconds))
             allowed = max(1, limits.longest_cycle / fragments)
             intervals = (int(min(needed, allowed)),)
         for interval in intervals:
             if workers.has_momentum and interval > 1 and fragments < limits.fewest_with_momentum:
                 continue
             cycle = fragments * interval
+            if workers.has_clock and link.is_coarse and cycle > _LONGEST_COARSE_CYCLE:
+                continue
             if cycle <= limits.longest_cycle and link.find_load(cycle) <= limits.most_load:
                 yield fragments, interval
 
@@ -170,7 +183,7 @@ def forecast_rounds(fragments: int, interval: int, link: Link, workers: Workers,
         overlap = min(cycle, max(1, ceil(_JITTER * delay / workers.step_seconds)))
     rounds = Rounds(fragments, interval, overlap, workers.lookahead, adaptive_rate=workers.adaptive_rate)
     busy = workers.step_seconds + (link.per_round + link.coding / fragments) / interval
-    seconds = max(busy, _RESERVE * link.bottleneck / cycle, _RESERVE * (delay + link.waiting) / due)
+    seconds = max(busy, RESERVE * link.bottleneck / cycle, RESERVE * (delay + link.waiting) / due)
     return Forecast(rounds, link, seconds, seconds * count_streamed_steps(rounds, link.is_coarse, workers, limits))
 
 
@@ -184,6 +197,12 @@ def count_stale_steps(age: float, workers: Workers) -> float:
     return float(workers.size ** (age / (age + half_age)))
 
 
+def forecast_boost(workers: float, age: float) -> float:
+    """Return the steps of one machine that a step with a clock is usually worth."""
+    correlation = USUAL_CORRELATION * max(1.0, age / FRESH_AGE) ** _CORRELATION_GROWTH
+    return find_clock_boost(min(1.0, correlation), workers, age)
+
+
 def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limits: RoundLimits) -> float:
     """Return the forecast streamed steps that make the progress of one synchronous step at the same learning rate."""
     age = rounds.age
@@ -192,7 +211,9 @@ def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limi
         age *= _COARSE_AGE
         overhead *= limits.coarse_steps
     steps = count_stale_steps(age, workers)
-    if rounds.adaptive_rate:
-        stale = max(0.0, age - (FRESH_AGE if workers.has_clock else _FRESH))
+    if rounds.adaptive_rate and workers.has_clock:
+        steps = forecast_boost(workers.size, FRESH_AGE) / forecast_boost(workers.size, age)
+    elif rounds.adaptive_rate:
+        stale = max(0.0, age - _FRESH)
         steps = workers.size ** (stale / (stale + _HALF_AGE_WITH_RATE))
     return steps * (1 + _DRIFT * age) * overhead

@@ -198,6 +198,26 @@ class ReduceScatter:
         shards = (self._get_shards(each)[self._node.rank] for each in buckets)
         return [_name(each) for each in shards if each is not None]
 
+    def list_shards(self, fragment: Fragment, owner: int) -> list[tuple[int, ChangeBucket]]:
+        """Return a worker's shards of a fragment's parameters, each after the position of its bucket."""
+        shards = enumerate(self._get_shards(each)[owner] for each in fragment)
+        return [(position, each) for position, each in shards if each is not None and not each.has_statistics]
+
+    def add_late(
+        self,
+        fragment: Fragment,
+        messages: Sequence[Message],
+        weight: float,
+        residuals: dict[str, Tensor],
+        at: StepContext,
+    ) -> dict[str, Tensor]:
+        """Return residuals by which a further change of this worker's shards joins the fragment's next mean."""
+        sums = {}
+        for (_, shard), message in zip(self.list_shards(fragment, self._node.rank), messages, strict=True):
+            sums[_name(shard)] = _copy_residual(shard, residuals.get(_name(shard)))
+            shard.add(sums[_name(shard)], [(message, weight, at)])
+        return sums
+
     def start(
         self, fragment: int, sent: Sent, shares: Sequence[float], residuals: Tree, note: Tensor | None
     ) -> Awaitable[Outcome]:
@@ -270,11 +290,14 @@ def _encode_mean(
     context: StepContext,
 ) -> tuple[Message, Tensor]:
     """Return the message of the weighted sum of changes plus a residual (n,), and the new residual."""
-    if residual is None:
-        total = torch.zeros(shard.place.stop - shard.place.start, dtype=shard.dtype, device="cpu")
-    else:
-        total = residual.to("cpu", shard.dtype, copy=True)  # a checkpoint may be reading it
+    total = _copy_residual(shard, residual)
     shard.add(total, terms)
     message = shard.encode_values(total, context)
     shard.add(total, [(message, -1.0, context)])
     return message, total
+
+
+def _copy_residual(shard: ChangeBucket, residual: Tensor | None) -> Tensor:
+    if residual is None:
+        return torch.zeros(shard.place.stop - shard.place.start, dtype=shard.dtype, device="cpu")
+    return residual.to("cpu", shard.dtype, copy=True)  # a checkpoint may be reading it

@@ -9,6 +9,10 @@ agreement rises, and the rate falls back to the user's. If their own models osci
 longer and longer. The rate is then halved until that ends, and recovers slowly. Muon's steps have a fixed length,
 and show neither. So their mean is only made as long as one worker's change, which is never more than one machine risks.
 
+With a clock, workers may be unequal. The agreement then gives the correlation of two workers' changes, without the
+codec's error. A late change repeats what the others have corrected since, which makes the model oscillate. So it counts
+only as far as changes are noise.
+
 Alternatives were tried on small GPTs, CNNs and MLPs. Late gradients with one common Adam gained about as much as this
 rate, but need five copies of the model and Adam's state. Predicting a change from the last one gained nothing, and
 neither did a rate for each entry.
@@ -33,6 +37,8 @@ from quorate.programs._local_steps.change_buckets import ChangeBucket
 LARGEST_BOOST = 32.0
 FRESH_AGE = 2.0
 """The age of changes, in steps, below which a clock runs no faster."""
+LONGEST_SKEWED_CYCLE = 4
+"""The longest cycle in which the drift of different data can be corrected."""
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
@@ -50,18 +56,89 @@ _USUAL_STEPS = 100  # over which lengths are averaged
 _RECOVERY = 200  # steps after which a halved rate has doubled
 _LEAST_FACTOR = 0.25  # late averages may oscillate at a rate that one machine bears
 _HOLD = 4  # rounds until a halved rate shows in the changes
+_FITTED_SHARE = 0.58  # of a weak correlation, for which the clock's powers were fitted
+_HALF_TRUST = 0.4  # the correlation times the lag at which a late change counts half
+_LEAST_CORRELATION = 0.015  # even noise is out of date at last
+_SHORTEST = 0.15  # of a local step, with different data
+_SPARE = 0.95  # the share of the boost that remains without spare workers
 
 
-def measure_agreement(bucket: ChangeBucket, terms: Sequence[tuple[Message, float, StepContext]]) -> Tensor:
+class Effort(NamedTuple):
+    """How a worker takes part.
+
+    Args:
+        speed: The share of the run's steps that it makes.
+        lag: The steps by which its changes are older than those of the fastest workers.
+    """
+
+    speed: float = 1.0
+    lag: float = 0.0
+
+
+class Measured(NamedTuple):
+    """The changes of a round.
+
+    Args:
+        square: The squared length of a typical one; 0 if nothing has changed.
+        workers: Their number, or that of equally weighted ones with the same noise; 0 for all workers.
+    """
+
+    agreement: float
+    square: float
+    workers: float = 0.0
+
+    @classmethod
+    def add_up(cls, results: Sequence[Tensor], workers: float = 0.0) -> Measured:
+        """Combine the results of `measure_agreement`."""
+        pairs = [each.tolist() for each in results]
+        square = sum(each[1] for each in pairs)
+        if not 0 < square < inf:
+            return cls(1.0, 0.0, workers)
+        return cls(sum(each[0] for each in pairs) / square, square, workers)
+
+
+def find_trust(correlation: float, lag: float) -> float:
+    """Return the weight of a late change, relative to that of a fresh one."""
+    return 1 / (1 + ((correlation + _LEAST_CORRELATION) * lag / _HALF_TRUST) ** 2)
+
+
+def find_clock_boost(correlation: float, workers: float, age: float, rounds: float = 0.0) -> float:
+    """Return the factor of the learning rate that workers with a clock bear, after a number of rounds."""
+    if workers <= 1:
+        return 1.0
+    agreement = _find_agreement(correlation, workers)
+    noise = min(1.0, -log(agreement) / log(workers))  # 1 for independent changes
+    of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
+    fresh_power = 1 - (1 - of_four) * min(2.0, max(0.0, log2(workers / 2)))
+    power = _STALE_POWER + min(1.0, FRESH_AGE / age) * (fresh_power - _STALE_POWER)
+    return float(agreement ** -min(1.0, power + _LONG_RUN_POWER * min(1.0, rounds / _LONG_RUN)))
+
+
+def _find_agreement(correlation: float, workers: float) -> float:
+    return correlation + (1 - correlation) / workers
+
+
+def _find_correlation(agreement: float, workers: float) -> float:
+    if workers <= 1:
+        return 1.0
+    return min(1.0, max(0.0, (agreement * workers - 1) / (workers - 1)))
+
+
+def measure_agreement(
+    bucket: ChangeBucket, terms: Sequence[tuple[Message, float, StepContext]], is_unsigned: bool = False
+) -> Tensor:
     """Return a bucket's weighted agreement and its weight (2,), which add up over buckets.
 
     Only directions and the median length count, so that a liar has no more influence than its share.
 
     Args:
         terms: The workers' changes, each with its weight and the context of its encoding.
+        is_unsigned: Whether a change that is opposite to the first one agrees with it.
     """
     rows, stride = bucket.sample(terms)
     rows = rows.cpu().double()
+    if is_unsigned:
+        rows = torch.where((rows @ rows[0] < 0)[:, None], -rows, rows)
     lengths = torch.linalg.vector_norm(rows, dim=1)
     weights: Tensor = torch.tensor([weight for _, weight, _ in terms], dtype=torch.float64, device="cpu") * (
         lengths > 0
@@ -100,8 +177,12 @@ class RateControl:
         self._largest = largest
         self.has_fixed_length = False
         """Whether the optimizer's steps are equally long for all gradients."""
-        self.clock_workers = 0
-        """The number of workers, if their script skips the steps that the boost saves; otherwise 0."""
+        self.efforts: Sequence[Effort] = ()
+        """That of each worker, if their script skips the steps that the boost saves."""
+        self.fidelity: float | None = None
+        """See `get_fidelity`; None if the rounds are no stream."""
+        self.skew = 0.0
+        """The share of the workers' differences that lasts, since their data differ."""
         self._agreement = 1.0
         self._rounds = 0.0
         self._ceiling = _NO_CEILING  # of both factors, after an instability
@@ -121,27 +202,65 @@ class RateControl:
 
     def assume_boost(self, boost: float) -> None:
         """Continue from the result of rounds that are no longer known."""
-        power = 1.0 if self.clock_workers else self._power  # the highest, so that the boost does not rise
+        power = 1.0 if self.efforts else self._power  # the highest, so that the boost does not rise
         self._agreement = min(1.0, boost ** (-1 / power))
         if boost < 1:
             self._ceiling = boost
 
     @property
     def _power(self) -> float:
-        if self.has_fixed_length:
-            return _UNWATCHED_POWER
-        if self.clock_workers < 2:
-            return _POWER
-        noise = min(1.0, -log(self._agreement) / log(self.clock_workers))  # 1 for independent changes
-        of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
-        fresh_power = 1 - (1 - of_four) * min(2.0, log2(self.clock_workers / 2))
-        power = _STALE_POWER + min(1.0, FRESH_AGE / self._age) * (fresh_power - _STALE_POWER)
-        return min(1.0, power + _LONG_RUN_POWER * min(1.0, self._rounds / _LONG_RUN))
+        return _UNWATCHED_POWER if self.has_fixed_length else _POWER
+
+    @property
+    def _size(self) -> float:
+        """The number of workers at full speed to which the agreement refers."""
+        return sum(each.speed for each in self.efforts)
+
+    @property
+    def _correlation(self) -> float:
+        return _find_correlation(self._agreement, self._size)
+
+    def trust(self, lag: float) -> float:
+        """Return the present result of `find_trust`."""
+        return find_trust(self._correlation, lag)
+
+    def _list_worths(self) -> list[float]:
+        correlation = self._correlation
+        return [each.speed * find_trust(correlation, each.lag) for each in self.efforts]
+
+    @property
+    def worth(self) -> float:
+        """The number of fast workers that all together stand for; 0 without a clock."""
+        return sum(self._list_worths())
 
     @property
     def boost(self) -> float:
         """The factor of the learning rate with which the common model moves."""
-        return float(min(max(1.0, self._agreement**-self._power), self._largest, self._ceiling))
+        return min(self._find_boost(self.worth), self._ceiling)
+
+    def _find_boost(self, worth: float) -> float:
+        agreement = _find_agreement(self._correlation, worth) if worth else self._agreement
+        if self.skew:  # only the rest of their differences is noise
+            agreement /= agreement + (1 - self.skew) * (1 - agreement)
+        boost = agreement**-self._power
+        if worth and not self.has_fixed_length:
+            boost = find_clock_boost(_find_correlation(agreement, worth), worth, self._age, self._rounds)
+        return float(min(max(1.0, boost), self._largest))
+
+    def list_spare_workers(self) -> list[int]:
+        """Return the positions in `efforts` of the weakest workers, if together they add next to nothing."""
+        worths = self._list_worths()
+        left = sum(worths)
+        least = _SPARE * self._find_boost(left)
+        spare = []
+        for number in sorted(range(len(worths)), key=lambda each: (worths[each], -each))[:-1]:
+            left -= worths[number]
+            if self.skew or self._find_boost(left) < least:  # different data are needed in any case
+                break
+            spare.append(number)
+        if 4 * len(spare) < len(worths):  # a few of many equal workers never add much
+            spare = [each for each in spare if worths[each] < 0.5]
+        return sorted(spare)
 
     @property
     def stretch(self) -> float:
@@ -149,30 +268,48 @@ class RateControl:
         ahead = 1 + self._lookahead / self._age
         local_boost = max(_LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE / self._age**2)
         stretch = ahead * min(1.0, local_boost / self.boost)
-        if self.clock_workers:
+        if self.efforts:
             stretch = max(stretch, _LEAST_CLOCK_STRETCH)
-        return min(stretch, self._ceiling / self.boost)
+        stretch = min(stretch, self._ceiling / self.boost)
+        return stretch * self._shortening
 
-    def add(self, fragment: int, measured: Sequence[Tensor], rate: float) -> None:
-        """Take a round's results of `measure_agreement`; `rate` is proportional to the user's learning rate."""
-        pairs = [each.tolist() for each in measured]
-        square = sum(each[1] for each in pairs)
-        if not 0 < square < inf:  # nothing has changed
+    @property
+    def _shortening(self) -> float:
+        """The factor that keeps the models of workers with different data close to the common one."""
+        if self._rhythm[0] * self._rhythm[1] > LONGEST_SKEWED_CYCLE:  # such old gradients would oscillate
+            return 1.0
+        return max(_SHORTEST, 1 - 2 * self.skew)
+
+    def add_round(self, fragment: int, measured: Measured, rate: float) -> None:
+        """Take a round; `rate` is proportional to the user's learning rate."""
+        square = measured.square
+        if not square:
             return
         interval = self._rhythm[1]
         factor = self.boost * self.stretch
         self._ceiling = min(_NO_CEILING, self._ceiling * 2 ** min(1.0, interval / _RECOVERY))
         explodes = rate > 0 and self._explodes(fragment, square, factor, rate)
         if explodes and self._rounds >= self._held_until:
-            self._ceiling = max(_LEAST_FACTOR, factor / 2)
+            self._ceiling = max(_LEAST_FACTOR, factor / self._shortening / 2)
             self._held_until = self._rounds + _HOLD
-        agreement = sum(each[0] for each in pairs) / square
-        memory = _CLOCK_MEMORY if self.clock_workers else _MEMORY
+        agreement = self._convert_agreement(measured) if self.efforts else measured.agreement
+        memory = _CLOCK_MEMORY if self.efforts else _MEMORY
         share = max(1 - memory**interval, 1 / (self._rounds + 2))
         if agreement > (1 + self._agreement) / 2:  # an oscillation may grow faster than the average follows
             share = max(share, 0.5)
         self._agreement += share * (agreement - self._agreement)
         self._rounds += 1
+
+    def _convert_agreement(self, measured: Measured) -> float:
+        """Return the agreement of all workers, given that of the decoded changes of some."""
+        workers = measured.workers or self._size
+        if workers < 1.1:  # a single change says nothing
+            return self._agreement
+        correlation = _find_correlation(measured.agreement, workers)
+        if self.fidelity is not None:
+            exact = min(1.0, correlation / self.fidelity)
+            correlation = exact * (_FITTED_SHARE + (1 - _FITTED_SHARE) * exact**8)
+        return _find_agreement(correlation, max(1.0, self._size))
 
     def _explodes(self, fragment: int, square: float, factor: float, rate: float) -> bool:
         """Note the squared length of a fragment's changes, and return whether it is far too large and still grows."""

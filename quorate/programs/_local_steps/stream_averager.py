@@ -16,14 +16,14 @@ from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, leaves
-from quorate.exchange.codecs._properties import get_final_codec, load_cpu_kernels
+from quorate.exchange.codecs._properties import get_fidelity, get_final_codec, load_cpu_kernels
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment, join_buckets
 from quorate.programs._local_steps.remainders import REMAINDER, restore_rounding, view_unrounded
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import RateControl
+from quorate.programs._local_steps.step_lengths import Measured, RateControl
 from quorate.training.training import Training
 
 OWN_STATE = ("sent", "residuals", "rate_control", REMAINDER)
@@ -71,8 +71,15 @@ class StreamAverager:
         """The workers' weights in the rounds that begin next."""
         self.rate: float | None = 1.0
         """A number that is proportional to the user's present learning rate; None while not all workers train."""
-        self._rates = None if training.script is None else training.script.rates
+        self._script = training.script
+        self.wants_check = False
+        """Whether this worker asks all others to measure their speeds again."""
+        self.is_check_due = False
+        """Whether such a request has reached all workers."""
+        self.has_waited = False
+        """Whether a worker has held this one up that should not."""
         self.control = RateControl()
+        self.control.fidelity = get_fidelity(exchange.codec)
         if rounds.adaptive_rate and "rate_control" in own:
             self.control.load_state(leaf(own, "rate_control"))
         self.control.set_rounds(rounds.fragments, rounds.interval, rounds.overlap, rounds.lookahead)
@@ -95,6 +102,16 @@ class StreamAverager:
             return [Fragment(each) for each in fragments]
         return join_buckets(fragments, like.device)
 
+    def _make_final_fragments(self) -> list[Fragment]:
+        codec = get_final_codec(self._exchange.codec)
+        if codec is self._exchange.codec:
+            return self._fragments
+        return self._make_fragments(replace(self._exchange, codec=codec))
+
+    def is_behind(self) -> bool:
+        """Return whether the other workers have gone on without this one."""
+        return False
+
     def send(self, fragment: int, step: int) -> None:
         """Start the exchange of a fragment that is not in transit."""
         self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size, self.control.stretch)
@@ -106,7 +123,9 @@ class StreamAverager:
         node, buckets = self._node, self._fragments[fragment]
         rands = [self._rand.fold("bucket", each.place.start) for each in buckets]
         contexts = [StepContext(step, node.rank, node.size, each) for each in rands]
-        note = None if self._rates is None else self._rates.queue(self.local.device)  # it arrives with the change
+        note = None
+        if self._script is not None:  # it arrives with the change
+            note = self._script.rates.queue(self.local.device, self.wants_check)
         local = view_unrounded(self.local, self._rounding)
         change = buckets.take_messages(messages) if messages else buckets.encode(local, self.average, contexts)
         outcome = self._route.start(fragment, Sent(buckets, change, contexts, stretch), shares, self._residuals, note)
@@ -116,11 +135,19 @@ class StreamAverager:
         """Wait for a fragment, and merge it."""
         outcome = await self._merge_fragment(fragment)
         if self.rate is not None:
-            if self._rates is not None and outcome.notes:
-                self._rates.compare(outcome.notes, self._node.rank)
-                if self._rates.are_on_gpu:
-                    self.rate = self._rates.largest
-            self.control.add(fragment, outcome.agreement, self.rate)
+            self._read_notes(outcome)
+            self.control.add_round(fragment, self._measure(outcome), self.rate)
+
+    def _measure(self, outcome: Outcome) -> Measured:
+        return Measured.add_up(outcome.agreement, self._node.size)
+
+    def _read_notes(self, outcome: Outcome) -> None:
+        if self._script is not None and outcome.notes:
+            notes = torch.stack(outcome.notes).cpu()
+            self.is_check_due |= bool(notes[:, -1].any())
+            self._script.rates.compare(notes[:, :-1].unbind(), self._node.rank)
+            if self._script.rates.are_on_gpu:
+                self.rate = self._script.rates.largest
 
     async def _merge_fragment(self, fragment: int, *, resets: bool = False) -> Outcome:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""
@@ -144,9 +171,7 @@ class StreamAverager:
             await self._in_transit.pop(fragment).outcome
         usual = self._fragments
         count = len(usual)
-        codec = get_final_codec(self._exchange.codec)
-        if codec is not self._exchange.codec:
-            self._fragments = self._make_fragments(replace(self._exchange, codec=codec))
+        self._fragments = self._make_final_fragments()
         self.send(0, step)
         for fragment in range(count):
             if fragment + 1 < count:
@@ -154,6 +179,9 @@ class StreamAverager:
             await self._merge_fragment(fragment, resets=True)
         self._fragments = usual
         self._residuals = {}  # the script may load other weights now
+
+    def hand_over(self, step: int) -> None:
+        """Give all workers the same average for the next program, if they lack that; no round is open."""
 
     def shared_state(self) -> Tree:
         """Return the state that is equal on all workers: the average, and which fragments are in transit."""

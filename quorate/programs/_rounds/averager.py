@@ -15,6 +15,7 @@ from quorate.core.messages import Message
 from quorate.programs._local_steps.merges import make_merge
 from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_messages, read_extras, read_model
 from quorate.programs._rounds.copy_check import CopyCheck
+from quorate.programs._rounds.different_data import SQUARES, find_piece, gather_squares, load_squares, read_squares
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,
@@ -141,7 +142,7 @@ class ServerAverager:
     async def connect(self) -> None:
         """Wait for the run's model, and load it."""
         while not self.training or self._wants_model:
-            await self._handle_next()
+            await self.handle_next()
 
     def count_state_bytes(self) -> int:
         """Return the size of this worker's further copies of the parameters."""
@@ -157,10 +158,15 @@ class ServerAverager:
         """Send a fragment for the round at a step; if its last change still waits at the server, only the step."""
         self._send_update(self._list_free([fragment]), step)
 
+    def answer(self, step: int) -> None:
+        """Send all fragments once for each result, as a follower does."""
+        if self._last_update is None or self._last_update.version < self.state.version:
+            self._send_update(self._list_free(range(self._coding.count)), step)
+
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Merge results until that of the round at the step `sent`, or until there will be none."""
-        while self.state.step < sent and self._has_open_rounds and not self._is_ending:
-            await self._handle_next()
+        while self.state.step < sent and self._has_open_rounds and not self._is_ending and not self.state.lag:
+            await self.handle_next()
 
     async def finish(self, step: int, in_transit: Collection[int]) -> None:
         """Send all that is left, and wait for the last model; a worker that leaves waits only for its own changes."""
@@ -184,7 +190,7 @@ class ServerAverager:
             if not self._last_update.is_done and not self._in_transit and not self._wants_model:
                 self._load_common()
                 return
-            await self._handle_next()
+            await self.handle_next()
 
     async def poll(self, step: int, timeout: float = 0.0) -> None:
         """Handle what has arrived by a step, or within `timeout` seconds; with a fixed overlap, results wait."""
@@ -202,7 +208,7 @@ class ServerAverager:
 
     async def wait_for_round(self, step: int, deadline: float) -> None:
         """Merge results until that of the round at a step, but wait only until a time."""
-        while self.state.step < step and not self._is_ending:
+        while self.state.step < step and not self._is_ending and not self.state.lag:
             arrival = await self._link.receive(max(0.0, deadline - self._link.now()))
             if arrival is None:
                 return
@@ -251,8 +257,11 @@ class ServerAverager:
             faults=self._faults,
             **own,
         )
+        squares = self._model.list_squares() if self.state.pace.skew and len(changes) == 1 else ()
         for fragment, change in changes.items():
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
+            if squares:
+                extras[SQUARES] = gather_squares(squares, self._find_piece(step))
             self._in_transit[fragment] = _InTransit(update, change, extras, self._link.now())
         self._last_update = update
         self._has_open_rounds = True
@@ -265,6 +274,9 @@ class ServerAverager:
             buckets = self._coding.get_fragment(fragment, is_up=True, is_final=is_final)
             changes[fragment] = self._replica.encode(buckets, context)
         return changes
+
+    def _find_piece(self, step: int) -> slice:
+        return find_piece(self._method.layout.numel, self.state.pace, step)
 
     def _read_extras(self) -> dict[str, Tensor]:
         extras = self._model.read_extras()
@@ -304,7 +316,8 @@ class ServerAverager:
 
     # Receiving.
 
-    async def _handle_next(self) -> None:
+    async def handle_next(self) -> None:
+        """Wait for the next packet, and handle it."""
         arrival = self._arrivals.popleft() if self._arrivals else await self._link.receive(None)
         assert arrival is not None
         self._handle(arrival)
@@ -347,6 +360,9 @@ class ServerAverager:
         if answers:
             self._measured["download"] = _find_seconds_per_byte(arrival)
         self._load_extras(read_extras(tensors, self._method.templates), with_extras)
+        if SQUARES in tensors:
+            piece = self._find_piece(result.step)
+            load_squares(self._model.list_squares(), piece, read_squares(tensors, piece))
         self._adopt(result)
 
     def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:

@@ -1,13 +1,14 @@
 """How `auto` chooses the rounds of a server: fragments as large and as frequent as the links carry.
 
 It sends no probes. Each message tells the rate of its link, under the load of the training itself, so the limit of the
-server's own link shows as well. All results must reach every worker, so the slowest link decides.
+server's own link shows as well. The slowest link that gets all results decides. With a clock, much thinner ones only
+follow; see `trails`.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from math import ceil
 from statistics import median
@@ -15,20 +16,25 @@ from typing import NamedTuple
 
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.planner import (
+    USUAL_CORRELATION,
     WITH_SERVER,
     Forecast,
     Link,
     Workers,
+    forecast_boost,
     forecast_rounds,
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
+from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, find_trust
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
 
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
+_WORTH_FOLLOWING = 1.08  # the same for other followers, each of which needs the whole model at last
+_THINNER = 2.5  # times the time of another link, from which on a worker may follow
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
 _FIRST_FRAGMENTS = 16  # until the links have been measured
@@ -83,6 +89,7 @@ class Chooser:
         self._has_sped_up = False
         self._rounds = 0
         self._members: set[int] = set()
+        self.followers: frozenset[int] = frozenset()
         self.reason = "a cautious start, until the links have been measured"
 
     def choose_first(self) -> Pace:
@@ -128,15 +135,60 @@ class Chooser:
             lookahead=method.lookahead,
             has_clock=has_clock,
         )
+        may_follow = (
+            has_clock and pace.adaptive_rate and not (method.is_robust or pace.skew or method.weighting == "equal")
+        )
+        self.followers = self._choose_followers(pace, workers) if may_follow else frozenset()
+        if self.followers:
+            times = self._measure(pace, liars, self.followers) or times
+            workers = workers._replace(size=max(2, len(members - self.followers)), step_seconds=times.step)
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         limits = WITH_SERVER
-        if step < self._hold:
+        if pace.skew:
+            limits = limits._replace(longest_cycle=LONGEST_SKEWED_CYCLE)
+        is_too_long = pace.cycle > limits.longest_cycle
+        if step < self._hold and not is_too_long:
             limits = limits._replace(most_load=current.link.find_load(pace.cycle))
         best = plan_rounds(links, workers, limits)
-        if best is not None and _WORTH * best.cost < current.cost:
+        if best is not None and (is_too_long or _WORTH * best.cost < current.cost):
             return self._change(pace, step, times, current, best)
         return pace.model_copy(update={"overlap": _find_overlap(current, times)})
+
+    def _choose_followers(self, pace: Pace, workers: Workers) -> frozenset[int]:
+        """Return the workers whose links would hold the others back."""
+        seconds = {}  # for the changes of the whole model, in both directions
+        for worker, link in self._links.items():
+            if len(link.downloads) >= _FEWEST:
+                upload = median(link.uploads) if len(link.uploads) >= _FEWEST else 0.0
+                seconds[worker] = upload * self._upload_bytes + median(link.downloads) * self._download_bytes
+        present = self.followers & seconds.keys()
+        options = [frozenset(present), frozenset[int]()]
+        for limit in sorted(seconds.values()):
+            options.append(frozenset(worker for worker, each in seconds.items() if each > _THINNER * limit))
+        options = list(dict.fromkeys(options))
+        if len(options) == 1:
+            return options[0]
+        speeds = [self._forecast_speed(pace, workers, {each: seconds[each] for each in option}) for option in options]
+        speeds[0] *= _WORTH_FOLLOWING
+        return options[speeds.index(max(speeds))]
+
+    def _forecast_speed(self, pace: Pace, workers: Workers, followers: Mapping[int, float]) -> float:
+        """Return the steps of one machine in a second, given the seconds of each follower's exchange."""
+        times = self._measure(pace, 0, followers)
+        if times is None:
+            return 0.0
+        links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
+        best = plan_rounds(links, workers._replace(step_seconds=times.step), WITH_SERVER)
+        assert best is not None
+        worth = 0.0
+        for worker, link in self._links.items():
+            slowness = max(1.0, link.last.step_seconds / times.step)
+            lag = slowness - 1
+            if worker in followers:
+                lag += followers[worker] / times.step + best.rounds.cycle
+            worth += find_trust(USUAL_CORRELATION, lag) / slowness
+        return forecast_boost(worth, best.rounds.age) / best.seconds
 
     def _change(self, pace: Pace, step: int, times: _Times, current: Forecast, best: Forecast) -> Pace:
         rounds = replace(best.rounds, overlap=_find_overlap(best, times))
@@ -168,9 +220,9 @@ class Chooser:
         }
         return pace.model_copy(update=changes)
 
-    def _measure(self, pace: Pace, liars: int) -> _Times | None:
+    def _measure(self, pace: Pace, liars: int, without: Collection[int] = ()) -> _Times | None:
         """Return the times of the fastest worker and of the slowest links, without those that may be lies."""
-        links = self._links.values()
+        links = [each for worker, each in self._links.items() if worker not in without]
         delays = sorted(median(each.delays) for each in links if len(each.delays) >= _FEWEST)
         steps = sorted(each.last.step_seconds for each in links if each.last.step_seconds)
         uploads = sorted(median(each.uploads) for each in links if len(each.uploads) >= _FEWEST)

@@ -25,7 +25,7 @@ class Member:
         is_replaced: Whether its next welcome replaces its model.
         faults: How often it has had to reload the model.
         heard: The time since which it owes an update.
-        reached: The step of its last update; likewise the seconds of its steps, and its last delay.
+        reached: The step of its last update; likewise its speed, the seconds of its steps, and its last delay.
         is_sending: Whether an update has begun to arrive.
     """
 
@@ -45,6 +45,7 @@ class Member:
     faults: int = 0
     heard: float = 0.0
     reached: int = 0
+    speed: float = 1.0
     step_seconds: float = 0.0
     delay: float = 0.0
     is_sending: bool = False
@@ -56,6 +57,7 @@ class Member:
         self.has_ended = update.has_ended
         self.heard = now
         self.reached = update.step
+        self.speed = update.speed
         self.step_seconds = update.step_seconds
         self.delay = update.delay or self.delay
 

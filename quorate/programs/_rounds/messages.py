@@ -57,6 +57,7 @@ class Pace(_Header):
         boost: A further factor of the workers' learning rates, which stays in the mean change.
         adaptive_rate: Whether `boost` follows the workers' agreement.
         is_coarse: Whether changes have the method's coarse codec.
+        worth: That of `RateControl`, as is `skew`. With any skew, updates and results carry Adam's mean squares.
     """
 
     number: Count = 0
@@ -67,6 +68,8 @@ class Pace(_Header):
     boost: Annotated[float, Field(gt=0, le=LARGEST_BOOST)] = 1.0
     adaptive_rate: bool = False
     is_coarse: bool = False
+    worth: Annotated[float, Field(ge=0)] = 0.0
+    skew: Annotated[float, Field(ge=0, le=1)] = 0.0
 
     @property
     def cycle(self) -> int:
@@ -191,6 +194,7 @@ class Update(_Header):
         model_download: The same of the whole model, which is long enough to be believed at once.
         delay: The seconds from its last update to the result that includes it; 0 if there is no new one.
         faults: How often it has reloaded the model after a fault.
+        momentum: The share of its optimizer's step that the next one repeats; 1 if it is unknown.
     """
 
     kind: Literal["update"] = "update"
@@ -215,6 +219,7 @@ class Update(_Header):
     schedule: Schedule | None = None
     faults: Count = 0
     report: Report | None = None
+    momentum: Annotated[float, Field(ge=0, le=1)] = 1.0
 
 
 class Upload(_Header):
@@ -250,6 +255,7 @@ class State(_Header):
         same_batch: Whether another process has begun with this worker's first batch.
         generation: How often an operator has taken the run back to an earlier model.
         faults: How often this worker has had to reload the model; it does so if this is more than it has.
+        lag: For a follower, the steps between two results, each of which it answers with all fragments; otherwise 0.
     """
 
     version: Count
@@ -262,6 +268,7 @@ class State(_Header):
     generation: Count = 0
     faults: Count = 0
     schedule: Schedule | None = None
+    lag: Count = 0
 
 
 class Welcome(State):

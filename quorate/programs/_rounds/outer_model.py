@@ -22,8 +22,9 @@ from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs._quantizer import UniformQuantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.programs._local_steps.change_buckets import ChangeBucket
-from quorate.programs._local_steps.step_lengths import measure_agreement
+from quorate.programs._local_steps.step_lengths import Measured, measure_agreement
 from quorate.programs._rounds.coding import Change, Coding, as_messages, locate_context
+from quorate.programs._rounds.different_data import SQUARES, SquaresMean
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Pace
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
@@ -62,12 +63,12 @@ class Answer(NamedTuple):
     """What a round has changed.
 
     Args:
-        agreement: The results of `measure_agreement`, by fragment, if the pace needs them.
+        agreement: By fragment, if the pace needs it.
     """
 
     fragments: list[int]
     messages: dict[str, Message]
-    agreement: dict[int, list[Tensor]]
+    agreement: dict[int, Measured]
 
 
 class OuterModel:
@@ -84,6 +85,7 @@ class OuterModel:
         # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
         # has left out, and leaves with the next answer.
         self._exact = leaf(state, "exact") if "exact" in state else None
+        self._squares = SquaresMean(method.layout.numel)
 
     def get_state(self) -> Tree:
         """Return all that the server needs after a crash; later rounds change these tensors."""
@@ -114,6 +116,8 @@ class OuterModel:
                 bounds.append(_find_largest(bucket.decode(message, context)))
             except (QuorateError, LookupError, RuntimeError) as error:
                 raise Unusable(f"has sent a change that can't be decoded ({error})") from error
+        if SQUARES in extras:
+            _find_largest(extras[SQUARES].float().sqrt())  # which also refuses negative ones
         largest = {PARAMETERS: max(bounds)}
         if STATISTICS in extras:
             largest[STATISTICS] = _find_largest(extras[STATISTICS] - self.tensors[STATISTICS])
@@ -122,7 +126,7 @@ class OuterModel:
     def update(self, round: Round, coding: Coding, version: int, pace: Pace) -> Answer:
         """Apply a round to a version of the model."""
         changed = []
-        agreement: dict[int, list[Tensor]] = {}
+        agreement: dict[int, Measured] = {}
         messages: dict[str, Message] = {}
         own_context = self._method.make_context(version, self._method.server)
         for fragment, contributions in round.contributions.items():
@@ -130,12 +134,13 @@ class OuterModel:
             if not changes and not round.is_final:
                 continue
             answer = Change(coding.get_fragment(fragment, is_up=False, is_final=round.is_final), [], own_context)
+            pairs = []
             for number, bucket in enumerate(answer.buckets):
                 terms = [_Term(worker, round.weights[worker], *each.select(number)) for worker, each in changes.items()]
                 context = locate_context(own_context, bucket)
                 if pace.adaptive_rate and terms and len({each.bucket for each in terms}) == 1:  # none has ended
                     measured = [(each.message, each.weight, each.context) for each in terms]
-                    agreement.setdefault(fragment, []).append(measure_agreement(terms[0].bucket, measured))
+                    pairs.append(measure_agreement(terms[0].bucket, measured))
                 if self._method.streams:
                     message = self._follow_exact(bucket, terms, pace.stretch, context)
                 else:
@@ -144,9 +149,16 @@ class OuterModel:
                         bucket, terms, _Part(str(fragment), whole, fragment == round.scheduled), context
                     )
                 answer.messages.append(message)
+            if pairs:
+                weights = [round.weights[worker] for worker in changes]
+                agreement[fragment] = Measured.add_up(pairs, sum(weights) ** 2 / sum(each**2 for each in weights))
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
+        if not pace.skew:
+            self._squares = SquaresMean(self._method.layout.numel)
+        elif (squares := self._squares.take(round, pace)) is not None:
+            messages[SQUARES] = (squares,)
         return Answer(changed, messages, agreement)
 
     def _follow_exact(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Protocol
 
 import torch
@@ -22,6 +23,7 @@ from quorate.programs._local_steps.merges import Blend
 from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
 from quorate.programs._local_steps.worker import divide
 from quorate.programs._rounds.coding import HOST, Change, locate_context
+from quorate.programs._rounds.different_data import Square
 from quorate.programs._rounds.method import Method
 
 _PIECE = 1 << 21  # entries that are moved at a time
@@ -39,6 +41,9 @@ class OwnModel(Protocol):
 
     def write_extras(self, extras: dict[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
+
+    def list_squares(self) -> Sequence[Square]:
+        """Return the mean squares of its optimizers that are like Adam."""
 
 
 class Replica(ABC):

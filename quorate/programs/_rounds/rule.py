@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
+from types import MappingProxyType
 from typing import NamedTuple, TypeVar
 
 from torch import Tensor
@@ -54,6 +55,7 @@ class Round(NamedTuple):
         scheduled: The fragment whose turn it is; None if the step ends no period.
         is_final: Whether the workers' loops have ended, so that all fragments are averaged.
         late: The workers that have not reached it in time.
+        speeds: The share of the steps that each worker with a weight makes.
     """
 
     step: int
@@ -63,6 +65,7 @@ class Round(NamedTuple):
     is_final: bool
     is_last: bool
     late: list[int]
+    speeds: Mapping[int, float] = MappingProxyType({})
 
 
 @dataclass
@@ -156,8 +159,7 @@ class RoundRule:
         standing.last = update
         standing.delay = update.delay or standing.delay
         standing.is_punctual = now <= self._find_due_time(update.step) + self._find_longest_wait()
-        for fragment, contribution in contributions.items():
-            self._waiting[fragment][worker] = contribution
+        self.add_changes(worker, contributions)
         lead = self._find_credible(each.reached for each in self._present.values())
         lead = min(lead, self._method.steps or lead)
         if lead > self._lead:
@@ -166,6 +168,15 @@ class RoundRule:
         if self._end_time is None and sum(map(self._has_finished, self._present.values())) > self.count_liars():
             self._end_time = now
             self._upload_seconds = seconds  # the others have all fragments to send, too
+
+    def add_changes(self, worker: int, contributions: Mapping[int, Contribution]) -> None:
+        """Let changes wait for the next rounds of their fragments; their worker need not have joined."""
+        for fragment, contribution in contributions.items():
+            self._waiting[fragment][worker] = contribution
+
+    def has_changes(self, worker: int) -> bool:
+        """Return whether any change of a worker waits."""
+        return any(worker in each for each in self._waiting.values())
 
     def count_liars(self) -> int:
         """Return how many of the present workers may lie."""
@@ -311,7 +322,7 @@ class RoundRule:
 
     def _end_late_round(self, now: float) -> Round | None:
         """Take the late updates before the last round, so that their workers can send their last steps, too."""
-        weights = self._compute_weights(self._waiting)
+        weights, speeds = self._compute_weights(self._waiting)
         contributions = {}
         for fragment, waiting in sorted(self._waiting.items()):
             late = {worker: waiting.pop(worker) for worker in sorted(waiting) if not waiting[worker].update.has_ended}
@@ -321,7 +332,9 @@ class RoundRule:
             return None
         if self._end_time is not None:
             self._end_time = now  # their answers need time, too
-        return Round(self.step, contributions, weights, scheduled=None, is_final=False, is_last=False, late=[])
+        return Round(
+            self.step, contributions, weights, scheduled=None, is_final=False, is_last=False, late=[], speeds=speeds
+        )
 
     def _end_round(self, step: int, fragments: Iterable[int], late: list[int], is_final: bool, is_last: bool) -> Round:
         contributions = {each: dict(sorted(self._waiting.pop(each, {}).items())) for each in fragments}
@@ -330,12 +343,14 @@ class RoundRule:
         scheduled = None
         if step > self.step and step % self.pace.period == 0:
             scheduled = self._method.find_fragment(self.pace, step)
-        weights = self._compute_weights(contributions)
+        weights, speeds = self._compute_weights(contributions)
         self.step = step
-        return Round(step, contributions, weights, scheduled, is_final, is_last, late)
+        return Round(step, contributions, weights, scheduled, is_final, is_last, late, speeds)
 
-    def _compute_weights(self, contributions: Mapping[int, Mapping[int, Contribution]]) -> dict[int, float]:
-        """Return the weights among all workers that train, also those whose updates are in other rounds."""
+    def _compute_weights(
+        self, contributions: Mapping[int, Mapping[int, Contribution]]
+    ) -> tuple[dict[int, float], dict[int, float]]:
+        """Return the weights and speeds of all workers that train, also those whose updates are in other rounds."""
         efforts = {}
         for worker, standing in self._present.items():
             last = standing.last
@@ -346,8 +361,11 @@ class RoundRule:
                 if each.change is not None:
                     efforts[worker] = Effort(each.update.speed, each.update.samples)
         if not efforts:
-            return {}
-        return compute_weights(dict(sorted(efforts.items())), self._method.weighting)
+            return {}, {}
+        efforts = dict(sorted(efforts.items()))
+        return compute_weights(efforts, self._method.weighting), {
+            worker: each.speed for worker, each in efforts.items()
+        }
 
     def _is_training(self, standing: _Standing, last: Update) -> bool:
         """Return whether a worker's last update is as recent as its speed suggests; otherwise it may hang."""

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping
 from math import inf
-from statistics import median
-
-from torch import Tensor
 
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.exchange.codecs.identity import Identity
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, RateControl
+from quorate.programs._local_steps.step_lengths import Effort
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
+from quorate.programs._rounds.different_data import SQUARES, find_piece, read_squares
 from quorate.programs._rounds.health import Health
 from quorate.programs._rounds.history import Entry, History
 from quorate.programs._rounds.member import Member
@@ -42,12 +40,13 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.outer_model import OuterModel, Unusable
+from quorate.programs._rounds.rates import Rates
 from quorate.programs._rounds.record import Observer, Record, Summary
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
+from quorate.programs._rounds.trails import Trail
 from quorate.training.outer_optimizers.sgd import Sgd
 
-_LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
 _WATCH_SECONDS = 1.0  # between two looks for stalled workers
 _IDLE_SECONDS = 0.05  # between two looks at a run that has not begun
@@ -79,6 +78,7 @@ class Server:
         self._chooser = Chooser(method) if method.pace is None else None
         self._members: dict[int, Member] = {}
         self._present: dict[int, Member] = {}
+        self._trails: dict[int, Trail] = {}
         self._outbox: list[tuple[int, Packet]] = []
         self._recovery = Recovery(method)
         self._awaited: list[int] = []  # workers that are not introduced, since their models may be needed
@@ -112,6 +112,7 @@ class Server:
     def leave(self, worker: int) -> None:
         """Note that a worker's connection has ended."""
         self._present.pop(worker, None)
+        self._trails.pop(worker, None)
         self._outbox = [each for each in self._outbox if each[0] != worker]
         self._recovery.forget(worker)
         if self.has_model:
@@ -126,7 +127,7 @@ class Server:
         """Note the header of a packet whose tensors are still on their way."""
         if isinstance(header, Upload):
             self._recovery.is_expected(worker)
-        elif isinstance(header, Update) and self._takes(worker, header):
+        elif isinstance(header, Update) and self._takes(worker, header) and worker not in self._trails:
             self._present[worker].is_sending = True
             self._expect_updates(worker, self._present[worker])
             self._rule.announce(worker, header)
@@ -157,8 +158,9 @@ class Server:
                     self._introduce(worker, member, now)
             if now >= self._next_watch and not self.record.is_over:
                 self._next_watch = now + _WATCH_SECONDS
-                for worker in self._health.find_stalled(self._present, self.record, now):
+                for worker in self._health.find_stalled(self._leaders, self.record, now):
                     self._rule.leave(worker)
+            self._replace_lost_leaders()
             while not self.record.is_over and (round := self._rule.take_round(now)) is not None:
                 self._end_round(round)
             if not self.record.is_over:
@@ -191,12 +193,9 @@ class Server:
         self._crc = None
         self._rule = RoundRule(self._method, record.pace, record.step)
         self._coding = Coding(self._method, record.pace)
-        self._control = RateControl(_LARGEST_ROBUST_BOOST if self._method.is_robust else LARGEST_BOOST)
-        self._control.has_fixed_length = self._method.has_fixed_length
-        self._control.clock_workers = len(record.workers) if record.scripts.clock else 0
-        self._control.assume_boost(record.pace.boost)
-        if record.pace.adaptive_rate:
-            self._adapt_rate()
+        self._rates = Rates(self._method, record, self._observer)
+        self._rates.adapt_pace()
+        self._trails = {}
         self._history = History(sum(each.nbytes for each in self.model.tensors.values()))
         self.has_model = True
         for member in self._members.values():
@@ -351,6 +350,8 @@ class Server:
             self._observer.note_problem(worker, "lost", f"{text}, from step {self._first_step} to {record.step}")
 
     def _welcome(self, worker: int, member: Member, sends_model: bool) -> None:
+        if self._trails.pop(worker, None) is not None:
+            self._rule.join(worker, is_punctual=False)
         hello = member.hello
         scripts = self.record.scripts
         repeated = [scripts.is_repeated("generator", each, hello.process) for each in hello.generators]
@@ -402,7 +403,8 @@ class Server:
         """Let a worker that was left behind take part again."""
         if member.is_stalled and member.is_welcome:
             member.is_stalled = False
-            self._rule.join(worker, is_punctual=False)
+            if worker not in self._trails:
+                self._rule.join(worker, is_punctual=False)
             self._observer.note_recovery(worker)
 
     def _receive_update(self, worker: int, member: Member, update: Update, arrival: Arrival) -> None:
@@ -413,7 +415,10 @@ class Server:
                 self._observer.note_problem(worker, "fault", "had NaN or infinite weights, and has reloaded the model")
         if self._takes(worker, update):
             contributions = self._read_contributions(worker, member, update, arrival.packet.tensors)
-            self._rule.add(worker, update, contributions, arrival.time, arrival.seconds)
+            if worker in self._trails:
+                self._rule.add_changes(worker, contributions)
+            else:
+                self._rule.add(worker, update, contributions, arrival.time, arrival.seconds)
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.note_update(update, arrival.time)
@@ -434,7 +439,7 @@ class Server:
         context = self._method.make_context(update.version, worker)
         changes = self._coding.read_changes(tensors, update.fragments, context, is_up=True, is_final=update.has_ended)
         names = {name for fragment, each in changes.items() for name in each.name_messages(fragment)}
-        if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS}):
+        if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS, SQUARES}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
         record = self.record
         is_too_old = bool(changes) and self._method.is_too_old(update.step, record.step, record.pace)
@@ -445,6 +450,8 @@ class Server:
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}
+            if SQUARES in tensors and len(changes) == 1:
+                extras[SQUARES] = read_squares(tensors, find_piece(self._method.layout.numel, record.pace, update.step))
             contributions[fragment] = Contribution(process, update, None, extras, {})
             if is_too_old or update.faults < member.faults:
                 continue
@@ -462,6 +469,8 @@ class Server:
         previous = self._describe_state()
         self._whole_model = None
         round = self._health.screen(round, self.model.tensors, record.pace, self._first_step > 0)
+        followers = {worker: Effort(self._members[worker].speed, each.lag) for worker, each in self._trails.items()}
+        round = self._rates.weigh(round, followers)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
         self._crc = None
@@ -480,12 +489,13 @@ class Server:
                 if each.change is not None:
                     counted[worker] = each
         schedules = {worker: each.update.schedule for worker, each in counted.items() if each.update.schedule}
-        record.scripts.add_schedules(schedules, self._present, round.step, self._rule.count_liars())
-        self._measure_rate(agreement, counted.values())
+        schedules = {worker: each for worker, each in schedules.items() if worker not in self._trails}
+        record.scripts.add_schedules(schedules, self._leaders, round.step, self._rule.count_liars())
+        self._rates.measure(round, agreement, counted.values())
         if self._chooser is not None and not round.is_final and not self._rule.is_ending:
             self._choose_pace(self._chooser)
-        if record.pace.adaptive_rate and not round.is_final:
-            self._adapt_rate()
+        if not round.is_final:
+            self._rates.adapt_pace()
         period = record.pace.period
         steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
         late = [each for each in round.late if each not in steps or round.is_last]
@@ -495,8 +505,9 @@ class Server:
 
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record
+        stalled = {worker for worker, each in self._present.items() if each.is_stalled and record.scripts.clock}
         pace = chooser.choose(
-            record.pace, record.step, self._present, self._rule.count_liars(), record.scripts.clock > 0
+            record.pace, record.step, self._present.keys() - stalled, self._rule.count_liars(), record.scripts.clock > 0
         )
         if not pace.has_same_rounds(record.pace):
             self._coding = Coding(self._method, pace)
@@ -505,34 +516,55 @@ class Server:
         record.pace = pace
         self._rule.change_pace(pace)
 
-    def _measure_rate(self, measured: Mapping[int, Sequence[Tensor]], counted: Collection[Contribution]) -> None:
-        """Tell the control of the learning rate of a round."""
-        for fragment, each in measured.items():
-            # The first changes of newcomers are short. Were they taken as usual, the next ones would seem to explode.
-            are_new = 2 * median(own.update.made for own in counted) < min(self.record.step, self.record.pace.cycle)
-            self._control.add(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
-
-    def _adapt_rate(self) -> None:
-        """Set the pace's factors of the learning rate."""
-        method, pace, control = self._method, self.record.pace, self._control
-        overlap = method.overlap or min(pace.overlap, pace.cycle) or 1
-        control.clock_workers = len(self.record.workers) if self.record.scripts.clock else 0
-        control.set_rounds(pace.fragments, pace.period, overlap, method.lookahead)
-        self.record.pace = pace.model_copy(update={"boost": control.boost, "stretch": control.stretch})
-
     def _send_result(self, entry: Entry) -> None:
-        versions = [each.version for each in self._present.values() if each.is_welcome and not each.is_behind]
+        versions = [each.version for each in self._leaders.values() if each.is_welcome and not each.is_behind]
         self._history.add(entry, min(versions, default=-1))
         has_new_pace = not entry.result.pace.has_same_rounds(entry.previous.pace)
+        thin = () if self._chooser is None or self.record.is_over else self._chooser.followers
         for worker, member in sorted(self._present.items()):
             if not member.is_welcome:
+                continue
+            if worker in self._trails:
+                self._serve_follower(worker, member, entry, stays=worker in thin)
                 continue
             # Results would pile up for a worker that hangs. It gets the whole model when it is heard from again.
             member.is_behind |= not self._history.reaches(member.version)
             if not member.is_behind:
-                self._outbox.append((worker, entry.address(worker, member)))
+                packet = entry.address(worker, member)
+                self._outbox.append((worker, self._begin_trail(worker, entry, packet) if worker in thin else packet))
             elif self.record.is_over or (has_new_pace and member.has_ended):
                 self._welcome(worker, member, sends_model=True)
+
+    # Workers on thin links.
+
+    @property
+    def _leaders(self) -> dict[int, Member]:
+        """The present workers that get each result."""
+        return {worker: each for worker, each in self._present.items() if worker not in self._trails}
+
+    def _begin_trail(self, worker: int, entry: Entry, packet: Packet) -> Packet:
+        """Let the rounds go on without a worker, and return its last usual result."""
+        trail = Trail(self._method, entry.result, self.model.tensors[PARAMETERS], self._coding)
+        self._trails[worker] = trail
+        self._rule.leave(worker)
+        text = "has a thin link, so it sends and receives less often, and the others keep their pace"
+        self._observer.log(f"step {self.record.step}: `{self._observer.name(worker)}` {text}")
+        return packet._replace(header=packet.header.model_copy(update={"lag": trail.lag}))
+
+    def _serve_follower(self, worker: int, member: Member, entry: Entry, stays: bool) -> None:
+        trail = self._trails[worker]
+        trail.skip(entry, worker, member)
+        if not stays:
+            self._welcome(worker, member, sends_model=True)
+        elif member.version >= trail.state.version and not self._rule.has_changes(worker):
+            self._outbox.append((worker, trail.catch_up(entry, member, self.model.tensors[PARAMETERS], self._coding)))
+
+    def _replace_lost_leaders(self) -> None:
+        """Let the followers lead if no other worker is left to end a round."""
+        if self._trails and self._chooser is not None and all(each.is_stalled for each in self._leaders.values()):
+            self._chooser.followers = frozenset()
+            for worker in list(self._trails):
+                self._welcome(worker, self._present[worker], sends_model=True)
 
     def _note_missing_workers(self) -> None:
         needed = self._method.needed_updates

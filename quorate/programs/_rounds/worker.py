@@ -17,6 +17,7 @@ from quorate.programs._rounds.replica import OwnModel
 
 _LAST_SHARE = 0.05  # of `steps`, within which a loop may end early, as after steps that a `GradScaler` has skipped
 _WAITING_SHARE = 0.04  # of its time that a worker may wait for results that it could also merge later
+_MOST_LAGS = 2  # by which a follower may be ahead of its last result
 _GPU_POLL = 1e-3  # seconds between two looks at a GPU
 _TIMED = 9  # steps whose median time is reported
 _MEMORY = 8  # cycles over which the share of the steps that a worker makes is averaged
@@ -28,7 +29,7 @@ class PacedWorker:
     Args:
         worker: This worker's number.
         initial: The flat parts of its model, in host memory, which are donated.
-        describe: Returns the fields `samples`, `rate`, `first_batch` and `schedule` of an update, where known.
+        describe: Returns the fields of an update that only the script knows, such as `rate` and `schedule`.
         take_report: See `ServerAverager`.
     """
 
@@ -146,6 +147,10 @@ class PacedWorker:
         while True:
             await self._rounds.merge_due(self.step)
             due = self._find_next_round()
+            if self.averager.state.lag:
+                if await self._follow():
+                    continue
+                return
             if due is None:
                 return
             fragment = self._method.find_fragment(self._pace, due)
@@ -155,13 +160,24 @@ class PacedWorker:
                 await self._rounds.begin_round(fragment, due)
                 self._passed = due
 
+    async def _follow(self) -> bool:
+        """Answer the last result as a follower; if this worker is far ahead of it, wait, and return True."""
+        averager = self.averager
+        self._begin_pace()
+        self._update_speed()
+        averager.answer(self.step)
+        is_ahead = self.step > averager.state.step + _MOST_LAGS * averager.state.lag
+        if is_ahead:
+            await averager.handle_next()
+        return is_ahead
+
     async def _keep_in_step(self) -> None:
         """Wait a moment for a result that is due, so that workers of nearly equal speeds end their steps together.
 
         Otherwise their steps drift apart, the round waits for the last one, and the others merge it a step later.
         """
         overlap = self.averager.state.pace.overlap
-        if not overlap or self.step == self._method.steps:
+        if not overlap or self.averager.state.lag or self.step == self._method.steps:
             return
         seconds = median(self._step_seconds)
         self._patience = min(seconds, self._patience + _WAITING_SHARE * seconds)

@@ -94,7 +94,7 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         return asyncio.run(questions.ask(ClientIdentity.load(federation), question, wire.TIMEOUTS)).why
 
     def greet_with_other_revision(number, **settings):
-        link.CONFIGURATION = {"own loop": "3"}
+        link.CONFIGURATION = {"own loop": "4"}
         train(number, **settings)
 
     endless = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}
@@ -103,7 +103,7 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         net.await_rounds(1)
         assert "refuses `w1`: it has another model" in net.join(train, 1, width=9, **endless).wait()
         assert f"it runs quorate 0.5, but the server runs {quorate.__version__}" in net.join(ask_as_0_5, 1).result()
-        assert "it runs quorate 0.5, or serves a recipe" in net.join(greet_with_other_revision, 1).wait()
+        assert "it runs an older quorate, or serves a recipe" in net.join(greet_with_other_revision, 1).wait()
         second = net.join(train, 0, **endless)
         assert "another process has connected with the same certificate" in first.wait()
         provisioning.revoke(folder / "net", "w0")

@@ -24,7 +24,7 @@ from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.measures import describe_training
 from quorate.loops._federation.setup import Setup
 from quorate.loops._federation.wire import (
-    CONFIGURATION,
+    SERVED,
     TIMEOUTS,
     Admitted,
     Alive,
@@ -244,7 +244,7 @@ class Connections:
             return protocol.Refusal(why="it can't read its list of clients", final=False)
         peer = self._find_peer(number)
         try:
-            if (await _read_first(context, protocol.Hello)).configuration != CONFIGURATION:
+            if (await _read_first(context, protocol.Hello)).configuration not in SERVED:
                 self._note_refusal(peer, _NO_RECIPES)
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             joining = await _read_first(context, Joining)
@@ -261,7 +261,7 @@ class Connections:
 
     async def _enrol(self, pem: bytes, context: Any) -> MessageHeader:
         try:
-            if (await _read_first(context, protocol.Hello)).configuration != CONFIGURATION:
+            if (await _read_first(context, protocol.Hello)).configuration not in SERVED:
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
         except MalformedMessage as error:
@@ -398,6 +398,6 @@ async def _read_first(context: Any, kind: type[Any]) -> Any:
 async def _refuse_stranger(context: Any, why: str) -> MessageHeader:
     """Return the refusal of a certificate, in the form that its client reads."""
     with suppress(MalformedMessage):
-        if (await _read_first(context, protocol.Hello)).configuration == CONFIGURATION:
+        if (await _read_first(context, protocol.Hello)).configuration in SERVED:
             return Rejected(why=why[:500], is_final=True)
     return protocol.Refusal(why=why, final=True)

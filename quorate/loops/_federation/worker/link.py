@@ -222,9 +222,10 @@ class GrpcLink(ReconnectingClient[None]):
             raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)
         if isinstance(message, protocol.Refusal) and message.final:
             raise RunError(
-                f"the server refuses `{self._identity.name}`; it runs quorate 0.5, or serves a recipe ({message.why})",
+                f"the server refuses `{self._identity.name}`; it runs an older quorate, or serves a recipe"
+                f" ({message.why})",
                 "install this version of quorate there, and start `quorate federation serve` without a recipe;"
-                " it continues a run of 0.5",
+                " it continues the older one's run",
             )
         if isinstance(message, Rejected | protocol.Refusal):
             raise ServerUnreachable(escape_line(message.why))

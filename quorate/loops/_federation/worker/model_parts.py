@@ -19,8 +19,9 @@ from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import is_sharded
 from quorate.loops.script.wrappers import _name_parameters
+from quorate.programs._rounds.different_data import Square
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
-from quorate.training._rate_tolerance import Tolerance, find_tolerance
+from quorate.training._rate_tolerance import Tolerance, find_memory, find_tolerance
 
 
 class ModelParts:
@@ -29,6 +30,8 @@ class ModelParts:
     def __init__(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], settings: Settings) -> None:
         self._model = model
         self._optimizers = optimizers
+        self.is_replicated = False
+        """Whether further processes have the same optimizer, whose state must stay equal."""
         self.trained = self.find_trained(self._optimizers)
         if not self.trained:
             raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
@@ -135,6 +138,18 @@ class ModelParts:
             values = piece.clone().view(buffer.dtype).view(buffer.shape).to(buffer.device)
             if not torch.equal(buffer, values):  # a constant may be an expanded tensor, which can't be written
                 buffer.data.copy_(values)
+
+    def list_squares(self) -> list[Square]:
+        """See `OwnModel`."""
+        squares = []
+        for optimizer in () if self.is_replicated else self._optimizers:
+            beta = find_memory(optimizer).squares
+            offset = 0
+            for each in self.trained.values():
+                if beta is not None and "exp_avg_sq" in optimizer.state.get(each, {}):
+                    squares.append(Square.from_state(offset, optimizer.state[each], beta))
+                offset += each.numel()
+        return squares
 
     def reset_optimizers(self) -> None:
         """Drop the optimizers' states, which may hold the numbers of a fault."""

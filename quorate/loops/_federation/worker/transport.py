@@ -39,7 +39,9 @@ from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Hello, State
+from quorate.programs._rounds.rates import describe_skew
 from quorate.programs._rounds.worker import PacedWorker
+from quorate.training._rate_tolerance import find_memory
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
@@ -84,6 +86,7 @@ class ServerTransport:
         self._by_clock: ClockSchedule | None = None
         self._team = team
         self._parts = ModelParts(self._model, self._optimizers, settings)
+        self._parts.is_replicated = team.size > 1
         view = self._parts.parameters
         view.compensation = script.view_compensation(self._parts.setup.make_layout(), view.parameters)
         self._gpu = WorkerGpu(self._parts.parameters.device, offload)
@@ -104,6 +107,7 @@ class ServerTransport:
         self._has_left = False
         self.interrupts = True
         self._has_told_weight = False
+        self._has_told_skew = False
         self._trained = [self._parts.find_trained([each]) for each in self._optimizers]
         self._has_loaded_frozen = False
         script.loads.on_untrained = self._note_untrained
@@ -200,6 +204,7 @@ class ServerTransport:
             "first_batch": self._first_batch_checksum,
             "samples": self.samples,
             "rate": rate,
+            "momentum": max(find_memory(each).momentum for each in self._optimizers),
             "schedule": schedule,
             "entry_seconds": self._gpu.entry_seconds,
         }
@@ -227,6 +232,14 @@ class ServerTransport:
         self._news = news
         if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
             self._print_choice()
+        if self._state.pace.skew and not self._has_told_skew:
+            self._has_told_skew = True
+            self.log(f"step {self.step}: {describe_skew(self._state.pace)}")
+            if self._parts.is_replicated and self._parts.setup.is_adaptive:
+                self.warn(
+                    "a worker of several processes keeps Adam's own scales, so with such data the model may end"
+                    " worse; start each process as a worker of its own"
+                )
         if self._state.same_batch:
             self.warn(
                 "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
@@ -270,7 +283,7 @@ class ServerTransport:
 
     @property
     def _gain(self) -> float:
-        return find_gain(self._state.pace.boost, self.workers)
+        return find_gain(self._state.pace.boost, self._state.pace.worth or self.workers)
 
     def begin_clock(self) -> Place:
         """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""

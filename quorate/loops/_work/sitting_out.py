@@ -1,0 +1,54 @@
+"""Decides whether a slow process of a group may leave out an iteration that the others have finished.
+
+All processes must make the same collective calls. So that needs a loop whose conditions are known, and whose ordinary
+iterations, which meet none of them, make no such call.
+"""
+
+from __future__ import annotations
+
+from quorate.loops._work.stops import OWN, LoopSource
+from quorate.loops.script._transport import InStep
+from quorate.training._script import NOT_YET_KNOWN
+
+_COLLECTIVE = "the script makes a collective call in each step; reduce its logged values under `if step % 50 == 0:`"
+
+
+class SittingOut:
+    """Watches a script's iterations, from one step to the next."""
+
+    def __init__(self, transport: InStep) -> None:
+        self._transport = transport
+        self._seen = NOT_YET_KNOWN
+        self._obstacle = NOT_YET_KNOWN
+        self._calls: int | None = None
+
+    def is_due(self, is_ordinary: bool) -> bool:
+        """Return whether to leave out the next iterations; if not, they are watched."""
+        if is_ordinary and not self._obstacle and self._transport.is_behind():
+            return True
+        self._calls = self._transport.count_collectives() if is_ordinary else None
+        return False
+
+    def sit_out(self) -> None:
+        """Pass their step."""
+        self._calls = None
+        self._transport.sit_out()
+
+    def end_step(self, source: LoopSource, items: int, steps: int) -> None:
+        """Note that a number of items have made some steps."""
+        calls = self._transport.count_collectives()
+        if self._calls is not None and calls is not None and self._seen != _COLLECTIVE:
+            self._seen = "" if calls == self._calls else _COLLECTIVE
+        self._obstacle = _find_obstacle(source, items, steps) or self._seen
+        self._transport.note_obstacle(self._obstacle)
+
+
+def _find_obstacle(source: LoopSource, items: int, steps: int) -> str:
+    if not source.is_read:
+        return "the loop is a framework's, or its source is unknown; with `federation=`, nobody waits"
+    if steps > 1:
+        return "an iteration makes several steps"
+    own = [each.line for each in source.stops if each.counter == OWN and (each.period or each.at) > items]
+    for line in filter(None, (*own, *source.unknown, source.limit)):
+        return f"{line} does not follow the clock"
+    return ""

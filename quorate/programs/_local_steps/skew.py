@@ -1,0 +1,29 @@
+"""Tells different data from noise: the workers' steps then differ in the same way after their momentum has faded."""
+
+from __future__ import annotations
+
+LAG = 24
+"""The steps between the two stretches of steps that are compared."""
+CHANCE = 0.2
+"""The share up to which sketches of equal data may seem to have a lasting difference."""
+_LEAST_DIFFERENCE = 0.2  # of the steps' squared length; smaller differences last also with equal data, and do no harm
+_MOST_REMEMBERED = 0.5  # with more, the optimizer's own memory hides that of the data
+
+
+def can_find_skew(momentum: float) -> bool:
+    """Return whether an optimizer's momentum fades soon enough."""
+    return momentum**LAG < _MOST_REMEMBERED
+
+
+def find_skew(correlation: float, difference: float, momentum: float, lag: float) -> float:
+    """Return the share of the workers' differences that their data cause; 0 if there is no clear sign of any.
+
+    Args:
+        correlation: That of their differences from the mean step, with those of `lag` steps before.
+        difference: The share of their steps' squared length that these differences have.
+    """
+    remembered: float = momentum**lag
+    if difference < _LEAST_DIFFERENCE or remembered > _MOST_REMEMBERED:
+        return 0.0
+    skew = (correlation - remembered) / (1 - remembered)
+    return min(1.0, skew) if skew > CHANCE else 0.0

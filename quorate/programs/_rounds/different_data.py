@@ -1,0 +1,174 @@
+"""Notices that the workers of a server have different data, and gives their optimizers the same scales.
+
+Two things go wrong with such data. A worker's own model runs towards its data, where its gradients no longer show what
+the common model lacks; `RateControl` shortens local steps against that. And Adam lengthens each worker's gradient to
+the same size, so that seven workers without a class outvote the one that has it. The workers therefore average its
+mean squares, a piece in each round.
+
+Sources: short local steps with a longer mean are from Karimireddy et al., "SCAFFOLD", ICML 2020; shared mean squares
+from Chen, Li and Li, "Toward communication efficient adaptive gradient method", FODS 2020.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from math import ceil
+from statistics import median
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from quorate.core.messages import Message
+from quorate.programs._local_steps.skew import LAG, find_skew
+from quorate.programs._rounds.coding import _read
+from quorate.programs._rounds.messages import Pace, Update
+from quorate.programs._rounds.rule import Round
+
+SQUARES = "squares"
+"""The name of a piece of Adam's mean squares in a packet."""
+SQUARES_DTYPE = torch.bfloat16
+_PIECES = 8  # for each fragment, so that they are as large as its changes
+_LARGEST_FALL = 8.0
+_WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
+_WINDOW = 8  # steps whose changes are added up, at least
+_KEPT = 16  # windows
+_VERDICTS = 3  # whose median counts
+
+
+def find_piece(entries: int, pace: Pace, step: int) -> slice:
+    """Return the mean squares that travel with the round at a step; an odd number, so a slow worker misses none."""
+    count = _PIECES * pace.fragments + 1
+    number = step // pace.period % count
+    return slice(entries * number // count, entries * (number + 1) // count)
+
+
+def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:
+    """Return the mean squares in a packet, or raise `InvalidMessage`."""
+    return _read(tensors, SQUARES, (torch.empty(piece.stop - piece.start, dtype=SQUARES_DTYPE, device="meta"),))[0]
+
+
+class Square(NamedTuple):
+    """Adam's mean squares of the parameters (d,) from an offset on, with the steps and the beta of their bias."""
+
+    offset: int
+    values: Tensor
+    steps: Tensor
+    beta: float
+
+    @classmethod
+    def from_state(cls, offset: int, state: Mapping[str, Any], beta: float) -> Square:
+        """Take them from the state of a parameter."""
+        return cls(offset, state["exp_avg_sq"], state["step"], beta)
+
+
+def _match(squares: Sequence[Square], piece: slice) -> Iterator[tuple[Tensor, slice, slice, Tensor]]:
+    """Yield the tensors that overlap with a piece, each with its part, that of the piece, and its bias."""
+    for offset, values, steps, beta in squares:
+        start = max(offset, piece.start)
+        stop = min(offset + values.numel(), piece.stop)
+        if start < stop:
+            bias = 1 - beta ** steps.clamp(min=1)
+            yield values, slice(start - offset, stop - offset), slice(start - piece.start, stop - piece.start), bias
+
+
+def gather_squares(squares: Sequence[Square], piece: slice) -> Tensor:
+    """Return a piece of a worker's mean squares without their bias, since workers have made unequally many steps."""
+    gathered = squares[0].values.new_zeros(piece.stop - piece.start, dtype=SQUARES_DTYPE)
+    for values, own, within, bias in _match(squares, piece):
+        gathered[within] = values.reshape(-1)[own] / bias
+    return gathered.cpu()
+
+
+def load_squares(squares: Sequence[Square], piece: slice, mean: Tensor) -> None:
+    """Replace a piece of a worker's mean squares."""
+    for values, own, within, bias in _match(squares, piece):
+        flat = values.reshape(-1)
+        # The mean may lack this worker's latest gradients, which its momentum still has.
+        flat[own] = torch.maximum(mean[within].to(flat) * bias, flat[own] / _LARGEST_FALL)
+        if not values.is_contiguous():
+            values.copy_(flat.view(values.shape))
+
+
+class SkewWatch:
+    """Keeps sketches of the changes under one pace."""
+
+    def __init__(self, pace: Pace, skew: float) -> None:
+        self.pace = pace
+        self._length = pace.cycle * ceil(_WINDOW / pace.cycle)
+        self._windows: deque[dict[int, Tensor]] = deque([{}], maxlen=_KEPT)
+        self._rounds = 0
+        self._last: dict[int, Update] = {}
+        self._verdicts = deque([skew] * _VERDICTS, maxlen=_VERDICTS)
+
+    @property
+    def skew(self) -> float:
+        """See `find_skew`."""
+        return median(self._verdicts)
+
+    def add(self, round: Round) -> None:
+        """Take a regular round."""
+        window = self._windows[-1]
+        for contributions in round.contributions.values():
+            terms = {}
+            for worker, each in contributions.items():
+                if each.change is not None and each.change.buckets and not each.update.has_ended:
+                    bucket, message, context = each.change.select(-1)
+                    terms[worker] = (message, 1.0, context._replace(step=0))  # which always samples the same blocks
+                    self._last[worker] = each.update
+            if terms:
+                rows, _ = bucket.sample(list(terms.values()))
+                sketches = functional.pad(rows, (0, -rows.shape[1] % _WIDTH)).view(len(rows), -1, _WIDTH).sum(1)
+                for worker, sketch in zip(terms, sketches, strict=True):
+                    window[worker] = sketch + window.get(worker, 0.0)
+        self._rounds += 1
+        if self._rounds * self.pace.period % self._length == 0:
+            self._judge()
+            self._windows.append({})
+            self._last = {}
+
+    def _judge(self) -> None:
+        # A slow worker's momentum lasts for more of the run's steps.
+        speeds = {
+            worker: each.speed for worker, each in self._last.items() if each.speed * self._length * _KEPT > 2 * LAG
+        }
+        if len(speeds) < 2:
+            return
+        steps = min(speeds.values()) * self._length
+        distance = max(2, round(LAG / steps))  # neighbours share the codec's error
+        if distance >= len(self._windows):
+            return
+        compared = (self._windows[-1], self._windows[-1 - distance])
+        workers = [each for each in speeds if each in compared[1]]
+        if len(workers) < 2:
+            return
+        rows = functional.normalize(
+            torch.stack([torch.stack([one[each] for each in workers]) for one in compared]), dim=2
+        )
+        now, before = (rows - rows.mean(1, keepdim=True)).flatten(1)
+        correlation = float(functional.cosine_similarity(now, before, dim=0))
+        momentum = max(each.momentum for each in self._last.values())
+        difference = float(now.square().sum()) / (len(workers) - 1)
+        self._verdicts.append(find_skew(correlation, difference, momentum, distance * steps))
+
+
+class SquaresMean:
+    """The server's sums of the pieces that have arrived since their last round."""
+
+    def __init__(self, entries: int) -> None:
+        self._entries = entries
+        self._sums: dict[tuple[int, int], tuple[Tensor, int]] = {}
+
+    def take(self, round: Round, pace: Pace) -> Tensor | None:
+        """Add the pieces in a round, and return the mean of that whose turn it is, if any worker has sent it."""
+        for contributions in round.contributions.values():
+            for each in contributions.values():
+                if each.change is not None and SQUARES in each.extras:
+                    piece = find_piece(self._entries, pace, each.update.step)
+                    total, count = self._sums.get((piece.start, piece.stop), (0.0, 0))
+                    self._sums[piece.start, piece.stop] = (each.extras[SQUARES].float() + total, count + 1)
+        piece = find_piece(self._entries, pace, round.step)
+        found = self._sums.pop((piece.start, piece.stop), None)
+        return None if found is None else (found[0] / found[1]).to(SQUARES_DTYPE)

@@ -1,0 +1,106 @@
+"""A server's control of the workers' learning rates, and with a clock also of their weights."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from statistics import median
+
+from quorate.core.log import Problem
+from quorate.exchange.codecs._properties import get_fidelity
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, Effort, Measured, RateControl
+from quorate.programs._rounds.different_data import SkewWatch
+from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.method import COARSE, Method
+from quorate.programs._rounds.record import Observer, Record
+from quorate.programs._rounds.rule import Contribution, Round
+
+_LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
+_FIRST_VERDICT = 128  # the steps after which spare workers are first named; before, the gain still grows
+_SLOWEST = 1 / 1024
+
+
+class Rates:
+    """Follows the rounds of a record, and sets the factors of its pace."""
+
+    def __init__(self, method: Method, record: Record, observer: Observer) -> None:
+        self._method = method
+        self._record = record
+        self._observer = observer
+        self._control = RateControl(_LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST)
+        self._control.has_fixed_length = method.has_fixed_length
+        self._control.efforts = [Effort()] * len(record.workers) if record.scripts.clock else ()
+        self._control.assume_boost(record.pace.boost)
+        self._watch = SkewWatch(record.pace, record.pace.skew)
+        self._workers: list[int] = []  # of the efforts
+        self._verdict_due = record.step + _FIRST_VERDICT
+        self._has_told_skew = False
+
+    def weigh(self, round: Round, followers: Mapping[int, Effort]) -> Round:
+        """Return a round whose weights suit the clock: each step counts once, and a late one less."""
+        if not self._record.scripts.clock or not self._record.pace.adaptive_rate or not round.speeds:
+            return round
+        fastest = max(round.speeds.values()) or 1.0
+        speeds = {worker: max(_SLOWEST, each / fastest) for worker, each in round.speeds.items()}
+        efforts = {worker: Effort(speed, lag=1 / speed - 1) for worker, speed in speeds.items()} | dict(followers)
+        control = self._control
+        control.efforts = list(efforts.values())
+        self._workers = list(efforts)
+        if self._method.weighting != "samples" or control.skew:  # no worker's data may count less
+            return round
+        # A worker that has more processes has larger batches.
+        samples = {worker: round.weights.get(worker, min(round.weights.values())) for worker in efforts}
+        counts = {worker: samples[worker] * control.trust(each.lag) for worker, each in efforts.items()}
+        total = sum(counts[worker] * each.speed for worker, each in efforts.items())
+        return round._replace(weights={worker: each / total for worker, each in counts.items()})
+
+    def measure(self, round: Round, measured: Mapping[int, Measured], counted: Collection[Contribution]) -> None:
+        """Take a round, with the agreement of each fragment."""
+        record = self._record
+        self._control.fidelity = get_fidelity(COARSE if record.pace.is_coarse else self._method.uplink.codec)
+        for fragment, each in measured.items():
+            # The first changes of newcomers are short. Were they taken as usual, the next ones would seem to explode.
+            are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
+            self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
+        if self._method.pace is None and not self._method.is_robust and not round.is_final:
+            if not record.pace.has_same_rounds(self._watch.pace):
+                self._watch = SkewWatch(record.pace, self._watch.skew)
+            self._watch.add(round)
+            record.pace = record.pace.model_copy(update={"skew": _shorten(self._watch.skew)})
+        if record.pace.skew and not self._has_told_skew:
+            self._has_told_skew = True
+            self._observer.log(Problem(f"step {record.step}: {describe_skew(record.pace)}"))
+        if record.step >= self._verdict_due and self._workers:
+            self._verdict_due = 4 * record.step
+            self._name_spare_workers()
+
+    def _name_spare_workers(self) -> None:
+        names = [f"`{self._observer.name(self._workers[each])}`" for each in self._control.list_spare_workers()]
+        if names:
+            self._observer.log(
+                f"step {self._record.step}: without {', '.join(names)}, the run would now be about as fast"
+            )
+
+    def adapt_pace(self) -> None:
+        """Set the pace's factors of the learning rate, if they adapt."""
+        pace = self._record.pace
+        control = self._control
+        if pace.adaptive_rate:
+            overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
+            control.skew = pace.skew
+            control.set_rounds(pace.fragments, pace.period, overlap, self._method.lookahead)
+            factors = {"boost": control.boost, "stretch": control.stretch, "worth": _shorten(control.worth)}
+            self._record.pace = pace.model_copy(update=factors)
+
+
+def _shorten(value: float) -> float:
+    """Return a number with few digits, since each result carries it as text."""
+    return round(value, 2)
+
+
+def describe_skew(pace: Pace) -> str:
+    """Return what different data cost."""
+    text = f"the workers' data differ ({pace.skew:.0%} of their drift is systematic), so they exchange at least every"
+    text += " fourth step, even if they must wait for that"
+    if pace.adaptive_rate:
+        text += "; the rate and the clock rise less, and with Adam they send twice as much"
+    return text

@@ -1,0 +1,144 @@
+"""`split_work` with `auto` in a process group of three, whose machines are unequal."""
+
+from __future__ import annotations
+
+import io
+import time
+from contextlib import contextmanager, redirect_stderr
+from functools import partial
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import quorate
+from quorate.programs._auto import choice, crew
+from quorate.programs._local_steps import roster
+from tests.integrations.launch import OWN_MODEL, run_cases
+from tests.loops import habits
+from tests.loops.transports import gather, join
+from tests.loops.work import scripts
+from tests.loops.work.scripts import Noise
+
+STEP = 0.01
+distribute = partial(quorate.distributed, program="auto")
+
+
+@contextmanager
+def with_speeds(slowness, slowdowns=(1.0, 1.0, 1.0), rate=1e6):
+    """Let `auto` measure exact speeds, whatever the load. Yield a step's pause, and a function for rank 0's output."""
+
+    async def measure_links(node, training, timings):
+        return timings.with_links(0.0, max(slowdowns) / rate)
+
+    async def measure_each_link(node, training, timings):
+        return timings.with_links(0.0, 1 / rate), list(slowdowns)
+
+    rank = join()
+    with pytest.MonkeyPatch.context() as patch, redirect_stderr(io.StringIO()) as output:
+        patch.setattr(choice, "measure_links", measure_links)
+        patch.setattr(crew, "measure_each_link", measure_each_link)
+        patch.setattr(crew.Crew, "step_seconds", property(lambda _: 100.0 * slowness[rank]))
+        patch.setattr(choice, "_STREAMED_SECONDS", 1e9)
+        patch.setattr(choice, "_COSTLY_CHECK", 1e9)
+        patch.setattr(crew, "_MOST_DELAYED", 100)
+        yield lambda: time.sleep(STEP * (slowness[rank] - 1)), lambda: gather(output.getvalue())[0]
+
+
+def case_a_slow_worker_sits_out_steps_but_no_event_and_no_sample_is_lost(folder):
+    for script, slowness in zip(scripts.ALL, ([4, 1, 1], [1, 1, 4], [1, 4, 4]), strict=True):
+        plain = script()
+        with with_speeds(slowness) as (pause, read_output):
+            results = gather(script(join(), distribute, pause))
+        assert "the others don't wait for rank" in read_output(), read_output()
+        assert all(each.events == plain.events for each in results), (script, results, plain.events)
+        assert results[slowness.index(4)].made < results[slowness.index(1)].made < plain.made, results
+        assert len({each.decayed for each in results}) == 1
+        assert results[0].decayed == pytest.approx(plain.decayed, rel=0.1), results
+
+
+def case_the_scripts_own_collectives_meet_and_a_checkpoint_resumes(folder):
+    def train(run, first, last):
+        with distribute(run.model, run.optimizer) as loop:
+            for step in quorate.split_work(range(first, last)):
+                run.step()
+                if step % 20 == 19:
+                    assert gather(step) == [step] * 3
+                    with loop.common():
+                        assert len(set(gather(run.model[0].sum().item()))) == 1
+                        saved = habits.save([run.model.state_dict(), run.optimizer.state_dict()])
+                if step == 45:
+                    loop.synchronize()
+        return saved
+
+    with with_speeds([1, 1, 4]) as (pause, read_output):
+        model, optimizer = train(Noise(join(), 140, pause), 0, 80)
+        resumed = Noise(join(), 140, pause)
+        resumed.model.load_state_dict(model)
+        resumed.optimizer.load_state_dict(optimizer)
+        train(resumed, 80, 140)
+    assert read_output().count("don't wait for rank 2") == 2, read_output()
+
+
+def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_why(folder):
+    with with_speeds([1, 1, 3]) as (pause, read_output):
+        run = Noise(join(), 30, pause)
+        with distribute(run.model, run.optimizer):
+            for _ in quorate.split_work(range(30)):
+                run.step()
+                dist.all_reduce(torch.ones(1))
+        count = 0
+        run = Noise(join(), 30, pause)
+        with distribute(run.model, run.optimizer):
+            for _ in quorate.split_work(range(30)):
+                run.step()
+                count += 1
+                if count % 12 == 0:
+                    dist.barrier()
+    assert "steps of rank 2, since the script makes a collective call in each step" in read_output()
+    assert "since `count % 12 == 0`" in read_output()
+    assert "don't wait" not in read_output()
+
+
+def case_the_roles_follow_the_speeds(folder):
+    slowness = [1, 1, 1]
+    with with_speeds(slowness) as (pause, read_output):
+        run = Noise(join(), 200, pause)
+        with distribute(run.model, run.optimizer):
+            for step in quorate.split_work(range(200)):
+                slowness[1] = 4 if 30 <= step < 80 else 1
+                run.step()
+    said = read_output()
+    assert said.index("don't wait for rank 1") < said.index("the same pace again"), said
+
+
+def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
+    rank = join()
+    model = torch.nn.ParameterList([torch.zeros(4096, 3)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    with with_speeds([1, 1, 1], (1, 1, 12), rate=40.0) as (_, read_output), pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorate.programs._local_steps.step_lengths.find_trust", lambda _, lag: 0.5 if lag else 1.0)
+        patch.setattr("quorate.programs._local_steps.step_lengths.RateControl.boost", 1.0)
+        patch.setattr(roster, "_MARGIN", 0.5)
+        with distribute(model, optimizer):
+            for step in quorate.split_work(range(100)):
+                optimizer.zero_grad()
+                (model[0][:, rank].sum() * (step == 20)).backward()  # with momentum, it moves them by 1 in all
+                optimizer.step()
+    assert "don't wait for rank 2, with 100%" in read_output(), read_output()
+    assert model[0].mean(0).tolist() == pytest.approx([-0.4, -0.4, -0.2], abs=0.02)
+
+
+def case_different_data_raise_no_clock_and_end_the_stream(folder):
+    own = 3 * torch.randn(512, generator=torch.Generator().manual_seed(10 + join()))
+    run = Noise(join(), 160)
+    with with_speeds([1, 1, 1]) as (_, read_output), distribute(run.model, run.optimizer) as loop:
+        for _ in quorate.split_work(range(160)):
+            run.step(own)
+        assert loop.gain < 1.2
+    assert "synchronous_sgd" in read_output(), read_output()
+    assert "the workers' data differ" in read_output(), read_output()
+
+
+if __name__ == "__main__":
+    run_cases(globals(), ignored=f"{OWN_MODEL}|.*counts only this worker's")
