@@ -119,7 +119,7 @@ class Runs:
 
     def find_workload(self, name: str) -> Any:
         """Return the class of a workload."""
-        return self._script.get(name.title()) or getattr(ordinary_workloads, name.title())
+        return self._script.get(name.title()) or getattr(ordinary_workloads, name.title().replace("-", ""))
 
     def _work(self, job: Job, ready: Any) -> None:
         os.environ["SETTINGS"] = job.settings

@@ -18,8 +18,8 @@ import quorate
 from benchmarks.support.ordinary_workloads import Workload
 
 
-class _Loss(nn.Module):
-    """Lets DDP see the forward pass of a workload."""
+class Loss(nn.Module):
+    """The forward pass of a workload, as a module."""
 
     def __init__(self, work: Workload) -> None:
         super().__init__()
@@ -61,7 +61,7 @@ def train(
     sampler = None
     if way == "ddp":
         torch.distributed.init_process_group("gloo")
-        compute_loss = nn.parallel.DistributedDataParallel(_Loss(work))
+        compute_loss = nn.parallel.DistributedDataParallel(Loss(work))
         sampler = DistributedSampler(rows, seed=seed)
         rate *= sampler.num_replicas ** (1 if isinstance(work.optimizer, torch.optim.SGD) else 0.5)
         torch.manual_seed(seed + sampler.rank)

@@ -6,6 +6,7 @@ A lower `metric` is better.
 from __future__ import annotations
 
 import gzip
+import os
 import sysconfig
 import tempfile
 from pathlib import Path
@@ -268,3 +269,38 @@ class Digits(Workload):
 
     def loss(self, rows: Rows) -> Tensor:
         return functional.cross_entropy(self.model(self.images[rows] / 255), self.labels[rows])
+
+
+def _find_own_rows(labels: Tensor, concentration: float = 0.1) -> Tensor:
+    """Return this process's rows. Each class is divided by a Dirichlet draw, scaled to equally large parts."""
+    size = int(os.environ.get("WORKERS", os.environ.get("WORLD_SIZE", "1")))
+    seed = torch.initial_seed()
+    counts = torch.bincount(labels)[:, None]
+    shares = torch.tensor(np.random.default_rng(seed).dirichlet([concentration] * size, len(counts))) + 1e-6
+    for _ in range(1000):
+        shares /= (shares * counts).sum(0)
+        shares /= shares.sum(1, keepdim=True)
+    owners = torch.multinomial(shares[labels], 1, generator=torch.Generator().manual_seed(seed))[:, 0]
+    return (owners == int(os.environ.get("WORKER", os.environ.get("RANK", "0")))).nonzero()[:, 0]
+
+
+class Skewed(Digits):
+    """That MLP in 1,750 steps; each worker has other classes, and one machine has all."""
+
+    batch, epochs = 32, 1
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._own = _find_own_rows(self.labels[: self.rows])
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.15, momentum=0.9)
+
+    def loss(self, rows: Rows) -> Tensor:
+        return super().loss(rows if isinstance(rows, slice) else self._own[rows % len(self._own)])
+
+
+class SkewedAdam(Skewed):
+    """The same with AdamW."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.012)

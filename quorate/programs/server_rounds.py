@@ -219,7 +219,7 @@ async def _train(
             update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, pace.boost, donate=True
         )
         model.flat.copy_(stepped)
-        if pace.skew and memory.squares is not None:
+        if pace.corrects_drift and memory.squares is not None:
             optimizer_state = model.watch_squares(optimizer_state, memory.squares, training.layout.parameters)
         drawn += 1
         await worker.after_step()

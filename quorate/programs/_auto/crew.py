@@ -13,7 +13,7 @@ from quorate.programs._auto.script_links import measure_each_link
 from quorate.programs._auto.timings import Timings, _gather_rows, forecast_streams
 from quorate.programs._auto.ways import Way
 from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
-from quorate.programs._local_steps.planner import IN_GROUP, Workers, plan_rounds
+from quorate.programs._local_steps.planner import IN_GROUP, Workers, describe_rare_averages, plan_rounds
 from quorate.programs._local_steps.roster import Machine, Roster, differ_clearly, plan_roster
 from quorate.programs._local_steps.step_lengths import FRESH_AGE, RateControl
 from quorate.programs._local_steps.stream_averager import StreamAverager
@@ -92,6 +92,8 @@ class Crew:
             way = Way.from_rounds(forecast.rounds, self._node.size, forecast.link.is_coarse)
             way = replace(way, seconds=forecast.seconds)
             self._script.followers = {rank: each.speed for rank, each in self.roster.followers.items()}
+        if text := describe_rare_averages(way.period):
+            self._tell("rare", text)
         has_changed = leaders != (self.roster and self.roster.leaders)
         if has_changed:
             self._tell("roster", self._describe_roster(), done)

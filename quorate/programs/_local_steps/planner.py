@@ -15,9 +15,11 @@ RESERVE = 1.15
 """Times a transfer's time that is planned for, since steps and transfers vary."""
 USUAL_CORRELATION = 0.05
 """That of two workers' fresh changes, in forecasts; long runs have less, and short ones more."""
+_RARE, _FEWEST_CYCLES = 32, 20  # the steps of a cycle, and the cycles that a run then needs
 _CORRELATION_GROWTH = 0.4  # the power of the age by which it grows
 _LONGEST_COARSE_CYCLE = 16  # with a clock; the coarse codec needs three cycles for a dense change
 _FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
+_CLOCK_FRAGMENTS = tuple(sorted((*_FRAGMENTS, 5, 7, 10, 14)))  # each step of age slows a clock
 _INTERVALS = tuple(1 << power for power in range(16))
 _JITTER = 1.3  # times its delay that a result may need, since the workers don't end their steps exactly together
 # The age of the others' progress, in steps, at which n workers are worth sqrt(n); see `count_stale_steps`.
@@ -154,7 +156,7 @@ def _list_candidates(link: Link, workers: Workers, limits: RoundLimits) -> Itera
     fewest = 1 if workers.adaptive_rate else limits.fewest_at_fixed_rate
     if workers.has_clock and workers.size > 2:  # with one fragment, the rate rises further than some models bear
         fewest = max(fewest, 2)
-    for fragments in _FRAGMENTS:
+    for fragments in _CLOCK_FRAGMENTS if workers.has_clock else _FRAGMENTS:
         if not fewest <= fragments <= limits.most_fragments:
             continue
         intervals = _INTERVALS
@@ -217,3 +219,13 @@ def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limi
         stale = max(0.0, age - _FRESH)
         steps = workers.size ** (stale / (stale + _HALF_AGE_WITH_RATE))
     return steps * (1 + _DRIFT * age) * overhead
+
+
+def describe_rare_averages(cycle: int) -> str:
+    """Return what a script with a clock should know of a long cycle; "" for a short one."""
+    if cycle <= _RARE:
+        return ""
+    return (
+        f"the link allows an average only every {cycle} steps, so a run of less than {_FEWEST_CYCLES * cycle} steps"
+        " gains little, and may end with a worse model than on one machine; longer steps, as with accumulation, help"
+    )

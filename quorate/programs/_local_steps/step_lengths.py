@@ -37,7 +37,9 @@ from quorate.programs._local_steps.change_buckets import ChangeBucket
 LARGEST_BOOST = 32.0
 FRESH_AGE = 2.0
 """The age of changes, in steps, below which a clock runs no faster."""
-LONGEST_SKEWED_CYCLE = 4
+STRONG_SKEW = 1 / 3
+"""The skew from which on the drift needs a correction."""
+LONGEST_SKEWED_CYCLE = 2
 """The longest cycle in which the drift of different data can be corrected."""
 _NO_CEILING = 4 * LARGEST_BOOST
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
@@ -60,6 +62,7 @@ _FITTED_SHARE = 0.58  # of a weak correlation, for which the clock's powers were
 _HALF_TRUST = 0.4  # the correlation times the lag at which a late change counts half
 _LEAST_CORRELATION = 0.015  # even noise is out of date at last
 _SHORTEST = 0.15  # of a local step, with different data
+_LARGEST_SKEWED_BOOST = 1.4  # such steps no longer damp an oscillation
 _SPARE = 0.95  # the share of the boost that remains without spare workers
 
 
@@ -110,8 +113,10 @@ def find_clock_boost(correlation: float, workers: float, age: float, rounds: flo
     noise = min(1.0, -log(agreement) / log(workers))  # 1 for independent changes
     of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
     fresh_power = 1 - (1 - of_four) * min(2.0, max(0.0, log2(workers / 2)))
-    power = _STALE_POWER + min(1.0, FRESH_AGE / age) * (fresh_power - _STALE_POWER)
-    return float(agreement ** -min(1.0, power + _LONG_RUN_POWER * min(1.0, rounds / _LONG_RUN)))
+    freshness = min(1.0, FRESH_AGE / age)
+    power = _STALE_POWER + freshness * (fresh_power - _STALE_POWER)
+    power += _LONG_RUN_POWER * (2 - freshness) * min(1.0, rounds / _LONG_RUN)
+    return float(agreement ** -min(1.0, power))
 
 
 def _find_agreement(correlation: float, workers: float) -> float:
@@ -245,6 +250,8 @@ class RateControl:
         boost = agreement**-self._power
         if worth and not self.has_fixed_length:
             boost = find_clock_boost(_find_correlation(agreement, worth), worth, self._age, self._rounds)
+        if self.skew > STRONG_SKEW:
+            boost = min(boost, _LARGEST_SKEWED_BOOST)
         return float(min(max(1.0, boost), self._largest))
 
     def list_spare_workers(self) -> list[int]:
@@ -278,7 +285,7 @@ class RateControl:
         """The factor that keeps the models of workers with different data close to the common one."""
         if self._rhythm[0] * self._rhythm[1] > LONGEST_SKEWED_CYCLE:  # such old gradients would oscillate
             return 1.0
-        return max(_SHORTEST, 1 - 2 * self.skew)
+        return _SHORTEST if self.skew > STRONG_SKEW else 1.0
 
     def add_round(self, fragment: int, measured: Measured, rate: float) -> None:
         """Take a round; `rate` is proportional to the user's learning rate."""

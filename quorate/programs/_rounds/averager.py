@@ -257,7 +257,7 @@ class ServerAverager:
             faults=self._faults,
             **own,
         )
-        squares = self._model.list_squares() if self.state.pace.skew and len(changes) == 1 else ()
+        squares = self._model.list_squares() if self.state.pace.corrects_drift and len(changes) == 1 else ()
         for fragment, change in changes.items():
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
             if squares:

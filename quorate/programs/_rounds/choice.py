@@ -29,6 +29,7 @@ from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, find_trust
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
+from quorate.programs._rounds.rates import find_lag
 
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
@@ -145,9 +146,13 @@ class Chooser:
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         limits = WITH_SERVER
-        if pace.skew:
-            limits = limits._replace(longest_cycle=LONGEST_SKEWED_CYCLE)
-        is_too_long = pace.cycle > limits.longest_cycle
+        if pace.corrects_drift:  # Adam's steps have a limited length, so it bears later gradients than SGD
+            limits = limits._replace(
+                longest_cycle=LONGEST_SKEWED_CYCLE if method.is_adaptive else 1, fewest_at_fixed_rate=1
+            )
+            workers = workers._replace(has_clock=False)
+            links = links[:1]
+        is_too_long = pace.cycle > limits.longest_cycle or current.link not in links
         if step < self._hold and not is_too_long:
             limits = limits._replace(most_load=current.link.find_load(pace.cycle))
         best = plan_rounds(links, workers, limits)
@@ -184,7 +189,7 @@ class Chooser:
         worth = 0.0
         for worker, link in self._links.items():
             slowness = max(1.0, link.last.step_seconds / times.step)
-            lag = slowness - 1
+            lag = find_lag(1 / slowness)
             if worker in followers:
                 lag += followers[worker] / times.step + best.rounds.cycle
             worth += find_trust(USUAL_CORRELATION, lag) / slowness

@@ -30,7 +30,7 @@ from quorate.programs._rounds.rule import Round
 SQUARES = "squares"
 """The name of a piece of Adam's mean squares in a packet."""
 SQUARES_DTYPE = torch.bfloat16
-_PIECES = 8  # for each fragment, so that they are as large as its changes
+_PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
 _LARGEST_FALL = 8.0
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
@@ -39,10 +39,9 @@ _VERDICTS = 3  # whose median counts
 
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
-    """Return the mean squares that travel with the round at a step; an odd number, so a slow worker misses none."""
-    count = _PIECES * pace.fragments + 1
-    number = step // pace.period % count
-    return slice(entries * number // count, entries * (number + 1) // count)
+    """Return the mean squares that travel with the round at a step."""
+    number = step // pace.period % _PIECES
+    return slice(entries * number // _PIECES, entries * (number + 1) // _PIECES)
 
 
 def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.core.tensor_files import iterate_bytes
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, STRONG_SKEW
 
 MOST_FRAGMENTS = 1024
 MOST_NUMBERS, LONGEST_NAME = 256, 64
@@ -57,7 +57,7 @@ class Pace(_Header):
         boost: A further factor of the workers' learning rates, which stays in the mean change.
         adaptive_rate: Whether `boost` follows the workers' agreement.
         is_coarse: Whether changes have the method's coarse codec.
-        worth: That of `RateControl`, as is `skew`. With any skew, updates and results carry Adam's mean squares.
+        worth: That of `RateControl`, as is `skew`.
     """
 
     number: Count = 0
@@ -75,6 +75,11 @@ class Pace(_Header):
     def cycle(self) -> int:
         """The steps between two rounds of one fragment."""
         return self.period * self.fragments
+
+    @property
+    def corrects_drift(self) -> bool:
+        """Whether the data differ so much that rounds must be frequent, and carry Adam's mean squares."""
+        return self.skew > STRONG_SKEW
 
     def has_same_rounds(self, other: Pace) -> bool:
         """Return whether an update for the other pace is valid under this one."""

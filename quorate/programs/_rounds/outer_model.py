@@ -155,7 +155,7 @@ class OuterModel:
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
-        if not pace.skew:
+        if not pace.corrects_drift:
             self._squares = SquaresMean(self._method.layout.numel)
         elif (squares := self._squares.take(round, pace)) is not None:
             messages[SQUARES] = (squares,)

@@ -7,7 +7,7 @@ from statistics import median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, Effort, Measured, RateControl
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, STRONG_SKEW, Effort, Measured, RateControl
 from quorate.programs._rounds.different_data import SkewWatch
 from quorate.programs._rounds.messages import Pace
 from quorate.programs._rounds.method import COARSE, Method
@@ -17,6 +17,11 @@ from quorate.programs._rounds.rule import Contribution, Round
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _FIRST_VERDICT = 128  # the steps after which spare workers are first named; before, the gain still grows
 _SLOWEST = 1 / 1024
+
+
+def find_lag(speed: float) -> float:
+    """Return the lag of a slow worker: its step begins with an older model, and its momentum is older, too."""
+    return 2 * (1 / speed - 1)
 
 
 class Rates:
@@ -41,7 +46,7 @@ class Rates:
             return round
         fastest = max(round.speeds.values()) or 1.0
         speeds = {worker: max(_SLOWEST, each / fastest) for worker, each in round.speeds.items()}
-        efforts = {worker: Effort(speed, lag=1 / speed - 1) for worker, speed in speeds.items()} | dict(followers)
+        efforts = {worker: Effort(speed, lag=find_lag(speed)) for worker, speed in speeds.items()} | dict(followers)
         control = self._control
         control.efforts = list(efforts.values())
         self._workers = list(efforts)
@@ -65,8 +70,10 @@ class Rates:
             if not record.pace.has_same_rounds(self._watch.pace):
                 self._watch = SkewWatch(record.pace, self._watch.skew)
             self._watch.add(round)
-            record.pace = record.pace.model_copy(update={"skew": _shorten(self._watch.skew)})
-        if record.pace.skew and not self._has_told_skew:
+            skew = _shorten(self._watch.skew)
+            if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
+                record.pace = record.pace.model_copy(update={"skew": skew})
+        if record.pace.corrects_drift and not self._has_told_skew:
             self._has_told_skew = True
             self._observer.log(Problem(f"step {record.step}: {describe_skew(record.pace)}"))
         if record.step >= self._verdict_due and self._workers:
@@ -99,8 +106,8 @@ def _shorten(value: float) -> float:
 
 def describe_skew(pace: Pace) -> str:
     """Return what different data cost."""
-    text = f"the workers' data differ ({pace.skew:.0%} of their drift is systematic), so they exchange at least every"
-    text += " fourth step, even if they must wait for that"
-    if pace.adaptive_rate:
-        text += "; the rate and the clock rise less, and with Adam they send twice as much"
-    return text
+    return (
+        f"the workers' data differ ({pace.skew:.0%} of their drift is systematic), so the rate and the clock hardly"
+        " rise. They exchange the whole model in every step or two, and wait if a link carries less than 4 bits for"
+        ' each parameter and step; "diloco" sends less, but may end with a worse model'
+    )

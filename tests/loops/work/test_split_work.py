@@ -20,6 +20,21 @@ def test_scripts_do_the_work_of_one_machine(tmp_path):
     require_cases_pass("work_cases", tmp_path, package="loops.work")
 
 
+@pytest.mark.processes
+@pytest.mark.engine_run
+def test_fast_workers_do_not_wait_for_slow_ones(tmp_path):
+    require_cases_pass("unequal_cases", tmp_path, package="loops.work", ranks=3)
+
+
+def test_fast_workers_take_over_the_items_that_slow_ones_do_not_reach():
+    speeds = {2: 0.25, 3: 0.25}
+    seen = []
+    for rank in range(4):
+        items = Items(list(range(100)), Place(rank, 4, seed=0, get_speeds=lambda: speeds), number=1)
+        seen += [items.take(position) for position in range(10 if rank in speeds else 40)]
+    assert sorted(seen) == list(range(100))
+
+
 def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so(monkeypatch):
     def script(rank, distribute, pause):
         model, optimizer = habits.create()

@@ -45,7 +45,7 @@ def with_speeds(slowness, slowdowns=(1.0, 1.0, 1.0), rate=1e6):
         yield lambda: time.sleep(STEP * (slowness[rank] - 1)), lambda: gather(output.getvalue())[0]
 
 
-def case_a_slow_worker_sits_out_steps_but_no_event_and_no_sample_is_lost(folder):
+def case_a_slow_worker_sits_out_steps_but_misses_no_event(folder):
     for script, slowness in zip(scripts.ALL, ([4, 1, 1], [1, 1, 4], [1, 4, 4]), strict=True):
         plain = script()
         with with_speeds(slowness) as (pause, read_output):

@@ -35,6 +35,7 @@ from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import NO_GAIN, Place, find_gain
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
+from quorate.programs._local_steps.planner import describe_rare_averages
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
@@ -232,7 +233,7 @@ class ServerTransport:
         self._news = news
         if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
             self._print_choice()
-        if self._state.pace.skew and not self._has_told_skew:
+        if self._state.pace.corrects_drift and not self._has_told_skew:
             self._has_told_skew = True
             self.log(f"step {self.step}: {describe_skew(self._state.pace)}")
             if self._parts.is_replicated and self._parts.setup.is_adaptive:
@@ -249,6 +250,8 @@ class ServerTransport:
     def _print_choice(self) -> None:
         if self._worker is not None and self._settings.program == "auto":
             print_event(f"step {self.step + 1}: {describe_pace(self._state.pace)}")
+            if self._by_clock is not None and (text := describe_rare_averages(self._state.pace.cycle)):
+                print_event(text)
 
     def _share_news(self, places: Sequence[slice]) -> None:
         own = None

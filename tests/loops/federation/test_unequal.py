@@ -1,0 +1,92 @@
+"""Workers with a clock whose machines, links or data differ."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import quorate
+from tests.loops.federation.virtual import World, count_models
+from tests.loops.work.scripts import Noise
+
+FOUR_BITS = 513 * 4 / 8
+
+
+def work(machine, federation, seconds=1.0, steps=200):
+    run = Noise(machine.number, steps, lambda: machine.sleep(seconds), weight_decay=0.1)
+    with quorate.distributed(run.model, run.optimizer, "auto", federation=federation, workers=3, steps=steps):
+        for _ in quorate.split_work(range(steps)):
+            run.step()
+    return machine.now(), run.model[0].tolist()
+
+
+def start(monkeypatch, rate=FOUR_BITS, **settings):
+    world = World(monkeypatch)
+    world.start(work, 0, rate=FOUR_BITS)
+    world.start(work, 1, rate=FOUR_BITS)
+    world.start(work, 2, rate=rate, **settings)
+    return world
+
+
+pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+
+
+def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypatch):
+    world = start(monkeypatch, FOUR_BITS / 10)
+    (seconds, first), _, (_, thin) = world.run()
+    assert first == thin
+    assert seconds < 200 / 1.7
+    assert world.rounds[-2].pace.cycle == 2
+    assert world.count_steps()[2] > world.count_steps()[0] / 2
+    assert len(world.machines[2].received) < len(world.machines[0].received) / 3
+    assert count_models(world.machines[2]) == 1
+    assert any("`w2` has a thin link" in each for each in world.lines)
+
+
+@pytest.mark.parametrize("event", ["leaders die", "link recovers", "link breaks", "server restarts"])
+def test_a_follower_gets_through_changes(monkeypatch, event):
+    world = start(monkeypatch, FOUR_BITS / 10)
+    first, second, thin = world.machines
+    actions = {
+        "leaders die": lambda: (first.kill(), second.kill()),
+        "link recovers": lambda: setattr(thin, "rate", FOUR_BITS),
+        "link breaks": lambda: thin.cut(3),
+        "server restarts": lambda: world.crash(3),
+    }
+    world.at(40, actions[event])
+    results = world.run()
+    assert results[-1][1] == world.server.model.tensors["parameters"][:512].tolist()
+    assert not world.list_faults()
+    if event == "link recovers":
+        assert results[2][0] < results[0][0] + 1
+
+
+def test_a_slow_worker_counts_by_its_steps(monkeypatch):
+    world = start(monkeypatch, seconds=4.0)
+    (seconds, _), *_ = world.run()
+    assert 2.1 < world.rounds[-3].pace.worth < 2.3
+    assert 200 / 2.25 < seconds < 200 / 1.7
+    assert not any(each.pace.skew for each in world.rounds)
+
+
+def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypatch):
+    def fit(machine, federation):
+        model = torch.nn.ParameterList([torch.zeros(512)])
+        optimizer = torch.optim.Adam(model.parameters(), 0.02)
+        generator = torch.Generator().manual_seed(machine.number)
+        target = 3.0 * (torch.arange(512) % 3 == machine.number)
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, steps=340) as loop:
+            for _ in quorate.split_work(range(340)):
+                machine.sleep(1.0)
+                optimizer.zero_grad()
+                (model[0] - target - 0.3 * torch.randn(512, generator=generator)).square().sum().backward()
+                optimizer.step()
+        return model[0].mean().item(), loop.gain
+
+    world = World(monkeypatch)
+    for number in range(3):
+        world.start(fit, number, rate=2 * FOUR_BITS)
+    (mean, gain), *_ = world.run()
+    assert mean == pytest.approx(1.0, abs=0.1)
+    assert gain < 1.3
+    assert any("the workers' data differ" in each for each in world.machines[0].lines)
