@@ -116,6 +116,12 @@ def find_target(runs: Runs, jobs: Sequence[Job], reached: float) -> float:
     return max(worst, mean(each.metric for each in shorter))
 
 
+def describe_gain(gain: float, metric: float, target: float, digits: int = 1) -> str:
+    """Return the text of a cell."""
+    text = f"{gain:.{digits}f}"
+    return text if metric <= target else f"none: {text}, but {100 * (metric / target - 1):.1f} % worse"
+
+
 def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> float | None:
     """Record a cell, and return its speed-up; None if the model is worse."""
     work = runs.find_workload(workload)()
@@ -145,7 +151,7 @@ def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> 
         printed = [float(each) for each in re.findall(r"a speed-up of (\d+\.\d+)", log)]
         more |= {"seconds": [one.seconds, timed.seconds], "printed": printed, "idle": timed.idle}
     gain = mean(gains)
-    text = f"{gain:.1f}" if metric <= target else f"none: {gain:.1f}, but {100 * (metric / target - 1):.1f} % worse"
+    text = describe_gain(gain, metric, target)
     if seeds == 1:
         text += " (one seed)"
     figure(f"{case.label}: {workload}", gain, table=case.table, row=case.label, column=workload, text=text, **more)

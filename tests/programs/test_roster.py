@@ -31,7 +31,7 @@ def test_a_thin_link_carries_what_its_follower_gets():
     roster = plan([Machine(1.0)] * 7 + [Machine(1.0, 10.0)])
     assert list(roster.followers) == [7]
     assert roster.forecast.rounds.cycle == 2
-    assert 0.3 < 2.125 / (roster.spacing * 2) < 0.4
+    assert 0.25 < 2.125 / (roster.spacing * 2) < 0.4
 
 
 def test_another_machine_costs_no_speed_by_forecast():

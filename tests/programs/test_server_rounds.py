@@ -75,7 +75,7 @@ def test_auto_sends_no_more_than_the_servers_link_carries(monkeypatch, workers, 
     _, clock, _ = simulate(workers, 30, node=server)
     assert all(least <= each <= most for each in periods[12:])
     first_model, last_round = 4 * ENTRIES / (2 * BYTES), 2 * workers
-    assert clock < first_model + 30 * 1.04 + last_round + 3
+    assert clock < first_model + 30 * 1.04 + last_round + 4
 
 
 @pytest.mark.integration

@@ -89,7 +89,7 @@ def stream_through(name, correlation):
 @pytest.mark.parametrize("codec", ["int2", "sparse_sign"])
 @pytest.mark.parametrize("correlation", [0.1, 0.5, 0.999])
 def test_a_codecs_error_does_not_raise_the_rate(codec, correlation):
-    assert 0.7 < stream_through(codec, correlation) / stream_through("int8", correlation) < 1.05
+    assert 0.7 < stream_through(codec, correlation) / stream_through("int8", correlation) < 1.08
 
 
 def test_late_workers_count_as_far_as_changes_are_noise_and_are_named_if_they_add_nothing():

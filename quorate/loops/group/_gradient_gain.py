@@ -74,7 +74,7 @@ class GradientGain:
         own, mean = torch.where(both.isfinite().all(), both, 0.0).unbind()  # a `GradScaler` skips such a step
         before, self._difference = self._difference, own - mean
         if before.shape != own.shape:
-            return mean
+            return own
         sign = self._signs.choice((-1, 1))  # or successive ones would cancel in the momentum
         return mean.add(self._difference - before, alpha=sign / sqrt(2))
 

@@ -17,7 +17,7 @@ USUAL_CORRELATION = 0.05
 """That of two workers' fresh changes, in forecasts; long runs have less, and short ones more."""
 _RARE, _FEWEST_CYCLES = 32, 20  # the steps of a cycle, and the cycles that a run then needs
 _CORRELATION_GROWTH = 0.4  # the power of the age by which it grows
-_LONGEST_COARSE_CYCLE = 16  # with a clock; the coarse codec needs three cycles for a dense change
+_LONGEST_COARSE_CYCLE = 4  # with a clock; the coarse codec needs three cycles for a dense change
 _FRAGMENTS = (1, 2, 3, 4, 6, 8, 12, 16, 24, 32, 48, 64, 96, 128)
 _CLOCK_FRAGMENTS = tuple(sorted((*_FRAGMENTS, 5, 7, 10, 14)))  # each step of age slows a clock
 _INTERVALS = tuple(1 << power for power in range(16))

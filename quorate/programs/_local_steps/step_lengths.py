@@ -47,7 +47,8 @@ _POWER, _UNWATCHED_POWER = 0.7, 0.5
 # A script with a clock ends sooner by the boost. Fresh changes that are all noise bear nearly their sum.
 _STALE_POWER = 0.55
 _NOISE_POWER, _SIGNAL_POWER = 0.98, 0.84  # of four workers; two have 1, and eight or more lack twice as much
-_LONG_RUN, _LONG_RUN_POWER = 1000, 0.06  # rounds, and what they add: the model then changes little from step to step
+# In a long run, the model changes slowly. That adds to the power, and up to three times as much for old changes.
+_LONG_RUN, _LONG_RUN_AGES, _LONG_RUN_POWER = 1000, 100, 0.06
 _LEAST_CLOCK_STRETCH = 1.05  # below 1, the mean would be extrapolated, and gradients be computed behind the model
 _MEMORY, _CLOCK_MEMORY = 0.95, 0.8  # of the agreement, in each step; a step with a clock stands for several
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
@@ -105,8 +106,8 @@ def find_trust(correlation: float, lag: float) -> float:
     return 1 / (1 + ((correlation + _LEAST_CORRELATION) * lag / _HALF_TRUST) ** 2)
 
 
-def find_clock_boost(correlation: float, workers: float, age: float, rounds: float = 0.0) -> float:
-    """Return the factor of the learning rate that workers with a clock bear, after a number of rounds."""
+def find_clock_boost(correlation: float, workers: float, age: float, steps: float = 0.0) -> float:
+    """Return the factor of the learning rate that workers with a clock bear, after a number of steps."""
     if workers <= 1:
         return 1.0
     agreement = _find_agreement(correlation, workers)
@@ -115,7 +116,7 @@ def find_clock_boost(correlation: float, workers: float, age: float, rounds: flo
     fresh_power = 1 - (1 - of_four) * min(2.0, max(0.0, log2(workers / 2)))
     freshness = min(1.0, FRESH_AGE / age)
     power = _STALE_POWER + freshness * (fresh_power - _STALE_POWER)
-    power += _LONG_RUN_POWER * (2 - freshness) * min(1.0, rounds / _LONG_RUN)
+    power += _LONG_RUN_POWER * (3 - 2 * freshness) * min(1.0, steps / max(_LONG_RUN, _LONG_RUN_AGES * age))
     return float(agreement ** -min(1.0, power))
 
 
@@ -249,7 +250,9 @@ class RateControl:
             agreement /= agreement + (1 - self.skew) * (1 - agreement)
         boost = agreement**-self._power
         if worth and not self.has_fixed_length:
-            boost = find_clock_boost(_find_correlation(agreement, worth), worth, self._age, self._rounds)
+            boost = find_clock_boost(
+                _find_correlation(agreement, worth), worth, self._age, self._rounds * self._rhythm[1]
+            )
         if self.skew > STRONG_SKEW:
             boost = min(boost, _LARGEST_SKEWED_BOOST)
         return float(min(max(1.0, boost), self._largest))
