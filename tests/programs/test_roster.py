@@ -23,7 +23,7 @@ def test_nearly_equal_machines_all_lead():
 
 def test_a_slow_machine_follows_at_its_own_speed():
     roster = plan([Machine(4.0)] + [Machine(1.0)] * 7)
-    assert roster.followers == {0: (0.25, 4)}
+    assert roster.followers == {0: (0.25, 4.5)}
     assert roster.forecast.seconds == 1
 
 

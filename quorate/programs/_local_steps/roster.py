@@ -26,6 +26,7 @@ from quorate.programs._local_steps.step_lengths import Effort, find_trust
 _MARGIN = 1.06  # times the speed that followers must promise, since their last model costs time
 _NEAR = 1.15  # the ratio of times up to which machines count as equal
 _JITTER = 0.01  # seconds by which the steps of equal machines may seem to differ
+_LEAST_LAG = 4.5  # steps from a leader's average to the round that has a follower's answer
 _LEAST_ROOM = 0.1  # the share of a leader's link that its followers may always use
 
 
@@ -126,9 +127,9 @@ def _forecast_roster(
             round(median_low(each.step_seconds for each in others.values()) / cycle_seconds),
             1,
         )
-    followers = {}
-    for number, each in others.items():
-        speed = min(1.0, step_seconds / each.step_seconds)
-        followers[number] = Effort(speed, lag=max(spacing * cycle, 1 / speed))
+    speeds = {number: min(1.0, step_seconds / each.step_seconds) for number, each in others.items()}
+    # Only the leaders damp an oscillation, so a lag weighs more if the followers make most of the steps.
+    least_lag = _LEAST_LAG * max(1.0, sum(speeds.values()) / size)
+    followers = {number: Effort(each, max(spacing * cycle, 1 / each, least_lag)) for number, each in speeds.items()}
     worth = size + sum(each.speed * find_trust(USUAL_CORRELATION, each.lag) for each in followers.values())
     return Roster(leaders, followers, spacing, forecast, forecast_boost(worth, forecast.rounds.age) / forecast.seconds)
