@@ -172,7 +172,8 @@ class _Group:
         place = self._places[fragment]
         if not within:
             self._sent = self._codec.round(self._leaders.local[:, place] - self.average[place])
-            self._last_sent[place] = self._sent[0]
+            if len(self._roster.followers) == 1:
+                self._last_sent[place] = self._sent[0]
             self._take_uploads(round_number)
             self._residual[place] += self._sent.sum(0) / (self.control.worth * self.control.stretch)
         self._leaders.step(batches, factors)
@@ -196,9 +197,11 @@ class _Group:
         while self._uploads and self._uploads[0][0] <= round_number:
             _, place, sent, lag = self._uploads.popleft()
             self._residual[place] += sent.sum(0) * (control.trust(lag) / control.worth / control.stretch)
-            self._pair_agreement = (
-                1 + abs(float(functional.cosine_similarity(sent[0], self._last_sent[place], 0)))
-            ) / 2
+            for change in sent if len(self._sent) == 1 else ():
+                cosine = float(functional.cosine_similarity(change, self._last_sent[place], 0))
+                self._pair_agreement = (1 + abs(cosine)) / 2
+                if len(self._roster.followers) > 1:
+                    self._last_sent[place] = change
 
     def _merge(self, place: slice) -> None:
         is_gathered = len(self.control.efforts) == 2 and not self._followers

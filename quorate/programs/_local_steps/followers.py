@@ -111,7 +111,7 @@ class LeaderAverager(_RosterAverager):
         self._guests = [each for each, host in self._hosts.items() if host == self._everyone.rank]
         self._leaving = (Outgoing([], []), b"")
         self._pair_agreement = 1.0  # of a single leader with its followers
-        self._last_sent: dict[int, list[Message]] = {}
+        self._last_changes: dict[int, tuple[int, list[Message]]] = {}  # by fragment, each after its sender
 
     def _begin_series(self) -> None:
         super()._begin_series()
@@ -127,8 +127,8 @@ class LeaderAverager(_RosterAverager):
         size = self._node.size
         # Each step counts once, so the leaders' mean is shortened by the followers' share.
         self._start(fragment, step, [1 / size] * size, self.control.stretch * self.control.worth / size)
-        if size == 1:
-            self._last_sent[fragment] = self._in_transit[fragment].sent
+        if size == len(self._taken) == 1:
+            self._last_changes[fragment] = (self._everyone.rank, self._in_transit[fragment].sent)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Merge a fragment, and pass the round on."""
@@ -189,18 +189,24 @@ class LeaderAverager(_RosterAverager):
             shards = self._route.list_shards(self._fragments[number], self._node.rank)
             messages = _split(data[_CHANGE.size :], [each.template for _, each in shards])
             self._late[number].append((messages, self.control.trust(lag) / self.control.worth / stretch))
-            if number in self._last_sent:
-                self._compare_with_own(number, messages, step)
+            if self._node.size == 1:
+                self._compare(number, follower, messages, step)
 
-    def _compare_with_own(self, number: int, messages: Sequence[Message], step: int) -> None:
-        """Measure the agreement of a single leader. An oscillation may have turned round during the lag."""
+    def _compare(self, number: int, follower: int, messages: list[Message], step: int) -> None:
+        """Measure the agreement for a single leader, with the last change of another follower, or else with its own.
+
+        Followers have the same model. The leader's is newer, so an oscillation may have turned round in between.
+        """
+        sender, other = self._last_changes.get(number, (follower, []))
+        if len(self._taken) > 1:
+            self._last_changes[number] = (follower, messages)
+        if sender == follower:
+            return
         at = StepContext(step, 0, 1, self._rand)
         pairs = []
-        for (position, shard), theirs in zip(
-            self._route.list_shards(self._fragments[number], 0), messages, strict=True
-        ):
-            own = tuple(each.cpu() for each in self._last_sent[number][position])
-            pairs.append(measure_agreement(shard, [(own, 1.0, at), (theirs, 1.0, at)], is_unsigned=True))
+        for position, shard in self._route.list_shards(self._fragments[number], 0):
+            terms = [(tuple(each.cpu() for each in change[position]), 1.0, at) for change in (other, messages)]
+            pairs.append(measure_agreement(shard, terms, is_unsigned=True))
         measured = Measured.add_up(pairs, 2)
         if measured.square:
             self._pair_agreement = measured.agreement
@@ -209,6 +215,7 @@ class LeaderAverager(_RosterAverager):
         """Give all workers the same parameters; the followers' last changes are left out."""
         self._late = [[] for _ in self._fragments]
         await super().finish(step, in_transit)
+        self._last_changes.clear()  # they have the final codec
         self.hand_over(step)
         write_slice(view_unrounded(self.local, self._rounding), slice(0, len(self.average)), self.average)
 

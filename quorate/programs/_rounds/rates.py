@@ -21,7 +21,7 @@ _SLOWEST = 1 / 1024
 
 def find_lag(speed: float) -> float:
     """Return the lag of a slow worker: its step begins with an older model, and its momentum is older, too."""
-    return 2 * (1 / speed - 1)
+    return 2.5 * (1 / speed - 1)
 
 
 class Rates:
@@ -46,7 +46,12 @@ class Rates:
             return round
         fastest = max(round.speeds.values()) or 1.0
         speeds = {worker: max(_SLOWEST, each / fastest) for worker, each in round.speeds.items()}
-        efforts = {worker: Effort(speed, lag=find_lag(speed)) for worker, speed in speeds.items()} | dict(followers)
+        # Only the fast workers damp an oscillation, so a lag weighs more if slow ones make most of the steps.
+        fast = sum(each for each in speeds.values() if find_lag(each) < 1) or 1.0
+        excess = max(1.0, sum(speeds.values()) / fast - 1) ** 0.5
+        efforts = {worker: Effort(speed, excess * find_lag(speed)) for worker, speed in speeds.items()} | dict(
+            followers
+        )
         control = self._control
         control.efforts = list(efforts.values())
         self._workers = list(efforts)
