@@ -50,6 +50,8 @@ class Script(Protocol):
     """Why the script can leave out none; "" if it can."""
     why_all_lead: Callable[[], str]
     """Returns why all workers must take part in each round; "" if they need not."""
+    has_same_data: bool
+    """Whether the workers have compared a sample of their data, and found it equal."""
     worth: float
     """The number of fast workers that all together stand for, if the program has measured it; otherwise 0."""
 

@@ -5,6 +5,7 @@ import random
 import pytest
 import torch
 
+from quorate.programs._auto.drift import Drift, Limits
 from quorate.programs._auto.script_links import list_good_links
 from quorate.programs._local_steps.planner import IN_GROUP, Link, Workers, plan_rounds
 from quorate.programs._local_steps.roster import Machine, plan_roster
@@ -56,5 +57,14 @@ def test_a_link_is_thin_if_either_direction_is(direction):
 
 
 def test_momentum_and_small_differences_are_no_skew():
-    assert find_skew(0.95**24 + 0.05, 0.9, 0.95, 24) == find_skew(0.9, 0.9, 0.99, 24) == find_skew(1, 0.1, 0.9, 24) == 0
+    assert find_skew(0.95**24, 0.9, 0.95, 24) == find_skew(0.9, 0.9, 0.99, 24) == find_skew(1, 0.1, 0.9, 24) == 0
     assert find_skew(0.5 + 0.5 * 0.9**24, 0.9, 0.9, 24) == pytest.approx(0.5)
+
+
+def test_two_workers_need_more_measurements_of_a_skew_than_eight():
+    assert Limits().weigh_skew(Drift(0.5), 8)[0].systematic == 0.5
+    for measured, expected in (((0.5, 0.5, 0.5), [None, None, 0.5]), ((0.5, -0.2, 0.5), [None, 0.0, None])):
+        limits = Limits()
+        for skew, verdict in zip(measured, expected, strict=True):
+            drift, limits = Limits.from_state(limits.state()).weigh_skew(Drift(skew), 2)
+            assert drift.systematic == verdict

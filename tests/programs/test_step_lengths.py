@@ -110,3 +110,8 @@ def test_only_the_part_of_a_difference_that_does_not_last_is_noise():
         boosts.append(control.boost)
     assert boosts[0] > 1.2 * boosts[1] > boosts[2] == 1.4 > boosts[3] == 1
     assert control.stretch < 0.25
+
+
+def test_with_very_rare_averages_the_rate_rises_only_after_many_cycles():
+    assert follow_clock(1 / 8, 128, fragments=128).boost < 1.2
+    assert follow_clock(1 / 8, 20 * 128, fragments=128).boost > 3

@@ -92,6 +92,7 @@ class Passes:
                 stride = Stride(position - first, clock.made - made)
                 if self._sitting_out is not None and stride == self._stride:
                     self._sitting_out.end_step(source, *stride)
+                    self.report.steps_wait = self._sitting_out.has_collectives
                 count = self._count_skipped(stride, position, items, start, source)
                 self._skip(count, stride)
                 self._repeat_calls(calls, count)

@@ -38,6 +38,8 @@ class TimeReport:
         self._skipped = 0
         self._sat_out = 0
         self._told_gain = 0.0
+        self.steps_wait = False
+        """Whether the script's own steps include a wait for the others."""
 
     def begin_steps(self) -> None:
         """Note that the script begins an iteration after a step."""
@@ -82,6 +84,8 @@ class TimeReport:
             f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; this machine alone would need"
             f" about {_format(alone)}: if the model is as good, a speed-up of {alone / seconds:.2f}"
         )
+        if self.steps_wait:
+            text += " at most, since the script's own collective calls count as this machine's time"
         if alone < _NO_GAIN * seconds:
             text += ". One machine would do as well, or better"
         elif workers > _IDLE * gain:

@@ -22,6 +22,11 @@ class SittingOut:
         self._obstacle = NOT_YET_KNOWN
         self._calls: int | None = None
 
+    @property
+    def has_collectives(self) -> bool:
+        """Whether the script's ordinary iterations wait for the other processes."""
+        return self._seen == _COLLECTIVE
+
     def is_due(self, is_ordinary: bool) -> bool:
         """Return whether to leave out the next iterations; if not, they are watched."""
         if is_ordinary and not self._obstacle and self._transport.is_behind():
@@ -39,6 +44,8 @@ class SittingOut:
         calls = self._transport.count_collectives()
         if self._calls is not None and calls is not None and self._seen != _COLLECTIVE:
             self._seen = "" if calls == self._calls else _COLLECTIVE
+            if self._seen:  # the wait hides in the steps, so no worker seems slow
+                self._transport.log(f"all wait for the slowest, since {_COLLECTIVE}")
         self._obstacle = _find_obstacle(source, items, steps) or self._seen
         self._transport.note_obstacle(self._obstacle)
 

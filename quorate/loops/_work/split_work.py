@@ -92,6 +92,7 @@ class Work:
                 " which they log, validate or save",
                 "give all the same iterable and intervals, and test the rank in the condition",
             )
+        self.loop._script.has_same_data = bool(fingerprints[0]) and not isinstance(iterable, range)
         return False
 
 

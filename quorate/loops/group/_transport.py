@@ -187,6 +187,7 @@ class GroupTransport:
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
         for loop in self.loops:
             loop.training.has_clock = True
+            loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
             loop.training._collectives.is_active = self._traits.chooses_strategy
             if may_average and loop.training._tolerance.adaptive_rate:

@@ -213,6 +213,7 @@ class LoopTraining:
         self.sits_out = False
         self.why_all_step = NOT_YET_KNOWN
         self.why_all_lead: Callable[[], str] = str
+        self.has_same_data = False
         self.worth = 0.0
         self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()

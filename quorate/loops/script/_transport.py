@@ -68,7 +68,7 @@ class Transport(Protocol):
 
 
 @runtime_checkable
-class InStep(Protocol):
+class InStep(Transport, Protocol):
     """A transport whose workers all pass the same steps, so that a slow one keeps up only by sitting some out."""
 
     def count_collectives(self) -> int | None:

@@ -57,6 +57,8 @@ class WatchedScript:
         self.clock = Clock()
         self.may_repeat_data = False
         """Whether the script is yet to be told if all workers pass over the same data."""
+        self.has_same_data = False
+        """Whether `split_work` has found the same first sample on all processes."""
         self.is_enclosed = True
         """Whether a `with` encloses the loop, after which an interrupted script goes on."""
         self.was_interrupted = False

@@ -48,10 +48,15 @@ class Chooser(Policy):
             return await self._begin(before)
         if before.timings is not None and not before.timings.alone:  # the first steps have just been timed
             limits = _FIRST_LIMITS if self._must_stream else before.limits
-            return await self._choose(before, Drift(), before.way.seconds, limits, must_measure=True)
+            choice = await self._choose(before, Drift(), before.way.seconds, limits, must_measure=True)
+            if choice.way.streams and not before.way.streams:  # whose sketches are of another kind
+                self.node.monitor.forget_sketches()
+            return choice
         if self.gpu is not None and _is_planned_stream(before):
             await self.gpu.stop_timing(self.node.done)
         drift, taken, limits = await self._measure_drift(before)
+        if self.node.crew is not None:
+            self.node.crew.has_verdict |= drift.systematic is not None
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
         return await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)

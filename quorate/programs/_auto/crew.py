@@ -42,6 +42,10 @@ class Crew:
         """None if all workers lead."""
         self.is_check_due = False
         """Whether a worker has asked for a check; equal on all."""
+        self.has_verdict = False
+        """Whether a check has told if the workers' data differ."""
+        self.awaits_verdict = False
+        """Whether some would follow, but for the lack of that."""
         self._step_seconds: deque[float] = deque(maxlen=_TIMED)
         self._planned = (0.0, 0.0)  # the seconds of this worker's step, and of a round; unknown after resuming
         self._planned_obstacle: str | None = None  # None if it has not mattered
@@ -86,6 +90,12 @@ class Crew:
         if is_free and way.streams and way.adaptive_rate:
             roster = await self._find_roster(seconds, timings, workers, exchange)
         self.roster = roster if roster is not None and roster.followers else None
+        # A follower's data count less, and its few steps would not show that they differ.
+        self.awaits_verdict = self.roster is not None and not (self._script.has_same_data or self.has_verdict)
+        if self.awaits_verdict:
+            self.roster = None
+            self._planned_obstacle = None
+            self._tell("roster", "all keep the same pace until their steps have shown that their data are alike", done)
         self._script.followers = {}
         if self.roster is not None:
             forecast = self.roster.forecast
@@ -141,9 +151,10 @@ class Crew:
         if self.roster is None:
             return "all workers keep the same pace again"
         shares = ", ".join(f"{each.speed:.0%}" for each in self.roster.followers.values())
+        cycle = self.roster.spacing * self.roster.forecast.rounds.cycle
         return (
             f"the others don't wait for {_name(list(self.roster.followers))}, with {shares} of the steps and the model"
-            f" every {self.roster.spacing * self.roster.forecast.rounds.cycle} steps"
+            f" once in {cycle}"
         )
 
     def _tell(self, topic: str, text: str, done: int | None = None) -> None:

@@ -39,7 +39,7 @@ from quorate.programs._auto.ways import (
     UNSTABLE_STEPS,
     Way,
 )
-from quorate.programs._local_steps.skew import CHANCE, LAG, find_skew
+from quorate.programs._local_steps.skew import CHANCE, LAG, find_skew, is_clear
 
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _SAMPLED = 1 << 16  # entries of a large gradient that are sketched, at least; reading all would slow the steps
@@ -173,6 +173,11 @@ class DriftMonitor:
         last = self._norms[0]
         self._norms = torch.stack([last, last, self._sketch(gradient).square().sum()])
 
+    def forget_sketches(self) -> None:
+        """Begin anew."""
+        self._sums = torch.zeros_like(self._sums)
+        self._periods = self._steps = 0
+
     def forget_residual(self) -> None:
         """Reset the sketch of the compression residual, because the codec's state is reset."""
         self._held_back = torch.zeros_like(self._held_back)
@@ -216,14 +221,13 @@ class DriftMonitor:
         """Do the same as `measure`, if updates have been recorded."""
         periods = min(self._periods, _KEPT)
         distance = min(max(2, round(LAG / period)), periods - 1)
-        count = periods - distance if distance > 1 else 0  # of the periods on either side
+        count = periods - distance if distance > 1 and 2 * distance * period > LAG else 0
         first = self._sums[_KEPT - periods :][: min(count, _COMPARED)]
         pair = torch.stack([first.flatten(), self._sums[_KEPT - periods + distance :][: len(first)].flatten()])
         pair = functional.normalize(functional.pad(pair, (0, _COMPARED * _WIDTH - pair.shape[1])), eps=1e-30)
         mine = torch.cat([pair.flatten(), (pair @ pair.T).flatten(), pair.new_tensor([weight, bool(count), seconds])])
         total = (await node.all_reduce(weight * mine)).cpu().double()
-        self._sums = torch.zeros_like(self._sums)
-        self._periods = self._steps = 0
+        self.forget_sketches()
         means, products, rest = total.split([pair.numel(), 4, 3])
         own_share, has_periods, seconds = rest.tolist()
         if has_periods < 0.5:
@@ -254,6 +258,7 @@ class Limits:
         period_hold: the step before which the period does not grow, after it has been too long.
         compression_hold: the step before which compression does not increase, after it has been too strong.
         cycle: the longest period of streaming that the workers' data allow; it may exceed all of `PERIODS`.
+        suspicion: the sum of the last measurements of the skew, while they may be chance; `suspected` counts them.
     """
 
     period: int = 1
@@ -266,6 +271,8 @@ class Limits:
     period_hold: int = 0
     compression_hold: int = 0
     cycle: float = 0.0
+    suspicion: float = 0.0
+    suspected: float = 0.0
 
     def state(self) -> Tensor:
         """Return the limits as a float64 tensor, to be committed."""
@@ -276,12 +283,23 @@ class Limits:
         """Restore the limits from the tensor that `state` returned."""
         period, compression, boost, reason, evidence, lag, growth, *rest = state.tolist()
         limits = cls(int(period), int(compression), boost, int(reason), evidence, lag, growth, *map(int, rest[:2]))
-        return replace(limits, cycle=rest[2]) if len(rest) > 2 else limits
+        return replace(limits, **dict(zip(("cycle", "suspicion", "suspected"), rest[2:], strict=False)))
 
     @property
     def skew(self) -> float:
         """The share of the drift that the data cause, if that is clear."""
         return self.period_evidence if self.period_reason == DIFFERENT_DATA and self.period_evidence > CHANCE else 0.0
+
+    def weigh_skew(self, drift: Drift, workers: int) -> tuple[Drift, Limits]:
+        """Turn a result of `measure_updates` into a verdict, or into a suspicion that further checks must decide."""
+        if drift.systematic is None:
+            return drift, self
+        total = self.suspicion + drift.systematic
+        count = self.suspected + 1
+        skew = total / count
+        if skew > CHANCE and not self.skew and not is_clear(skew, workers, count):
+            return Drift(), replace(self, suspicion=total, suspected=count)
+        return Drift(skew if skew > CHANCE else 0.0), replace(self, suspicion=0.0, suspected=0.0)
 
     def reason(self, faster: Way) -> tuple[int, float]:
         """Return the reason code for why a faster strategy is not allowed, and the measured value behind it."""

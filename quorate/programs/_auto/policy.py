@@ -185,12 +185,15 @@ class Policy(ABC):
         taken = before.way.seconds
         if before.timings is None:
             return drift, taken, before.limits
+        limits = before.limits
         if node.watches_updates:
             settings = (before.way.drift_period, self.optimizer._memory.momentum)
             drift, taken = await node.monitor.measure_updates(node.worker, node.weight, node.step_seconds(), *settings)
+            roster = node.crew and node.crew.roster
+            drift, limits = limits.weigh_skew(drift, len(roster.leaders) if roster else node.size)
         elif before.way.alone < 0:
             drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
-        return drift, taken, before.limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
+        return drift, taken, limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
 
     async def _choose(
         self, before: Choice, drift: Drift, taken: float, limits: Limits, *, must_measure: bool = False
@@ -223,6 +226,8 @@ class Policy(ABC):
         choice = Choice(way, limits, timings, speeds_due)
         is_new = changes or (self.find_boost(choice) > 1 and choice.boost() > before.boost())
         until = min(speeds_due, done + self._steps_to_drift_check(way, timings, drift, is_new))
+        if limits.suspected or (node.crew is not None and node.crew.awaits_verdict):
+            until = min(until, done + max(_FEWEST, _WATCHED * way.drift_period))
         return replace(choice, way=replace(way, until=-(-until // way.drift_period) * way.drift_period))
 
     async def _schedule_speed_check(self, way: Way, timings: Timings, began: float) -> int:

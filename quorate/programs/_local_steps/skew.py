@@ -6,6 +6,7 @@ LAG = 24
 """The steps between the two stretches of steps that are compared."""
 CHANCE = 0.2
 """The share up to which sketches of equal data may seem to have a lasting difference."""
+_CHANCE_OF_PAIR = 0.8  # the same for one measurement of two workers, whose steps may have only a few directions
 _LEAST_DIFFERENCE = 0.2  # of the steps' squared length; smaller differences last also with equal data, and do no harm
 _MOST_REMEMBERED = 0.5  # with more, the optimizer's own memory hides that of the data
 
@@ -16,7 +17,7 @@ def can_find_skew(momentum: float) -> bool:
 
 
 def find_skew(correlation: float, difference: float, momentum: float, lag: float) -> float:
-    """Return the share of the workers' differences that their data cause; 0 if there is no clear sign of any.
+    """Return the share of the workers' differences that their data cause, as one measurement suggests.
 
     Args:
         correlation: That of their differences from the mean step, with those of `lag` steps before.
@@ -25,5 +26,9 @@ def find_skew(correlation: float, difference: float, momentum: float, lag: float
     remembered: float = momentum**lag
     if difference < _LEAST_DIFFERENCE or remembered > _MOST_REMEMBERED:
         return 0.0
-    skew = (correlation - remembered) / (1 - remembered)
-    return min(1.0, skew) if skew > CHANCE else 0.0
+    return min(1.0, (correlation - remembered) / (1 - remembered))
+
+
+def is_clear(skew: float, workers: int, measurements: float) -> bool:
+    """Return whether the mean of independent results of `find_skew` is beyond chance."""
+    return skew > CHANCE and skew**2 * (workers - 1) * measurements > _CHANCE_OF_PAIR**2

@@ -64,6 +64,8 @@ _HALF_TRUST = 0.4  # the correlation times the lag at which a late change counts
 _LEAST_CORRELATION = 0.015  # even noise is out of date at last
 _SHORTEST = 0.15  # of a local step, with different data
 _LARGEST_SKEWED_BOOST = 1.4  # such steps no longer damp an oscillation
+# Young models that are averaged rarely learn different features, the more so at a raised rate. It then rises slowly.
+_OLD, _AGE_FOR_A_CYCLE = 24.0, 2.5
 _SPARE = 0.95  # the share of the boost that remains without spare workers
 
 
@@ -253,6 +255,8 @@ class RateControl:
             boost = find_clock_boost(
                 _find_correlation(agreement, worth), worth, self._age, self._rounds * self._rhythm[1]
             )
+            cycles = self._rounds / self._rhythm[0]
+            boost **= min(1.0, (1 + cycles) / (1 + max(0.0, self._age - _OLD) / _AGE_FOR_A_CYCLE))
         if self.skew > STRONG_SKEW:
             boost = min(boost, _LARGEST_SKEWED_BOOST)
         return float(min(max(1.0, boost), self._largest))

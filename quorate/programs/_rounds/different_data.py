@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil
-from statistics import median
+from math import ceil, inf
+from statistics import mean
 from typing import Any, NamedTuple
 
 import torch
@@ -22,7 +22,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.messages import Message
-from quorate.programs._local_steps.skew import LAG, find_skew
+from quorate.programs._local_steps.skew import LAG, find_skew, is_clear
 from quorate.programs._rounds.coding import _read
 from quorate.programs._rounds.messages import Pace, Update
 from quorate.programs._rounds.rule import Round
@@ -35,7 +35,7 @@ _LARGEST_FALL = 8.0
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
-_VERDICTS = 3  # whose median counts
+_MEASUREMENTS = 24  # whose mean counts
 
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
@@ -92,23 +92,25 @@ def load_squares(squares: Sequence[Square], piece: slice, mean: Tensor) -> None:
 
 
 class SkewWatch:
-    """Keeps sketches of the changes under one pace."""
+    """Keeps sketches of the changes, beginning with what a pace knows."""
 
-    def __init__(self, pace: Pace, skew: float) -> None:
+    def __init__(self, pace: Pace) -> None:
+        self.skew = pace.skew
+        """The mean result of `find_skew`, if it is clear; otherwise 0."""
+        self._measured = deque([pace.skew] * _MEASUREMENTS if pace.skew else (), maxlen=_MEASUREMENTS)
+        self._begin(pace)
+
+    def _begin(self, pace: Pace) -> None:
         self.pace = pace
         self._length = pace.cycle * ceil(_WINDOW / pace.cycle)
         self._windows: deque[dict[int, Tensor]] = deque([{}], maxlen=_KEPT)
         self._rounds = 0
         self._last: dict[int, Update] = {}
-        self._verdicts = deque([skew] * _VERDICTS, maxlen=_VERDICTS)
 
-    @property
-    def skew(self) -> float:
-        """See `find_skew`."""
-        return median(self._verdicts)
-
-    def add(self, round: Round) -> None:
+    def add(self, round: Round, pace: Pace) -> None:
         """Take a regular round."""
+        if not pace.has_same_rounds(self.pace):
+            self._begin(pace)
         window = self._windows[-1]
         for contributions in round.contributions.values():
             terms = {}
@@ -150,7 +152,10 @@ class SkewWatch:
         correlation = float(functional.cosine_similarity(now, before, dim=0))
         momentum = max(each.momentum for each in self._last.values())
         difference = float(now.square().sum()) / (len(workers) - 1)
-        self._verdicts.append(find_skew(correlation, difference, momentum, distance * steps))
+        self._measured.append(find_skew(correlation, difference, momentum, distance * steps))
+        skew = mean(self._measured)
+        independent = len(self._measured) * min(1.0, steps / _WINDOW / 2)
+        self.skew = skew if is_clear(skew, len(workers), inf if self.skew else independent) else 0.0
 
 
 class SquaresMean:

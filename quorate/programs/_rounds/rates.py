@@ -35,7 +35,7 @@ class Rates:
         self._control.has_fixed_length = method.has_fixed_length
         self._control.efforts = [Effort()] * len(record.workers) if record.scripts.clock else ()
         self._control.assume_boost(record.pace.boost)
-        self._watch = SkewWatch(record.pace, record.pace.skew)
+        self._watch = SkewWatch(record.pace)
         self._workers: list[int] = []  # of the efforts
         self._verdict_due = record.step + _FIRST_VERDICT
         self._has_told_skew = False
@@ -72,9 +72,7 @@ class Rates:
             are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
             self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
         if self._method.pace is None and not self._method.is_robust and not round.is_final:
-            if not record.pace.has_same_rounds(self._watch.pace):
-                self._watch = SkewWatch(record.pace, self._watch.skew)
-            self._watch.add(round)
+            self._watch.add(round, record.pace)
             skew = _shorten(self._watch.skew)
             if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
                 record.pace = record.pace.model_copy(update={"skew": skew})

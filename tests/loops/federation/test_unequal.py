@@ -12,7 +12,7 @@ from tests.loops.work.scripts import Noise
 FOUR_BITS = 513 * 4 / 8
 
 
-def work(machine, federation, seconds=1.0, steps=200):
+def work(machine, federation, seconds=1.0, steps=260):
     run = Noise(machine.number, steps, lambda: machine.sleep(seconds), weight_decay=0.1)
     with quorate.distributed(run.model, run.optimizer, "auto", federation=federation, workers=3, steps=steps):
         for _ in quorate.split_work(range(steps)):
@@ -32,20 +32,21 @@ pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarn
 
 
 def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypatch):
-    world = start(monkeypatch, FOUR_BITS / 10)
+    world = start(monkeypatch, FOUR_BITS / 20)
     (seconds, first), _, (_, thin) = world.run()
     assert first == thin
-    assert seconds < 200 / 1.6
+    assert seconds < 260 / 1.6
     assert world.rounds[-2].pace.cycle == 2
     assert world.count_steps()[2] > world.count_steps()[0] / 2
     assert len(world.machines[2].received) < len(world.machines[0].received) / 3
+    assert sum(getattr(each.header, "used", ()) == (0, 1) for each in world.machines[2].received) >= 2
     assert count_models(world.machines[2]) == 1
     assert any("`w2` has a thin link" in each for each in world.lines)
 
 
 @pytest.mark.parametrize("event", ["leaders die", "link recovers", "link breaks", "server restarts"])
 def test_a_follower_gets_through_changes(monkeypatch, event):
-    world = start(monkeypatch, FOUR_BITS / 10)
+    world = start(monkeypatch, FOUR_BITS / 20)
     first, second, thin = world.machines
     actions = {
         "leaders die": lambda: (first.kill(), second.kill()),
@@ -57,6 +58,7 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
     results = world.run()
     assert results[-1][1] == world.server.model.tensors["parameters"][:512].tolist()
     assert not world.list_faults()
+    assert any("`w2` has a thin link" in each for each in world.lines)
     if event == "link recovers":
         assert results[2][0] < results[0][0] + 1
 
@@ -65,7 +67,7 @@ def test_a_slow_worker_counts_by_its_steps(monkeypatch):
     world = start(monkeypatch, seconds=4.0)
     (seconds, _), *_ = world.run()
     assert 2.1 < world.rounds[-3].pace.worth < 2.3
-    assert 200 / 2.25 < seconds < 200 / 1.7
+    assert 260 / 2.25 < seconds < 260 / 1.7
     assert not any(each.pace.skew for each in world.rounds)
 
 

@@ -25,7 +25,7 @@ distribute = partial(quorate.distributed, program="auto")
 
 
 @contextmanager
-def with_speeds(slowness, slowdowns=(1.0, 1.0, 1.0), rate=1e6):
+def with_speeds(slowness, slowdowns=(1.0, 1.0, 1.0), rate=1e6, knows_data=True):
     """Let `auto` measure exact speeds, whatever the load. Yield a step's pause, and a function for rank 0's output."""
 
     async def measure_links(node, training, timings):
@@ -42,6 +42,8 @@ def with_speeds(slowness, slowdowns=(1.0, 1.0, 1.0), rate=1e6):
         patch.setattr(choice, "_STREAMED_SECONDS", 1e9)
         patch.setattr(choice, "_COSTLY_CHECK", 1e9)
         patch.setattr(crew, "_MOST_DELAYED", 100)
+        if knows_data:
+            patch.setattr(crew.Crew, "has_verdict", property(lambda _: True, lambda *_: None), raising=False)
         yield lambda: time.sleep(STEP * (slowness[rank] - 1)), lambda: gather(output.getvalue())[0]
 
 
@@ -67,6 +69,10 @@ def case_the_scripts_own_collectives_meet_and_a_checkpoint_resumes(folder):
                     with loop.common():
                         assert len(set(gather(run.model[0].sum().item()))) == 1
                         saved = habits.save([run.model.state_dict(), run.optimizer.state_dict()])
+                if step == 37:
+                    own = gather(run.model[1].item())
+                    with loop.averaged():
+                        assert run.model[1].item() == pytest.approx((own[0] + own[1]) / 2)
                 if step == 45:
                     loop.synchronize()
         return saved
@@ -102,14 +108,16 @@ def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_
 
 def case_the_roles_follow_the_speeds(folder):
     slowness = [1, 1, 1]
-    with with_speeds(slowness) as (pause, read_output):
+    with with_speeds(slowness, knows_data=False) as (pause, read_output):
         run = Noise(join(), 200, pause)
         with distribute(run.model, run.optimizer):
             for step in quorate.split_work(range(200)):
-                slowness[1] = 4 if 30 <= step < 80 else 1
+                slowness[1] = 4 if 10 <= step < 140 else 1
                 run.step()
     said = read_output()
-    assert said.index("don't wait for rank 1") < said.index("the same pace again"), said
+    assert (
+        said.index("their data are alike") < said.index("don't wait for rank 1") < said.index("the same pace again")
+    ), said
 
 
 def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
@@ -129,13 +137,25 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
     assert model[0].mean(0).tolist() == pytest.approx([-0.4, -0.4, -0.2], abs=0.02)
 
 
-def case_different_data_raise_no_clock_and_end_the_stream(folder):
+def case_equal_data_with_few_directions_are_not_taken_for_different_ones(folder):
+    basis = torch.randn(10, 512, generator=torch.Generator().manual_seed(0))
+    for seed in range(4):
+        generator = torch.Generator().manual_seed(10 * seed + join())
+        run = Noise(join(), 110)
+        with with_speeds([1, 1, 1]) as (_, read_output), distribute(run.model, run.optimizer):
+            for _ in quorate.split_work(range(110)):
+                run.step(3 * torch.randn(10, generator=generator) @ basis)
+        assert "data differ" not in read_output()
+
+
+def case_different_data_raise_no_clock_and_end_the_stream_also_on_a_slow_worker(folder):
     own = 3 * torch.randn(512, generator=torch.Generator().manual_seed(10 + join()))
     run = Noise(join(), 160)
-    with with_speeds([1, 1, 1]) as (_, read_output), distribute(run.model, run.optimizer) as loop:
+    with with_speeds([1, 1, 4], knows_data=False) as (_, read_output), distribute(run.model, run.optimizer) as loop:
         for _ in quorate.split_work(range(160)):
             run.step(own)
         assert loop.gain < 1.2
+    assert "don't wait" not in read_output()
     assert "synchronous_sgd" in read_output(), read_output()
     assert "the workers' data differ" in read_output(), read_output()
 
