@@ -46,14 +46,9 @@ STUDIES = {
 """Pictures of a page's `study.toml`: the page, and the command that puts the study's tables into the folder `all`."""
 
 SPEED_UP = ROOT / "docs" / "diagrams" / "speed-up.svg"
-BARS = {
-    "two machines, 4 bits": "2 machines, budget of 4 bits",
-    "four machines, 4 bits": "4 machines, budget of 4 bits",
-    "eight machines, 4 bits": "8 machines, budget of 4 bits",
-    "eight, 0.4 bits": "8 machines, 10 times slower link",
-    "eight, 0.04 bits": "8 machines, 100 times slower link",
-}
-"""The rows of the benchmark `eight_machines` that the README's chart shows, and their labels."""
+LINES = {"characters": ("12,000 steps", "#2f6fae"), "ratings": ("700 steps", "#c9682a")}
+"""The workloads of the benchmark `unequal_machines` that the chart shows, with their labels and colours."""
+SIZES = (2, 4, 8, 16, 32, 64)
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTH, HEIGHT = 900, 1600  # of the browser's window, in pixels; the empty rest is cut off
@@ -183,40 +178,40 @@ def make(name: str, typed: list[str], browser: str) -> None:
     print(f"{name}: {to.relative_to(ROOT)}, {len(image) / 1000:.0f} kB", flush=True)
 
 
-def read_gains() -> dict[str, list[float]]:
-    """Return the mean, lowest and highest gain of each bar's seeds, by its label."""
-    runs = json.loads((ROOT / "benchmarks" / "results" / "eight_machines.json").read_text(encoding="utf-8"))
-    cells = {each["row"]: each["text"] for run in runs for each in run["figures"] if each.get("column") == "gain"}
-    return {label: [float(number) for number in re.findall(r"[\d.]+", cells[row])] for row, label in BARS.items()}
+def read_gains(workload: str, bits: float) -> list[float]:
+    """Return the simulated speed-up of each number of machines."""
+    runs = json.loads((ROOT / "benchmarks" / "results" / "unequal_machines.json").read_text(encoding="utf-8"))
+    values = {each["figure"]: each["value"] for run in runs for each in run["figures"]}
+    return [values[f"{size} at {bits:g} bits: {workload}"] for size in SIZES]
 
 
 def draw_speed_up() -> str:
-    """Return the README's bar chart as SVG."""
-    left, top, unit, pitch = 260, 62, 90, 30  # pixels; `unit` is the length of a gain of 1
-    bottom = top + pitch * len(BARS)
+    """Return the chart of the README and the manual as SVG."""
+    left, bottom, unit, pitch = 50, 290, 20, 75  # pixels; `unit` is the height of a speed-up of 1
+    right = left + pitch * len(SIZES)
     shapes = [
         '<rect width="100%" height="100%" fill="white"/>',
-        '<text x="12" y="24" font-weight="bold">Speed-up over one machine, in time to the same loss</text>',
-        f'<text x="{left + unit}" y="{top - 12}" text-anchor="middle" font-size="12">one machine</text>',
+        '<text x="12" y="24" font-weight="bold">Speed-up over one machine, with split_work</text>',
+        f'<text x="{right + 20}" y="{bottom + 10}">machines</text>',
     ]
-    for row, (label, (mean, lowest, highest)) in enumerate(read_gains().items()):
-        y = top + row * pitch
-        colour = "#7fb2e0" if mean > 1 else "#eba46f"
-        shapes += [
-            f'<text x="{left - 10}" y="{y + 16}" text-anchor="end">{label}</text>',
-            f'<rect x="{left}" y="{y}" width="{mean * unit:.0f}" height="22" fill="{colour}"/>',
-            f'<path d="M{left + lowest * unit:.0f} {y + 11}H{left + highest * unit:.0f}" stroke="black"/>',
-            f'<text x="{left + max(highest, 1) * unit + 8:.0f}" y="{y + 16}">{mean:.1f}</text>',
-        ]
-    shapes.append(f'<path d="M{left + unit} {top - 6}V{bottom}" stroke="#555" stroke-dasharray="4 3"/>')
-    notes = (
-        "A GPT of 0.25 million parameters; mean and range of three seeds.",
-        "Machines and links were emulated on one computer. One machine's time was computed from its steps.",
-    )
-    for row, note in enumerate(notes, 1):
-        shapes.append(f'<text x="12" y="{bottom + 18 * row}" font-size="12" fill="#555">{note}</text>')
-    size = f'width="690" height="{bottom + 48}" viewBox="0 0 690 {bottom + 48}"'
-    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="14">'
+    for gain in (1, 4, 8, 12):
+        shapes.append(f'<path d="M{left} {bottom - gain * unit}H{right}" stroke="#ddd"/>')
+        shapes.append(f'<text x="{left - 10}" y="{bottom - gain * unit + 5}" text-anchor="end">{gain}</text>')
+    for column, size in enumerate((1, *SIZES)):
+        shapes.append(f'<text x="{left + column * pitch}" y="{bottom + 10}" text-anchor="middle">{size}</text>')
+    label_y = 0.0
+    lines = [(read_gains(workload, bits), workload, bits) for workload in LINES for bits in (4, 0.4)]
+    for gains, workload, bits in sorted(lines, key=lambda each: -each[0][-1]):
+        label, colour = LINES[workload]
+        points = " ".join(f"{left + at * pitch},{bottom - each * unit:.0f}" for at, each in enumerate((1, *gains)))
+        style = f'fill="none" stroke="{colour}" stroke-width="2" stroke-dasharray="{"none" if bits == 4 else "6 4"}"'
+        label_y = max(label_y + 16, bottom - gains[-1] * unit + 5)
+        shapes.append(f'<polyline points="{points}" {style}/>')
+        shapes.append(f'<text x="{right + 10}" y="{label_y:.0f}" fill="{colour}">{label}, {bits:g} bits</text>')
+    note = "Two small models; simulated with one seed, without the start of processes. Real runs gain less."
+    shapes.append(f'<text x="12" y="{bottom + 34}" font-size="12" fill="#555">{note}</text>')
+    size_attributes = f'width="690" height="{bottom + 48}" viewBox="0 0 690 {bottom + 48}"'
+    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size_attributes} font-family="sans-serif" font-size="14">'
     return "\n".join([start, *shapes, "</svg>\n"])
 
 

@@ -54,7 +54,6 @@ class Case(NamedTuple):
     bits: float = 4.0
     way: str = "group"
     rate: float = 1.0
-    slowdown: float = 1.0
     kills: bool = False
 
 
@@ -64,12 +63,9 @@ CASES = {
     "two": Case("two machines, 4 bits", 1.6, 0.7, workers=2),
     "federation": Case("eight with `federation=`, 4 bits", 3.2, way="federation"),
     "kills": Case("`federation=`, one of eight killed every minute", 1.0, way="federation", kills=True),
-    "slower": Case("eight, 0.4 bits", 1.8, bits=0.4),
-    "slowest": Case("eight, 0.04 bits", 0.95, bits=0.04),
     "faster": Case("eight, 40 bits", 3.6, bits=40),
     "half-rate": Case("eight, 4 bits, half the best rate", 1.0, rate=0.5),
     "twice-rate": Case("eight, 4 bits, twice the best rate", 1.0, rate=2.0),
-    "straggler": Case("eight, 4 bits, one at a quarter of the speed", 1.0, slowdown=4.0),
     **{name: Case(f"eight, 4 bits: {TASKS[name].label}", share=0.6, task=name) for name in ("cnn", "lstm", "lora")},
     "torchft": Case("torchft's streaming DiLoCo, eight, 4 bits", way="torchft"),
     "hivemind": Case("hivemind's local updates, eight, 4 bits", way="hivemind"),
@@ -147,10 +143,7 @@ def train_peer(
 def measure(netlab: str, case: Case, one: OneMachine, options: argparse.Namespace) -> None:
     """Measure and record a row."""
     rate = case.rate * one.find_rate(case.task)
-    jobs = [
-        Job(case.task, options.steps, seed, rate, case.way, case.workers, case.slowdown)
-        for seed in range(options.seeds)
-    ]
+    jobs = [Job(case.task, options.steps, seed, rate, case.way, case.workers) for seed in range(options.seeds)]
     if case.way in PEERS:
         runs = train_peer(netlab, jobs, case, one, options)
     else:

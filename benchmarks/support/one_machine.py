@@ -37,7 +37,6 @@ class Job(NamedTuple):
     Args:
         way: "group", "federation", "torchft" or "hivemind"; or "alone", in which one process computes all batches,
             and does not sleep.
-        slowdown: The factor by which the steps of the last worker take longer.
         peer: The settings of torchft or hivemind.
     """
 
@@ -47,7 +46,6 @@ class Job(NamedTuple):
     rate: float
     way: str = "alone"
     workers: int = 1
-    slowdown: float = 1.0
     peer: Sequence[float] = ()
 
 
@@ -61,7 +59,7 @@ def work(job: Job) -> None:
     optimizer = task.make_optimizer(model, job.rate)
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: find_factor(step, job.steps))
     rank = int(os.environ.get("WORKER", os.environ.get("RANK", 0)))
-    batch, seconds = task.batch, STEP_SECONDS * (job.slowdown if rank == job.workers - 1 else 1)
+    batch, seconds = task.batch, STEP_SECONDS
     context: Any = nullcontext()
     update = optimizer.step
     if job.way == "alone":

@@ -56,9 +56,8 @@ def simulate(
     step_seconds: float,
     link: labs.Link,
     server: labs.Link | None = None,
-    has_server: bool = True,
 ) -> dict[str, float]:
-    """Return the simulated time and held-out loss of "auto", with `federation=` or in a process group."""
+    """Return the simulated time and held-out loss of "auto" with `federation=`."""
     torch.set_num_threads(1)
     batch, warm_up = _SETTINGS[script]
     own = (server or link).bytes_per_second
@@ -81,10 +80,6 @@ def simulate(
             "node": [{"ranks": [workers], "uplink": own, "downlink": own}],
         },
     }
-    if not has_server:
-        recipe["workers"] = workers
-        recipe["program"] |= {"name": "auto", "as_loop": True}
-        del recipe["cluster"]["node"]
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "rented.toml")
         path.write_text(tomli_w.dumps(recipe))

@@ -43,12 +43,12 @@ TOPICS = (
         " DDP, and fixed codecs are slower.",
         (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),
+            Section("unequal_machines", "What do unequal or many machines gain?"),
             Section(
                 "eight_machines",
                 "What do up to eight machines gain without `split_work`?",
                 omit=("held-out loss", "time"),
             ),
-            Section("gain_chart", "When do more machines stop helping?", digits=2),
             Section(
                 "second_machine",
                 "What does a second machine gain with larger models?",

@@ -180,6 +180,8 @@ class Crew:
                 averager.wants_check |= differ_clearly(self.step_seconds, step_seconds, _CHANGED)
         if self._planned_obstacle is not None:
             averager.wants_check |= self._planned_obstacle != (self._script.why_all_lead() or self._script.why_all_step)
+        elif self.roster is not None:
+            averager.wants_check |= bool(self._script.why_all_lead())
         self.is_check_due = averager.is_check_due
         if done >= self._verdict_due:
             self._verdict_due = 4 * done

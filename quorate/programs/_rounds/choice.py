@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from math import ceil
+from math import ceil, inf
 from statistics import median
 from typing import NamedTuple
 
@@ -35,6 +35,7 @@ _FEWEST = 3  # measurements of a link before a choice, and rounds between two ch
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
 _WORTH_FOLLOWING = 1.08  # the same for other followers, each of which needs the whole model at last
+_RECOVERED = 1.5  # times the time of a usual leader's link, below which a follower leads again
 _THINNER = 2.5  # times the time of another link, from which on a worker may follow
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
@@ -167,7 +168,8 @@ class Chooser:
             if len(link.downloads) >= _FEWEST:
                 upload = median(link.uploads) if len(link.uploads) >= _FEWEST else 0.0
                 seconds[worker] = upload * self._upload_bytes + median(link.downloads) * self._download_bytes
-        present = self.followers & seconds.keys()
+        usual = median([each for worker, each in seconds.items() if worker not in self.followers] or [inf])
+        present = {each for each in self.followers if seconds.get(each, 0.0) > _RECOVERED * usual}
         options = [frozenset(present), frozenset[int]()]
         for limit in sorted(seconds.values()):
             options.append(frozenset(worker for worker, each in seconds.items() if each > _THINNER * limit))

@@ -14,7 +14,7 @@ FOUR_BITS = 513 * 4 / 8
 
 def work(machine, federation, seconds=1.0, steps=260):
     run = Noise(machine.number, steps, lambda: machine.sleep(seconds), weight_decay=0.1)
-    with quorate.distributed(run.model, run.optimizer, "auto", federation=federation, workers=3, steps=steps):
+    with quorate.distributed(run.model, run.optimizer, "auto", federation=federation, workers=5, steps=steps):
         for _ in quorate.split_work(range(steps)):
             run.step()
     return machine.now(), run.model[0].tolist()
@@ -25,6 +25,8 @@ def start(monkeypatch, rate=FOUR_BITS, **settings):
     world.start(work, 0, rate=FOUR_BITS)
     world.start(work, 1, rate=FOUR_BITS)
     world.start(work, 2, rate=rate, **settings)
+    world.start(work, 3, rate=FOUR_BITS)
+    world.start(work, 4, rate=FOUR_BITS)
     return world
 
 
@@ -32,10 +34,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarn
 
 
 def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypatch):
-    world = start(monkeypatch, FOUR_BITS / 20)
-    (seconds, first), _, (_, thin) = world.run()
+    world = start(monkeypatch, FOUR_BITS / 10)
+    (seconds, first), _, (_, thin), *_ = world.run()
     assert first == thin
-    assert seconds < 260 / 1.6
+    assert seconds < 260 / 2.6
     assert world.rounds[-2].pace.cycle == 2
     assert world.count_steps()[2] > world.count_steps()[0] / 2
     assert len(world.machines[2].received) < len(world.machines[0].received) / 3
@@ -46,17 +48,17 @@ def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypat
 
 @pytest.mark.parametrize("event", ["leaders die", "link recovers", "link breaks", "server restarts"])
 def test_a_follower_gets_through_changes(monkeypatch, event):
-    world = start(monkeypatch, FOUR_BITS / 20)
-    first, second, thin = world.machines
+    world = start(monkeypatch, FOUR_BITS / 10)
+    thin = world.machines[2]
     actions = {
-        "leaders die": lambda: (first.kill(), second.kill()),
+        "leaders die": lambda: [each.kill() for each in world.machines if each is not thin],
         "link recovers": lambda: setattr(thin, "rate", FOUR_BITS),
         "link breaks": lambda: thin.cut(3),
         "server restarts": lambda: world.crash(3),
     }
-    world.at(40, actions[event])
+    world.at(30, actions[event])
     results = world.run()
-    assert results[-1][1] == world.server.model.tensors["parameters"][:512].tolist()
+    assert thin.result[1] == world.server.model.tensors["parameters"][:512].tolist()
     assert not world.list_faults()
     assert any("`w2` has a thin link" in each for each in world.lines)
     if event == "link recovers":
@@ -66,8 +68,8 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
 def test_a_slow_worker_counts_by_its_steps(monkeypatch):
     world = start(monkeypatch, seconds=4.0)
     (seconds, _), *_ = world.run()
-    assert 2.1 < world.rounds[-3].pace.worth < 2.3
-    assert 260 / 2.25 < seconds < 260 / 1.7
+    assert 4.1 < world.rounds[-3].pace.worth < 4.3
+    assert 260 / 4.25 < seconds < 260 / 2.6
     assert not any(each.pace.skew for each in world.rounds)
 
 
