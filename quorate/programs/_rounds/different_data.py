@@ -107,8 +107,8 @@ class SkewWatch:
         self._rounds = 0
         self._last: dict[int, Update] = {}
 
-    def add(self, round: Round, pace: Pace) -> None:
-        """Take a regular round."""
+    def add(self, round: Round, pace: Pace, fidelity: float) -> None:
+        """Take a regular round, and the result of `get_fidelity` for its codec."""
         if not pace.has_same_rounds(self.pace):
             self._begin(pace)
         window = self._windows[-1]
@@ -126,11 +126,11 @@ class SkewWatch:
                     window[worker] = sketch + window.get(worker, 0.0)
         self._rounds += 1
         if self._rounds * self.pace.period % self._length == 0:
-            self._judge()
+            self._judge(fidelity)
             self._windows.append({})
             self._last = {}
 
-    def _judge(self) -> None:
+    def _judge(self, fidelity: float) -> None:
         # A slow worker's momentum lasts for more of the run's steps.
         speeds = {
             worker: each.speed for worker, each in self._last.items() if each.speed * self._length * _KEPT > 2 * LAG
@@ -150,6 +150,8 @@ class SkewWatch:
         )
         now, before = (rows - rows.mean(1, keepdim=True)).flatten(1)
         correlation = float(functional.cosine_similarity(now, before, dim=0))
+        # The codec's error hides a part of it. In a sum of changes, only that of the first and the last one is left.
+        correlation *= 1 + (1 / fidelity - 1) * (self.pace.cycle / self._length) ** 2
         momentum = max(each.momentum for each in self._last.values())
         difference = float(now.square().sum()) / (len(workers) - 1)
         self._measured.append(find_skew(correlation, difference, momentum, distance * steps))

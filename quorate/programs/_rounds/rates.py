@@ -72,7 +72,7 @@ class Rates:
             are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
             self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
         if self._method.pace is None and not self._method.is_robust and not round.is_final:
-            self._watch.add(round, record.pace)
+            self._watch.add(round, record.pace, self._control.fidelity)
             skew = _shorten(self._watch.skew)
             if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
                 record.pace = record.pace.model_copy(update={"skew": skew})
