@@ -85,7 +85,7 @@ class GroupTransport:
         self._node = node
         self.model = ReplicatedModel(script.model, script.optimizers, node, script.shown)
         replicas = self.model.replicas
-        self.workers = replicas.node.size
+        self.workers: int = replicas.node.size
         program, undoes_merges = _choose_program(script, program, self.model.everyone)
         statistics = assign_statistics(script.model, script.optimizers)
         self.loops = [

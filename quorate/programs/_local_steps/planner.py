@@ -199,8 +199,10 @@ def count_stale_steps(age: float, workers: Workers) -> float:
     return float(workers.size ** (age / (age + half_age)))
 
 
-def forecast_boost(workers: float, age: float) -> float:
+def forecast_boost(workers: float, age: float, is_coarse: bool = False) -> float:
     """Return the steps of one machine that a step with a clock is usually worth."""
+    if is_coarse:
+        age *= _COARSE_AGE
     correlation = USUAL_CORRELATION * max(1.0, age / FRESH_AGE) ** _CORRELATION_GROWTH
     return find_clock_boost(min(1.0, correlation), workers, age)
 

@@ -132,4 +132,5 @@ def _forecast_roster(
     least_lag = _LEAST_LAG * max(1.0, sum(speeds.values()) / size)
     followers = {number: Effort(each, max(spacing * cycle, 1 / each, least_lag)) for number, each in speeds.items()}
     worth = size + sum(each.speed * find_trust(USUAL_CORRELATION, each.lag) for each in followers.values())
-    return Roster(leaders, followers, spacing, forecast, forecast_boost(worth, forecast.rounds.age) / forecast.seconds)
+    boost = forecast_boost(worth, forecast.rounds.age, forecast.link.is_coarse)
+    return Roster(leaders, followers, spacing, forecast, boost / forecast.seconds)

@@ -195,7 +195,7 @@ class Chooser:
             if worker in followers:
                 lag += followers[worker] / times.step + best.rounds.cycle
             worth += find_trust(USUAL_CORRELATION, lag) / slowness
-        return forecast_boost(worth, best.rounds.age) / best.seconds
+        return forecast_boost(worth, best.rounds.age, best.link.is_coarse) / best.seconds
 
     def _change(self, pace: Pace, step: int, times: _Times, current: Forecast, best: Forecast) -> Pace:
         rounds = replace(best.rounds, overlap=_find_overlap(best, times))

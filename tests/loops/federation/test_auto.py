@@ -65,6 +65,12 @@ def test_the_choice_follows_a_slow_link_that_joins_and_leaves(world):
     assert sum("streaming_sgd, 2 fragments" in line for line in world.machines[0].lines) == 2
 
 
+@pytest.fixture(autouse=True)
+def take_differences_for_noise(monkeypatch):
+    """These tests give each worker a constant gradient, which stands for noise with a known agreement."""
+    monkeypatch.setattr("quorate.programs._rounds.different_data.find_skew", lambda *_: 0.0)
+
+
 def train_own_entries(machine, kind, steps=60, shared_from=None, **settings):
     """Give this worker's entries a gradient, and those of worker 0 from a step on; return the optimizer's settings."""
     model = nn.Linear(8, 8, bias=False, dtype=torch.float64)
@@ -92,10 +98,7 @@ def train_own_entries(machine, kind, steps=60, shared_from=None, **settings):
         (torch.optim.Adadelta, 4, 1, 1),
     ],
 )
-def test_independent_changes_get_a_raised_rate_that_the_script_does_not_see(
-    world, monkeypatch, kind, workers, boost, stretch
-):
-    monkeypatch.setattr("quorate.programs._rounds.different_data.find_skew", lambda *_: 0.0)  # they stand for noise
+def test_independent_changes_get_a_raised_rate_that_the_script_does_not_see(world, kind, workers, boost, stretch):
     for number in range(workers):
         world.start(train_own_entries, number, kind=kind, steps=100, workers=workers)
     factor, decay = world.run()[0][-1]

@@ -52,7 +52,7 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
     thin = world.machines[2]
     actions = {
         "leaders die": lambda: [each.kill() for each in world.machines if each is not thin],
-        "link recovers": lambda: setattr(thin, "rate", FOUR_BITS),
+        "link recovers": lambda: setattr(thin, "rate", 4 * FOUR_BITS),
         "link breaks": lambda: thin.cut(3),
         "server restarts": lambda: world.crash(3),
     }
