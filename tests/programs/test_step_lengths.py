@@ -9,7 +9,7 @@ from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.codecs._properties import get_fidelity
 from quorate.loops.script._clock import find_gain
 from quorate.programs._local_steps.planner import IN_GROUP, WITH_SERVER, Link, Workers, plan_rounds
-from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl, find_clock_boost
+from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl
 
 
 def add_rounds(control, lengths, rates):
@@ -115,10 +115,3 @@ def test_only_the_part_of_a_difference_that_does_not_last_is_noise():
 def test_with_very_rare_averages_the_rate_rises_only_after_many_cycles():
     assert follow_clock(1 / 8, 128, fragments=128).boost < 1.2
     assert follow_clock(1 / 8, 20 * 128, fragments=128).boost > 3
-
-
-@pytest.mark.parametrize("correlation", [0.0, 0.02, 0.1])
-def test_more_workers_never_lower_the_rate_and_raise_it_only_while_their_mean_is_mostly_noise(correlation):
-    boosts = [find_clock_boost(correlation, workers, 2.0) for workers in (2, 4, 8, 16, 32, 64)]
-    assert boosts == sorted(boosts)
-    assert (boosts[-1] == boosts[2]) == (correlation == 0.1)

@@ -60,8 +60,6 @@ _RECOVERY = 200  # steps after which a halved rate has doubled
 _LEAST_FACTOR = 0.25  # late averages may oscillate at a rate that one machine bears
 _HOLD = 4  # rounds until a halved rate shows in the changes
 _FITTED_SHARE = 0.58  # of a weak correlation, for which the clock's powers were fitted
-_FITTED_WORKERS = 8.0  # the most for which they were
-_SATURATED = 0.8  # the ratio of signal and noise in the mean of more workers, up to which the rate rises
 _HALF_TRUST = 0.4  # the correlation times the lag at which a late change counts half
 _LEAST_CORRELATION = 0.015  # even noise is out of date at last
 _SHORTEST = 0.15  # of a local step, with different data
@@ -114,8 +112,6 @@ def find_clock_boost(correlation: float, workers: float, age: float, steps: floa
     """Return the factor of the learning rate that workers with a clock bear, after a number of steps."""
     if workers <= 1:
         return 1.0
-    if correlation * workers > _SATURATED:  # further workers then only lower the noise, since the model limits the rate
-        workers = min(workers, max(_FITTED_WORKERS, _SATURATED / correlation))
     agreement = _find_agreement(correlation, workers)
     noise = min(1.0, -log(agreement) / log(workers))  # 1 for independent changes
     of_four = _SIGNAL_POWER + noise**3 * (_NOISE_POWER - _SIGNAL_POWER)
