@@ -29,8 +29,8 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_model_check, with_plan, with_traits
 from quorate.programs._deltas import require_single_message
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
+from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._rounds.choice import Chooser
-from quorate.programs._rounds.different_data import Square
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
 from quorate.programs._rounds.method import (
     Method,

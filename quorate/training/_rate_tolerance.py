@@ -9,6 +9,7 @@ import torch
 _HEAVY_MOMENTUM = 0.85  # from which on a lookahead damps the momentum, and does not overshoot
 _ADAM = (torch.optim.Adam, torch.optim.AdamW)
 _OTHERS = (torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop, torch.optim.Adamax)
+_WITHOUT_MOMENTUM = (torch.optim.Adagrad, torch.optim.Adadelta, torch.optim.ASGD)
 
 
 class Tolerance(NamedTuple):
@@ -72,5 +73,5 @@ def find_memory(optimizer: torch.optim.Optimizer) -> Memory:
         found += [group.get("momentum"), *(betas[:1] if is_adam else betas)]
     numbers = [each for each in found if isinstance(each, int | float)]  # a tensor may be on a GPU
     if not numbers:
-        return Memory()
+        return Memory(0.0) if isinstance(optimizer, _WITHOUT_MOMENTUM) else Memory()
     return Memory(min(1.0, max(numbers)), optimizer.param_groups[0]["betas"][1] if is_adam else None)

@@ -89,6 +89,9 @@ class Passes:
                 except StopIteration:
                     self._check_end(position, items.length, clock.made - made_before)
                     return
+                finally:
+                    if self._sitting_out is not None:
+                        self._sitting_out.watch.stop()
                 stride = Stride(position - first, clock.made - made)
                 if self._sitting_out is not None and stride == self._stride:
                     self._sitting_out.end_step(source, *stride)

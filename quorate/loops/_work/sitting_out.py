@@ -6,11 +6,13 @@ iterations, which meet none of them, make no such call.
 
 from __future__ import annotations
 
+from quorate.loops._work.hidden_collectives import CallWatch
 from quorate.loops._work.stops import OWN, LoopSource
 from quorate.loops.script._transport import InStep
 from quorate.training._script import NOT_YET_KNOWN
 
 _COLLECTIVE = "the script makes a collective call in each step; reduce its logged values under `if step % 50 == 0:`"
+_HIDDEN = "may make a collective call in some; make that call in the loop, under `if step % 50 == 0:`"
 
 
 class SittingOut:
@@ -21,6 +23,7 @@ class SittingOut:
         self._seen = NOT_YET_KNOWN
         self._obstacle = NOT_YET_KNOWN
         self._calls: int | None = None
+        self.watch = CallWatch()
 
     @property
     def has_collectives(self) -> bool:
@@ -32,6 +35,8 @@ class SittingOut:
         if is_ordinary and not self._obstacle and self._transport.is_behind():
             return True
         self._calls = self._transport.count_collectives() if is_ordinary else None
+        if self._calls is not None and self._seen == NOT_YET_KNOWN:
+            self.watch.start()
         return False
 
     def sit_out(self) -> None:
@@ -43,8 +48,11 @@ class SittingOut:
         """Note that a number of items have made some steps."""
         calls = self._transport.count_collectives()
         if self._calls is not None and calls is not None and self._seen != _COLLECTIVE:
-            self._seen = "" if calls == self._calls else _COLLECTIVE
-            if self._seen:  # the wait hides in the steps, so no worker seems slow
+            if self._seen == NOT_YET_KNOWN:
+                suspect = self.watch.find_suspect()
+                self._seen = suspect and f"`{suspect}` runs in each step, and {_HIDDEN}"
+            if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
+                self._seen = _COLLECTIVE
                 self._transport.log(f"all wait for the slowest, since {_COLLECTIVE}")
         self._obstacle = _find_obstacle(source, items, steps) or self._seen
         self._transport.note_obstacle(self._obstacle)

@@ -24,7 +24,7 @@ from quorate.loops._work.passes import Passes
 from quorate.loops._work.stops import INDEX, LoopSource, Stop, read_loop
 from quorate.loops.script import _search
 from quorate.loops.script._loop import Loop
-from quorate.loops.script._same_data import compute_fingerprint, is_split
+from quorate.loops.script._same_data import compute_fingerprint, is_split, may_select_samples
 from quorate.loops.script._script_objects import ScriptObjects
 
 _Item = TypeVar("_Item")
@@ -78,8 +78,13 @@ class Work:
         transport = self.loop._transport
         self.loop._script.may_repeat_data = False
         stops = [each._replace(line="") for each in source.stops]
-        own = [is_split(iterable), compute_fingerprint(iterable), [find_length(iterable), stops]]
-        are_split, fingerprints, shapes = zip(*transport.gather(own), strict=True)
+        own = [
+            is_split(iterable),
+            compute_fingerprint(iterable),
+            [find_length(iterable), stops],
+            may_select_samples(iterable),
+        ]
+        are_split, fingerprints, shapes, may_select = zip(*transport.gather(own), strict=True)
         if any(are_split) or len(set(fingerprints)) > 1:
             transport.log(
                 "each process has its own part of the data, so `split_work` leaves its passes and rates as they are;"
@@ -92,7 +97,7 @@ class Work:
                 " which they log, validate or save",
                 "give all the same iterable and intervals, and test the rank in the condition",
             )
-        self.loop._script.has_same_data = bool(fingerprints[0]) and not isinstance(iterable, range)
+        self.loop._script.has_same_data = bool(fingerprints[0]) and not any(may_select)
         return False
 
 

@@ -23,6 +23,7 @@ from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
+from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training.gradient import Batch
@@ -215,6 +216,7 @@ class LoopTraining:
         self.why_all_lead: Callable[[], str] = str
         self.has_same_data = False
         self.worth = 0.0
+        self._trained: Sequence[Tensor] = ()
         self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()
         self.shares: Sequence[int] | None = None
@@ -284,6 +286,10 @@ class LoopTraining:
     async def average_optimizer(self, node: Node) -> None:
         """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
         equalize_optimizer(self.layers, Replicas(node, self._initial.device), self.written_keys)
+
+    def list_squares(self) -> list[Square]:
+        """See `Script`."""
+        return list_squares(self._optimizer, self._trained)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""

@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from quorate.core._torch_internals import tree_leaves
 from quorate.core.global_generators import seed_all_temporarily
@@ -42,6 +42,15 @@ def compute_fingerprint(iterable: Any) -> int:
             first = _read_first_sample(data)
             return first if first == _read_first_sample(data) else 0
     return 0
+
+
+def may_select_samples(iterable: Any) -> bool:
+    """Return whether workers whose iterables have the same fingerprint may still draw from different samples."""
+    if isinstance(iterable, DataLoader):
+        batches = iterable.batch_sampler
+        sampler = batches.sampler if type(batches) is BatchSampler else batches
+        return type(iterable.sampler if sampler is None else sampler) not in (SequentialSampler, RandomSampler)
+    return isinstance(iterable, range)
 
 
 def _read_first_sample(data: Any) -> int:

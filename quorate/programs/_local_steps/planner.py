@@ -7,7 +7,7 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import FRESH_AGE, find_clock_boost
+from quorate.programs._local_steps.step_lengths import FRESH_AGE, LONGEST_SKEWED_CYCLE, find_clock_boost
 
 LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
@@ -54,6 +54,10 @@ class RoundLimits(NamedTuple):
     steps_left: float
     longest_cycle: float = inf
     most_load: float = inf
+
+    def tighten_for_skew(self, is_adaptive: bool) -> RoundLimits:
+        """Return the limits that correct a drift; Adam's steps have a limited length, so it bears later gradients."""
+        return self._replace(longest_cycle=LONGEST_SKEWED_CYCLE if is_adaptive else 1, fewest_at_fixed_rate=1)
 
 
 IN_GROUP = RoundLimits(

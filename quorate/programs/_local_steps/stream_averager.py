@@ -20,6 +20,7 @@ from quorate.exchange.codecs._properties import get_fidelity, get_final_codec, l
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment, join_buckets
+from quorate.programs._local_steps.mean_squares import gather_squares, load_squares, select_piece
 from quorate.programs._local_steps.remainders import REMAINDER, restore_rounding, view_unrounded
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.settings import Rounds
@@ -78,6 +79,8 @@ class StreamAverager:
         """Whether such a request has reached all workers."""
         self.has_waited = False
         """Whether a worker has held this one up that should not."""
+        self.shares_squares = False
+        """Whether the rounds also average the mean squares of a script's optimizer."""
         self.control = RateControl()
         self.control.fidelity = get_fidelity(exchange.codec)
         if rounds.adaptive_rate and "rate_control" in own:
@@ -128,12 +131,20 @@ class StreamAverager:
             note = self._script.rates.queue(self.local.device, self.wants_check)
         local = view_unrounded(self.local, self._rounding)
         change = buckets.take_messages(messages) if messages else buckets.encode(local, self.average, contexts)
-        outcome = self._route.start(fragment, Sent(buckets, change, contexts, stretch), shares, self._residuals, note)
+        sent = Sent(buckets, change, contexts, stretch)
+        if self.shares_squares and self._script is not None:
+            sent = sent._replace(squares=gather_squares(self._script.list_squares(), self._find_piece(step)))
+        outcome = self._route.start(fragment, sent, shares, self._residuals, note)
         self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
+
+    def _find_piece(self, step: int) -> slice:
+        return select_piece(self._layout.parameters.numel, step // self._rounds.interval)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""
         outcome = await self._merge_fragment(fragment)
+        if outcome.squares is not None and self._script is not None:
+            load_squares(self._script.list_squares(), self._find_piece(sent), outcome.squares)
         if self.rate is not None:
             self._read_notes(outcome)
             self.control.add_round(fragment, self._measure(outcome), self.rate)

@@ -12,10 +12,11 @@ from quorate.core._flat_views import write_slice
 from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
+from quorate.programs._local_steps.mean_squares import gather_squares, load_squares
 from quorate.programs._local_steps.merges import make_merge
 from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_messages, read_extras, read_model
 from quorate.programs._rounds.copy_check import CopyCheck
-from quorate.programs._rounds.different_data import SQUARES, find_piece, gather_squares, load_squares, read_squares
+from quorate.programs._rounds.different_data import SQUARES, find_piece, read_squares
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,

@@ -26,7 +26,7 @@ from quorate.programs._local_steps.planner import (
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, find_trust
+from quorate.programs._local_steps.step_lengths import find_trust
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
 from quorate.programs._rounds.rates import find_lag
@@ -147,10 +147,8 @@ class Chooser:
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         limits = WITH_SERVER
-        if pace.corrects_drift:  # Adam's steps have a limited length, so it bears later gradients than SGD
-            limits = limits._replace(
-                longest_cycle=LONGEST_SKEWED_CYCLE if method.is_adaptive else 1, fewest_at_fixed_rate=1
-            )
+        if pace.corrects_drift:
+            limits = limits.tighten_for_skew(method.is_adaptive)
             workers = workers._replace(has_clock=False)
             links = links[:1]
         is_too_long = pace.cycle > limits.longest_cycle or current.link not in links

@@ -1,27 +1,18 @@
-"""Notices that the workers of a server have different data, and gives their optimizers the same scales.
-
-Two things go wrong with such data. A worker's own model runs towards its data, where its gradients no longer show what
-the common model lacks; `RateControl` shortens local steps against that. And Adam lengthens each worker's gradient to
-the same size, so that seven workers without a class outvote the one that has it. The workers therefore average its
-mean squares, a piece in each round.
-
-Sources: short local steps with a longer mean are from Karimireddy et al., "SCAFFOLD", ICML 2020; shared mean squares
-from Chen, Li and Li, "Toward communication efficient adaptive gradient method", FODS 2020.
-"""
+"""Notices that the workers of a server have different data, and averages the mean squares of their optimizers."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from math import ceil, inf
 from statistics import mean
-from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
 from quorate.core.messages import Message
+from quorate.programs._local_steps.mean_squares import SQUARES_DTYPE, select_piece
 from quorate.programs._local_steps.skew import LAG, find_skew, is_clear
 from quorate.programs._rounds.coding import _read
 from quorate.programs._rounds.messages import Pace, Update
@@ -29,9 +20,6 @@ from quorate.programs._rounds.rule import Round
 
 SQUARES = "squares"
 """The name of a piece of Adam's mean squares in a packet."""
-SQUARES_DTYPE = torch.bfloat16
-_PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
-_LARGEST_FALL = 8.0
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
@@ -40,55 +28,12 @@ _MEASUREMENTS = 24  # whose mean counts
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
     """Return the mean squares that travel with the round at a step."""
-    number = step // pace.period % _PIECES
-    return slice(entries * number // _PIECES, entries * (number + 1) // _PIECES)
+    return select_piece(entries, step // pace.period)
 
 
 def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:
     """Return the mean squares in a packet, or raise `InvalidMessage`."""
     return _read(tensors, SQUARES, (torch.empty(piece.stop - piece.start, dtype=SQUARES_DTYPE, device="meta"),))[0]
-
-
-class Square(NamedTuple):
-    """Adam's mean squares of the parameters (d,) from an offset on, with the steps and the beta of their bias."""
-
-    offset: int
-    values: Tensor
-    steps: Tensor
-    beta: float
-
-    @classmethod
-    def from_state(cls, offset: int, state: Mapping[str, Any], beta: float) -> Square:
-        """Take them from the state of a parameter."""
-        return cls(offset, state["exp_avg_sq"], state["step"], beta)
-
-
-def _match(squares: Sequence[Square], piece: slice) -> Iterator[tuple[Tensor, slice, slice, Tensor]]:
-    """Yield the tensors that overlap with a piece, each with its part, that of the piece, and its bias."""
-    for offset, values, steps, beta in squares:
-        start = max(offset, piece.start)
-        stop = min(offset + values.numel(), piece.stop)
-        if start < stop:
-            bias = 1 - beta ** steps.clamp(min=1)
-            yield values, slice(start - offset, stop - offset), slice(start - piece.start, stop - piece.start), bias
-
-
-def gather_squares(squares: Sequence[Square], piece: slice) -> Tensor:
-    """Return a piece of a worker's mean squares without their bias, since workers have made unequally many steps."""
-    gathered = squares[0].values.new_zeros(piece.stop - piece.start, dtype=SQUARES_DTYPE)
-    for values, own, within, bias in _match(squares, piece):
-        gathered[within] = values.reshape(-1)[own] / bias
-    return gathered.cpu()
-
-
-def load_squares(squares: Sequence[Square], piece: slice, mean: Tensor) -> None:
-    """Replace a piece of a worker's mean squares."""
-    for values, own, within, bias in _match(squares, piece):
-        flat = values.reshape(-1)
-        # The mean may lack this worker's latest gradients, which its momentum still has.
-        flat[own] = torch.maximum(mean[within].to(flat) * bias, flat[own] / _LARGEST_FALL)
-        if not values.is_contiguous():
-            values.copy_(flat.view(values.shape))
 
 
 class SkewWatch:

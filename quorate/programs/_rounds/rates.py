@@ -7,6 +7,7 @@ from statistics import median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
+from quorate.programs._local_steps.skew import can_find_skew
 from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, STRONG_SKEW, Effort, Measured, RateControl
 from quorate.programs._rounds.different_data import SkewWatch
 from quorate.programs._rounds.messages import Pace
@@ -17,6 +18,14 @@ from quorate.programs._rounds.rule import Contribution, Round
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
 _FIRST_VERDICT = 128  # the steps after which spare workers are first named; before, the gain still grows
 _SLOWEST = 1 / 1024
+_BLIND = (
+    "the optimizer's momentum is unknown or above 0.97, so \"auto\" can't tell whether the workers' data differ, and"
+    ' assumes that they don\'t; if they do, use AdamW, or "local_sgd" with a short `period`'
+)
+_UNCORRECTED = (
+    "the workers' data differ, or some workers lie. A robust aggregator can't tell which, and may leave out what only"
+    " a few have; if you trust all workers, leave out `aggregator`"
+)
 
 
 def find_lag(speed: float) -> float:
@@ -38,7 +47,7 @@ class Rates:
         self._watch = SkewWatch(record.pace)
         self._workers: list[int] = []  # of the efforts
         self._verdict_due = record.step + _FIRST_VERDICT
-        self._has_told_skew = False
+        self._told: set[str] = set()
 
     def weigh(self, round: Round, followers: Mapping[int, Effort]) -> Round:
         """Return a round whose weights suit the clock: each step counts once, and a late one less."""
@@ -71,17 +80,29 @@ class Rates:
             # The first changes of newcomers are short. Were they taken as usual, the next ones would seem to explode.
             are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
             self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
-        if self._method.pace is None and not self._method.is_robust and not round.is_final:
+        if self._method.pace is None and not round.is_final:
             self._watch.add(round, record.pace, self._control.fidelity)
-            skew = _shorten(self._watch.skew)
-            if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
-                record.pace = record.pace.model_copy(update={"skew": skew})
-        if record.pace.corrects_drift and not self._has_told_skew:
-            self._has_told_skew = True
-            self._observer.log(Problem(f"step {record.step}: {describe_skew(record.pace)}"))
+            self._follow_skew(_shorten(self._watch.skew))
+            if len(counted) > 1 and not any(can_find_skew(each.update.momentum) for each in counted):
+                self._tell_once("blind", _BLIND)
         if record.step >= self._verdict_due and self._workers:
             self._verdict_due = 4 * record.step
             self._name_spare_workers()
+
+    def _follow_skew(self, skew: float) -> None:
+        record = self._record
+        if self._method.is_robust and skew > STRONG_SKEW:  # liars could slow the rounds, and falsify the mean squares
+            self._tell_once("skew", Problem(f"step {record.step}: {_UNCORRECTED}"))
+            skew = _shorten(STRONG_SKEW)
+        if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
+            record.pace = record.pace.model_copy(update={"skew": skew})
+        if record.pace.corrects_drift:
+            self._tell_once("skew", Problem(f"step {record.step}: {describe_skew(record.pace)}"))
+
+    def _tell_once(self, topic: str, text: str) -> None:
+        if topic not in self._told:
+            self._told.add(topic)
+            self._observer.log(text)
 
     def _name_spare_workers(self) -> None:
         names = [f"`{self._observer.name(self._workers[each])}`" for each in self._control.list_spare_workers()]
@@ -96,7 +117,7 @@ class Rates:
         control = self._control
         if pace.adaptive_rate:
             overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
-            control.skew = pace.skew
+            control.skew = max(pace.skew, _shorten(self._watch.skew))
             control.set_rounds(pace.fragments, pace.period, overlap, self._method.lookahead)
             factors = {"boost": control.boost, "stretch": control.stretch, "worth": _shorten(control.worth)}
             self._record.pace = pace.model_copy(update=factors)

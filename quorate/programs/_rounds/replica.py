@@ -19,11 +19,11 @@ from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment
+from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._local_steps.merges import Blend
 from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
 from quorate.programs._local_steps.worker import divide
 from quorate.programs._rounds.coding import HOST, Change, locate_context
-from quorate.programs._rounds.different_data import Square
 from quorate.programs._rounds.method import Method
 
 _PIECE = 1 << 21  # entries that are moved at a time

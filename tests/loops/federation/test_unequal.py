@@ -94,3 +94,25 @@ def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypat
     assert mean == pytest.approx(1.0, abs=0.1)
     assert gain < 1.3
     assert any("the workers' data differ" in each for each in world.machines[0].lines)
+
+
+@pytest.mark.parametrize(
+    ("beta", "aggregator", "says"), [(0.9, "median", "or some workers lie"), (0.99, "mean", "assumes that they don't")]
+)
+def test_a_server_says_when_it_cannot_correct_different_data(monkeypatch, beta, aggregator, says):
+    def fit(machine, federation):
+        model = torch.nn.ParameterList([torch.zeros(512)])
+        optimizer = torch.optim.Adam(model.parameters(), 0.02, (beta, 0.999))
+        own = torch.randn(512, generator=torch.Generator().manual_seed(machine.number))
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, aggregator=aggregator):
+            for _ in range(90):
+                machine.sleep(1.0)
+                model[0].grad = own.clone()
+                optimizer.step()
+
+    world = World(monkeypatch)
+    for number in range(3):
+        world.start(fit, number, rate=4 * FOUR_BITS)
+    world.run()
+    assert sum(says in each for each in world.lines) == 1
+    assert not any(each.pace.corrects_drift for each in world.rounds)

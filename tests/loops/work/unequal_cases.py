@@ -106,6 +106,41 @@ def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_
     assert "don't wait" not in read_output()
 
 
+class Logger:
+    calls = 0
+
+    def add(self):
+        self.calls += 1
+        if self.calls % 9 == 0:
+            self.flush()
+
+    @torch.no_grad()
+    def flush(self):
+        dist.all_reduce(torch.ones(1))
+
+
+def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
+    logger = Logger()
+    with with_speeds([1, 1, 3]) as (pause, read_output):
+        run = Noise(join(), 40, pause)
+        with distribute(run.model, run.optimizer):
+            for _ in quorate.split_work(range(40)):
+                run.step()
+                logger.add()
+    assert "since `Logger.add` runs in each step" in read_output(), read_output()
+    assert gather(logger.calls) == [logger.calls] * 3
+
+
+def case_samplers_that_may_select_other_samples_wait_for_the_verdict(folder):
+    for sampler, says in ((None, "taken to be alike"), (range(join(), 60, 3), "until their steps have shown")):
+        with with_speeds([1, 1, 3], knows_data=False) as (pause, read_output):
+            run = Noise(join(), 60, pause)
+            with distribute(run.model, run.optimizer):
+                for _ in quorate.split_work(torch.utils.data.DataLoader(torch.ones(60), sampler=sampler)):
+                    run.step()
+        assert says in read_output(), read_output()
+
+
 def case_the_roles_follow_the_speeds(folder):
     slowness = [1, 1, 1]
     with with_speeds(slowness, knows_data=False) as (pause, read_output):
@@ -158,6 +193,20 @@ def case_different_data_raise_no_clock_and_end_the_stream_also_on_a_slow_worker(
     assert "don't wait" not in read_output()
     assert "synchronous_sgd" in read_output(), read_output()
     assert "the workers' data differ" in read_output(), read_output()
+
+
+def case_on_a_thin_link_adam_streams_to_the_minimum_of_the_mean_loss(folder):
+    model = torch.nn.ParameterList([torch.zeros(3072)])
+    optimizer = torch.optim.Adam(model.parameters(), 0.02)
+    target = 3.0 * (torch.randperm(3072, generator=torch.Generator().manual_seed(0)) % 3 == join())
+    with with_speeds([1, 1, 1], rate=12.0) as (_, read_output), distribute(model, optimizer):
+        for _ in quorate.split_work(range(340)):
+            optimizer.zero_grad()
+            (model[0] - target - 0.3 * torch.randn(3072)).square().sum().backward()
+            optimizer.step()
+    assert "the workers' data differ" in read_output(), read_output()
+    assert "synchronous_sgd" not in read_output(), read_output()
+    assert model[0].mean().item() == pytest.approx(1.0, abs=0.1)
 
 
 if __name__ == "__main__":

@@ -19,9 +19,9 @@ from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import is_sharded
 from quorate.loops.script.wrappers import _name_parameters
-from quorate.programs._rounds.different_data import Square
+from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
-from quorate.training._rate_tolerance import Tolerance, find_memory, find_tolerance
+from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
 
 class ModelParts:
@@ -143,12 +143,7 @@ class ModelParts:
         """See `OwnModel`."""
         squares = []
         for optimizer in () if self.is_replicated else self._optimizers:
-            beta = find_memory(optimizer).squares
-            offset = 0
-            for each in self.trained.values():
-                if beta is not None and "exp_avg_sq" in optimizer.state.get(each, {}):
-                    squares.append(Square.from_state(offset, optimizer.state[each], beta))
-                offset += each.numel()
+            squares += list_squares(optimizer, self.trained.values())
         return squares
 
     def reset_optimizers(self) -> None:
