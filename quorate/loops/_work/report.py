@@ -14,6 +14,7 @@ _NEWS = 1.5  # times the gain of the last forecast, from which on there is anoth
 _TIMED_EVERY = 8  # steps, later on; reading a time waits for a GPU
 _KEPT = 33
 _NO_GAIN = 1.1
+_MANY, _SHORT_RUN = 8, 500  # workers, and their steps
 _IDLE = 4.0  # machines for each one that counts, from which on half of them add little
 
 
@@ -90,4 +91,6 @@ class TimeReport:
             text += ". One machine would do as well, or better"
         elif workers > _IDLE * gain:
             text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
+        if workers > _MANY and made < _SHORT_RUN:
+            text += f". With over {_MANY} workers, so short a run may end a few percent worse than one machine's"
         self._transport.log(text)

@@ -42,7 +42,7 @@ _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
 _FIRST_LIMITS = Limits(period=_FIRST_PERIOD, cycle=inf)  # of a loop that begins to stream
 _STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
 _COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get only this share of a loop's time
-_SQUARES_SIZE = 0.45  # of a piece of Adam's mean squares, relative to the changes of all fragments
+_SQUARES_SIZE = 0.16  # of a piece of Adam's mean squares, relative to the changes of all fragments
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
 

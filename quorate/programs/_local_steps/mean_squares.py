@@ -20,14 +20,13 @@ from torch import Tensor
 from quorate.training._rate_tolerance import find_memory
 
 SQUARES_DTYPE = torch.bfloat16
-_PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
 _LARGEST_FALL = 8.0
 
 
-def select_piece(entries: int, round_number: int) -> slice:
+def select_piece(entries: int, round_number: int, pieces: int) -> slice:
     """Return the mean squares that travel with a round."""
-    number = round_number % _PIECES
-    return slice(entries * number // _PIECES, entries * (number + 1) // _PIECES)
+    number = round_number % pieces
+    return slice(entries * number // pieces, entries * (number + 1) // pieces)
 
 
 class Square(NamedTuple):

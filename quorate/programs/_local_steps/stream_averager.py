@@ -29,6 +29,7 @@ from quorate.training.training import Training
 
 OWN_STATE = ("sent", "residuals", "rate_control", REMAINDER)
 """The keys of a worker's state that are missing before the first step."""
+_PIECES = 48  # of the mean squares; more than a server has, since a worker here sends nearly twice its message
 
 
 class _InTransit(NamedTuple):
@@ -138,7 +139,7 @@ class StreamAverager:
         self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
 
     def _find_piece(self, step: int) -> slice:
-        return select_piece(self._layout.parameters.numel, step // self._rounds.interval)
+        return select_piece(self._layout.parameters.numel, step // self._rounds.interval, _PIECES)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""

@@ -20,6 +20,7 @@ from quorate.programs._rounds.rule import Round
 
 SQUARES = "squares"
 """The name of a piece of Adam's mean squares in a packet."""
+_PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
@@ -28,7 +29,7 @@ _MEASUREMENTS = 24  # whose mean counts
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
     """Return the mean squares that travel with the round at a step."""
-    return select_piece(entries, step // pace.period)
+    return select_piece(entries, step // pace.period, _PIECES)
 
 
 def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:
