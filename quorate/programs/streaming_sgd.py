@@ -40,7 +40,7 @@ from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, 
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, STRONG_SKEW, Effort
+from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, Effort
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._transfer import choose_state_device
@@ -170,7 +170,7 @@ async def streaming_sgd(
     averager = averager_type(node, training, exchange, rounds, own, average)
     efforts = [Effort()] * node.size if crew is None or crew.roster is None else crew.roster.list_efforts()
     averager.control.skew = getattr(node, "skew", 0.0)
-    if averager.control.skew > STRONG_SKEW and scatter and rounds.cycle <= LONGEST_SKEWED_CYCLE:
+    if averager.control.skew and scatter and rounds.cycle <= LONGEST_SKEWED_CYCLE:
         averager.shares_squares = optimizer._memory.squares is not None
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
     averager.control.efforts = efforts if script is not None and script.has_clock else ()

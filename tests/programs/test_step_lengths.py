@@ -106,9 +106,9 @@ def test_late_workers_count_as_far_as_changes_are_noise_and_are_named_if_they_ad
 def test_only_the_part_of_a_difference_that_does_not_last_is_noise():
     control = follow_clock(1 / 8, 50)
     boosts = []
-    for control.skew in (0.0, 0.3, 0.6, 1.0):
+    for control.skew in (0.0, 0.25, 0.98, 1.0):
         boosts.append(control.boost)
-    assert boosts[0] > 1.2 * boosts[1] > boosts[2] == 1.4 > boosts[3] == 1
+    assert boosts[0] > boosts[1] == 1.4 > boosts[2] > boosts[3] == 1
     assert control.stretch < 0.25
 
 

@@ -22,6 +22,7 @@ from quorate.programs._auto.timings import (
 from quorate.programs._auto.ways import (
     DIFFERENT_DATA,
     OWN_WEIGHTS,
+    PERIODS,
     SCATTERED,
     STREAMED,
     Way,
@@ -35,7 +36,6 @@ from quorate.programs._local_steps.planner import (
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import STRONG_SKEW
 
 _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than load balancing takes
 _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
@@ -62,6 +62,8 @@ class Chooser(Policy):
         if self.gpu is not None and _is_planned_stream(before):
             await self.gpu.stop_timing(self.node.done)
         drift, taken, limits = await self._measure_drift(before)
+        if drift.systematic and self.node.watches_updates and before.way.drift_period <= PERIODS[1]:  # see `skew`
+            limits = replace(limits, period=1, cycle=0.0, period_hold=3 * self.node.done)
         if self.node.crew is not None:
             self.node.crew.has_verdict |= drift.systematic is not None
         # The growth of gradients, which would show too high a rate, is unknown.
@@ -172,7 +174,7 @@ class Chooser(Policy):
             forecaster.options = replace(forecaster.options, longest_cycle=max(cycle, period))
             period = 1  # `local_sgd` measures no gain
         way = None
-        if self._must_stream and workers.has_clock and limits.skew > STRONG_SKEW:
+        if self._must_stream and workers.has_clock and limits.skew:
             way = _plan_corrected_stream(forecaster.best(period, compression=0), options.streams, workers)
         if way is None:
             await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)

@@ -40,7 +40,6 @@ from quorate.programs._auto.ways import (
     Way,
 )
 from quorate.programs._local_steps.skew import CHANCE, LAG, find_skew, is_clear
-from quorate.programs._local_steps.step_lengths import STRONG_SKEW
 
 _WIDTH = 127  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _SAMPLED = 1 << 16  # entries of a large gradient that are sketched, at least; reading all would slow the steps
@@ -300,8 +299,6 @@ class Limits:
         skew = total / count
         if skew > CHANCE and not self.skew and not is_clear(skew, workers, count):
             return Drift(), replace(self, suspicion=total, suspected=count)
-        if self.period == 1 and CHANCE < skew <= STRONG_SKEW:  # a correction ends only with its cause
-            skew = max(skew, self.skew)
         return Drift(skew if skew > CHANCE else 0.0), replace(self, suspicion=0.0, suspected=0.0)
 
     def reason(self, faster: Way) -> tuple[int, float]:

@@ -1,4 +1,8 @@
-"""Tells different data from noise: the workers' steps then differ in the same way after their momentum has faded."""
+"""Tells different data from noise: the workers' steps then differ in the same way after their momentum has faded.
+
+Each worker's model adapts to its data within a few steps, which hides most of that: a skew of 0.9 may show as 0.25.
+So any clear skew is corrected.
+"""
 
 from __future__ import annotations
 

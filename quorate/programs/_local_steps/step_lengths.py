@@ -37,8 +37,6 @@ from quorate.programs._local_steps.change_buckets import ChangeBucket
 LARGEST_BOOST = 32.0
 FRESH_AGE = 2.0
 """The age of changes, in steps, below which a clock runs no faster."""
-STRONG_SKEW = 1 / 3
-"""The skew from which on the drift needs a correction."""
 LONGEST_SKEWED_CYCLE = 2
 """The longest cycle in which the drift of different data can be corrected."""
 _NO_CEILING = 4 * LARGEST_BOOST
@@ -257,7 +255,7 @@ class RateControl:
             )
             cycles = self._rounds / self._rhythm[0]
             boost **= min(1.0, (1 + cycles) / (1 + max(0.0, self._age - _OLD) / _AGE_FOR_A_CYCLE))
-        if self.skew > STRONG_SKEW:
+        if self.skew:
             boost = min(boost, _LARGEST_SKEWED_BOOST)
         return float(min(max(1.0, boost), self._largest))
 
@@ -292,7 +290,7 @@ class RateControl:
         """The factor that keeps the models of workers with different data close to the common one."""
         if self._rhythm[0] * self._rhythm[1] > LONGEST_SKEWED_CYCLE:  # such old gradients would oscillate
             return 1.0
-        return _SHORTEST if self.skew > STRONG_SKEW else 1.0
+        return _SHORTEST if self.skew else 1.0
 
     def add_round(self, fragment: int, measured: Measured, rate: float) -> None:
         """Take a round; `rate` is proportional to the user's learning rate."""

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.core.tensor_files import iterate_bytes
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, STRONG_SKEW
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST
 
 MOST_FRAGMENTS = 1024
 MOST_NUMBERS, LONGEST_NAME = 256, 64
@@ -78,8 +78,8 @@ class Pace(_Header):
 
     @property
     def corrects_drift(self) -> bool:
-        """Whether the data differ so much that rounds must be frequent, and carry Adam's mean squares."""
-        return self.skew > STRONG_SKEW
+        """Whether the data differ, so that rounds must be frequent, and carry Adam's mean squares."""
+        return self.skew > 0
 
     def has_same_rounds(self, other: Pace) -> bool:
         """Return whether an update for the other pace is valid under this one."""

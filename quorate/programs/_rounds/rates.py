@@ -8,7 +8,7 @@ from statistics import median
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
 from quorate.programs._local_steps.skew import can_find_skew
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, STRONG_SKEW, Effort, Measured, RateControl
+from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, Effort, Measured, RateControl
 from quorate.programs._rounds.different_data import SkewWatch
 from quorate.programs._rounds.messages import Pace
 from quorate.programs._rounds.method import COARSE, Method
@@ -91,11 +91,10 @@ class Rates:
 
     def _follow_skew(self, skew: float) -> None:
         record = self._record
-        if self._method.is_robust and skew > STRONG_SKEW:  # liars could slow the rounds, and falsify the mean squares
-            self._tell_once("skew", Problem(f"step {record.step}: {_UNCORRECTED}"))
-            skew = _shorten(STRONG_SKEW)
-        if not (record.pace.corrects_drift and 0 < skew <= STRONG_SKEW):  # a correction ends only with its cause
+        if not self._method.is_robust:
             record.pace = record.pace.model_copy(update={"skew": skew})
+        elif skew:  # liars could slow the rounds, and falsify the mean squares
+            self._tell_once("skew", Problem(f"step {record.step}: {_UNCORRECTED}"))
         if record.pace.corrects_drift:
             self._tell_once("skew", Problem(f"step {record.step}: {describe_skew(record.pace)}"))
 
@@ -117,7 +116,7 @@ class Rates:
         control = self._control
         if pace.adaptive_rate:
             overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
-            control.skew = max(pace.skew, _shorten(self._watch.skew))
+            control.skew = _shorten(self._watch.skew)
             control.set_rounds(pace.fragments, pace.period, overlap, self._method.lookahead)
             factors = {"boost": control.boost, "stretch": control.stretch, "worth": _shorten(control.worth)}
             self._record.pace = pace.model_copy(update=factors)
