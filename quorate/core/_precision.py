@@ -41,4 +41,9 @@ def _allow_tf32() -> Iterator[None]:
 
 def widen(tensor: torch.Tensor, *, copy: bool = False) -> torch.Tensor:
     """Return a tensor in at least float32, for a sum: in 16 bits, the mean of equal numbers may be another number."""
-    return tensor.to(torch.promote_types(tensor.dtype, torch.float32), copy=copy)
+    return tensor.to(widen_dtype(tensor.dtype), copy=copy)
+
+
+def widen_dtype(dtype: torch.dtype) -> torch.dtype:
+    """Return the dtype that `widen` gives a tensor."""
+    return torch.promote_types(dtype, torch.float32)

@@ -2,7 +2,8 @@
 
 The head holds the packed codes; the side holds each block's parameters, e.g. its scale, with shape (blocks, width). An
 update is encoded in chunks that are small enough to stay in the CPU cache. So several passes over a chunk cost little
-more than reading it from memory once, and no temporary tensor grows with d.
+more than reading it from memory once, and no temporary tensor grows with d. Chunks of 16-bit updates are
+quantised in float32, which is also the dtype of their block parameters.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import torch
 from pydantic import Field
 from torch import Tensor
 
+from quorate.core._precision import widen_dtype
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.messages import Message, MessageProperties, describe_message, require
 from quorate.core.prng import StepContext
@@ -135,7 +137,7 @@ class Quantizer(Plain, ABC):
         """Return template tensors for the packed codes and the block parameters."""
         d = len(like)
         head = like.new_empty(bit_packing.size(d, self.bits), dtype=bit_packing.DTYPE)
-        return head, like.new_empty(-(-d // self.block), self.width)
+        return head, like.new_empty(-(-d // self.block), self.width, dtype=widen_dtype(like.dtype))
 
     def encode(self, x: Tensor, state: State, at: StepContext) -> tuple[Tensor, Side, State]:
         """Quantise all blocks."""
@@ -150,20 +152,20 @@ class Quantizer(Plain, ABC):
 
     def decode(self, head: Tensor, side: Side, like: Tensor, at: StepContext) -> Tensor:
         """Decode all blocks."""
-        out = like.new_empty(len(like))
+        out = like.new_empty(len(like), dtype=widen_dtype(like.dtype))
         if fused := self._usable_kernels(like):
             fused.decode(out, head, self._validate_block_parameters(head, side, like), self.block, None)
             return out
         for place, codes, numbers in self._unpack_chunks(head, side, like):
             self.dequantize(codes, numbers, out[place].view_as(codes))
-        return out
+        return out.to(like.dtype)
 
     def add(self, total: Tensor, head: Tensor, side: Side, share: float, at: StepContext) -> None:
         """Decode a message chunk by chunk, and add `share` times the result to `total`."""
         if fused := self._usable_kernels(total):
             fused.decode(total, head, self._validate_block_parameters(head, side, total), self.block, share)
             return
-        spare = total.new_empty(self._longest_chunk(total))
+        spare = total.new_empty(self._longest_chunk(total), dtype=widen_dtype(total.dtype))
         for place, codes, numbers in self._unpack_chunks(head, side, total):
             decoded = spare[: codes.numel()]
             self.dequantize(codes, numbers, decoded.view_as(codes))
@@ -177,9 +179,11 @@ class Quantizer(Plain, ABC):
         if has_cpu_kernels(self) and _cpu_kernels.usable(total):
             self._weigh_messages(messages, shares, total).sum_into(total)
             return
-        spare = total.new_empty(self._longest_chunk(total))
+        spare = total.new_empty(self._longest_chunk(total), dtype=widen_dtype(total.dtype))
         head, *side = messages[0]
         weighted = self._fold_weight_into_scales(self._validate_block_parameters(head, tuple(side), total), shares[0])
+        if spare.dtype != total.dtype:
+            weighted = None
         if weighted is not None:  # the first message is decoded into the total, which saves two passes
             messages = [(head, weighted), *messages[1:]]
         for parts in zip(*(self._unpack_chunks(head, tuple(side), total) for head, *side in messages), strict=True):
@@ -225,9 +229,9 @@ class Quantizer(Plain, ABC):
             fused.encode(x, head, numbers, self.block, take=take)
             return head, (numbers,)
         longest = self._longest_chunk(x)
-        spare, unpacked = x.new_empty(longest), head.new_empty(longest if self.bits < 8 else 0)
+        spare, unpacked = numbers.new_empty(longest), head.new_empty(longest if self.bits < 8 else 0)
         drawn = torch.empty(
-            longest * x.element_size() // 8 + 1 if self.random else 0, dtype=torch.int64, device="cpu"
+            longest * spare.element_size() // 8 + 1 if self.random else 0, dtype=torch.int64, device="cpu"
         ).to(x.device)
         generator = at.own.fold(type(self).__name__).generator(x.device) if self.random else None
         for place, blocks, width in pieces(len(x), self.block, x.device):
@@ -237,8 +241,8 @@ class Quantizer(Plain, ABC):
             floats, chance = spare[:count].view_as(rows), None
             if generator is not None:
                 drawn.random_(-(1 << 63), None, generator=generator)
-                chance = drawn.view(anatomy(x.dtype).integer)[:count].view_as(rows)
-            self.quantize(rows, numbers[blocks], codes, floats, chance)
+                chance = drawn.view(anatomy(spare.dtype).integer)[:count].view_as(rows)
+            self.quantize(rows.to(spare.dtype), numbers[blocks], codes, floats, chance)
             if self.bits < 8:
                 packed.copy_(bit_packing.pack(codes.view(-1), self.bits))
             if take:
@@ -259,7 +263,7 @@ class Quantizer(Plain, ABC):
         d = len(like)
         wanted = [
             ((bit_packing.size(d, self.bits),), bit_packing.DTYPE),
-            ((-(-d // self.block), self.width), like.dtype),
+            ((-(-d // self.block), self.width), widen_dtype(like.dtype)),
         ]
         message = (head, *side)
         if [(each.shape, each.dtype) for each in message] != wanted:

@@ -13,6 +13,7 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen_dtype
 from quorate.core.prng import StepContext
 from quorate.exchange.codecs import Side
 from quorate.exchange.codecs._quantizer import Block, UniformQuantizer, largest, pieces
@@ -89,7 +90,7 @@ class Int8(UniformQuantizer):
 
         The work is done one cached chunk at a time.
         """
-        if self.stochastic:
+        if self.stochastic or residual.dtype != widen_dtype(residual.dtype):
             return None
         if _cpu_kernels.usable(residual, update):
             return self._take_sum_by_kernel(residual, update, require_finite, segments)

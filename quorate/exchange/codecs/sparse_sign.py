@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from quorate.core._precision import widen
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, MessageProperties, describe_message, require
 from quorate.core.prng import StepContext
@@ -75,7 +76,7 @@ class SparseSign(Plain):
         head, magnitudes = self.emits(x)
         for place, blocks, packed in self._iterate_chunks(x):
             values = functional.pad(x[place], (0, -(place.stop - place.start) % self._independent_block))
-            places, largest = self._find_largest(values.view(-1, _GROUP, _GROUPS))
+            places, largest = self._find_largest(widen(values).view(-1, _GROUP, _GROUPS))
             is_sent, magnitudes[blocks] = _fit_magnitudes(largest.abs())
             codes = places.to(torch.uint8).add_(1).mul_(2).add_(largest < 0).mul_(is_sent)
             head[packed] = bit_packing.pack(codes.view(-1), _BITS)

@@ -22,6 +22,7 @@ from quorate.exchange.codecs.natural import Natural
 from quorate.exchange.codecs.one_bit import OneBit
 from quorate.exchange.codecs.qsgd import Qsgd
 from quorate.exchange.codecs.sign import Sign
+from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.codecs.terngrad import Terngrad
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
@@ -146,9 +147,16 @@ def test_blocks_are_multiples_of_8(codec):
             replace(codec, block=block)
 
 
-def test_float16_updates_are_refused():
-    with pytest.raises(RecipeError, match=r"float32 or float64, got torch\.float16\nhint: convert the model"):
-        Sign().encode(torch.ones(8, dtype=torch.float16), {}, at(0, 0))
+@pytest.mark.parametrize("codec", [*QUANTISERS, SparseSign()], ids=str)
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_16_bit_updates_are_quantised_like_their_values_in_float32(codec, dtype):
+    def send(codec, x):
+        head, side, _ = codec.encode(x.clone(), codec.init(x), at(0, 0))
+        return codec.decode(head, side, x, at(0, 0))
+
+    x = torch.linspace(-40, 50, 5003).sin().to(dtype)
+    for each in (codec, ErrorFeedback(codec)):
+        torch.testing.assert_close(send(each, x), send(each, x.float()).to(dtype))
 
 
 @pytest.mark.parametrize("codec", [Int8(), Sign(), Natural(), Chain((TopK(0.1), Int8()))], ids=str)

@@ -10,7 +10,7 @@ import sys
 import pytest
 import torch
 
-from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.errors import QuorateError
 from quorate.core.trees import flatten
 from quorate.exchange.codecs.block_top_k import BlockTopK
 from quorate.exchange.codecs.dgc_sample import DgcSample
@@ -84,10 +84,8 @@ def test_kernels_support_some_shapes_and_dtypes_only():
 
 
 @pytest.mark.parametrize("codec", QUANTISERS, ids=str)
-def test_kernels_refuse_float16_and_damaged_messages(monkeypatch, codec):
+def test_kernels_refuse_damaged_messages(monkeypatch, codec):
     use_kernels(monkeypatch)
-    with pytest.raises(RecipeError, match=r"float32 or float64, got torch\.float16"):
-        codec.encode(UPDATES[0].half(), {}, at(0, 0))
     head, side, _ = codec.encode(UPDATES[0].clone(), {}, at(0, 0))
     for wrong, numbers in (
         (head[:-1], side[0]),
