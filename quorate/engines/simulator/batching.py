@@ -182,7 +182,9 @@ def _run_updates(update: Update, requests: list[Any], *factors: float) -> list[A
     for positions in distinct.values():
         state = requests[positions[0]][2]
         scalars = tuple((name, tensor.item() if tensor.dim() == 0 else None) for name, tensor in leaves(state))
-        own_stack = None if update.elementwise and is_flat(state) else positions[0]
+        # In 16 bits, torch rounds the last entries of a tensor differently from the others.
+        is_wide = requests[positions[0]][0].element_size() > 2
+        own_stack = None if is_wide and update.elementwise and is_flat(state) else positions[0]
         stacks.setdefault((scalars, own_stack), []).append(positions)
     for groups in stacks.values():
         at_once = max(1, int(_CACHED // max(1, scale_size(requests[0][0].numel()))))
