@@ -194,8 +194,9 @@ def _read_outcome(recipe: Recipe, folder: Path, data: Path | None) -> Outcome:
     adversary = recipe.adversary(recipe.workers)
     if adversary is not None and isinstance(adversary.attack, Backdoor):
         final = final_model.load(folder, data)
-        outputs = final_model.outputs(final, adversary.attack.add_trigger(final.task.test.x))
-        outcome["triggered"] = adversary.attack.success(outputs, final.task.test.y)
+        x, y = final_model.test_data(final)
+        outputs = final_model.outputs(final, adversary.attack.add_trigger(x))
+        outcome["triggered"] = adversary.attack.success(outputs, y)
     return outcome
 
 

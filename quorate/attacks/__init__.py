@@ -282,5 +282,13 @@ def poison(training: Training, adversary: Adversary) -> None:
     classes = int(data.y.max()) + 1
     for rank in adversary.byzantine(adversary.start, training.size):
         shard = training.shards[rank]
-        own = Data(data.x[shard], data.y[shard])
-        training.replace_shard(rank, attack.poisoned(own, classes, adversary.rand.fold("poison", rank)))
+        if len(shard):
+            rand = adversary.rand.fold("poison", rank)
+            training.replace_shard(rank, _poison_samples(attack, data, shard, classes, rand))
+
+
+def _poison_samples(attack: Attack, data: Data, positions: Tensor, classes: int, rand: Rand) -> Data:
+    """Return the poisoned samples at `positions` (k,), of data in any form."""
+    from quorate.tasks.data._edited import edit_samples
+
+    return edit_samples(data, positions, lambda own: attack.poisoned(own, classes, rand))

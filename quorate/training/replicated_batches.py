@@ -40,9 +40,8 @@ class ReplicatedBatches:
     def __init__(self, gradient: Gradient, rand: Rand, samples: int) -> None:
         """Put the first `samples` training samples into one shard, from which all workers draw the same batches."""
         self._gradient, self._rand, self._samples = gradient, rand, samples
-        data = gradient.data
-        x = data.y if data._is_ragged else data.x  # only their number counts
-        self._shares = DataShards(Data(x[:samples], data.y[:samples], None, data.sampling_weights), iid, 1, rand)
+        positions = torch.arange(samples)
+        self._shares = DataShards(Data(positions, positions, None, gradient.data.sampling_weights), iid, 1, rand)
         self._cached_at: tuple[Tensor | None, str | int] = None, -1
         self._cache: dict[tuple[str | int, ...], tuple[float, Tensor]] = {}
         self._normalizers: Normalizers | None = None
@@ -110,9 +109,10 @@ class ReplicatedBatches:
         return int(self._gradient.data.y[: self._samples].max()) + 1
 
     def samples(self, batch: Batch) -> Data:
-        """Return a copy of a batch's samples."""
-        data = self._gradient.data
-        return data._with_samples(data.x[batch.indices], data.y[batch.indices])
+        """Return a batch's samples."""
+        from quorate.tasks.data.samples import subset
+
+        return subset(self._gradient.data, batch.indices)
 
     def gradient_on_samples(
         self, parameters: Tensor, batches: Sequence[Batch], number: int, samples: Data

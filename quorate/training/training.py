@@ -259,11 +259,16 @@ class Training:
 
     def replace_shard(self, rank: int, data: Data) -> None:
         """Replace a worker's samples by the same number of other samples, before training starts."""
+        from quorate.tasks.data._edited import EditedSamples, append_samples
+
         first = len(self.train)
-        x, y = torch.cat([self.train.x, data.x.cpu()]), torch.cat([self.train.y, data.y.cpu()])
-        weights = self.train.sampling_weights
-        weights = None if weights is None else torch.cat([weights, weights[self.shards[rank]]])
-        joined = self.train._with_samples(x, y, weights)
+        if isinstance(data, EditedSamples):
+            joined: Data = append_samples(self.train, data)
+        else:
+            x, y = torch.cat([self.train.x, data.x.cpu()]), torch.cat([self.train.y, data.y.cpu()])
+            weights = self.train.sampling_weights
+            weights = None if weights is None else torch.cat([weights, weights[self.shards[rank]]])
+            joined = self.train._with_samples(x, y, weights)
         self.train = self.gradient.data = joined.with_device(self.device)
         self.task = replace(self.task, train=joined)
         self.shards[rank] = torch.arange(first, first + len(data))

@@ -8,7 +8,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
-from quorate.attacks import AdversaryView, Attack
+from quorate.attacks import AdversaryView, Attack, _poison_samples
 from quorate.core.prng import StepContext
 from quorate.exchange.adversary import Adversary
 from quorate.exchange.redundancy_codes import Code
@@ -86,5 +86,5 @@ def _own_gradient(
     if type(attack).poisoned is Attack.poisoned:
         return replicas.gradient(parameters, batches, number)[1]
     stream = adversary.rand.fold("poison", *batch.stream)
-    samples = attack.poisoned(replicas.samples(batch), replicas.classes, stream)
+    samples = _poison_samples(attack, replicas.samples(batch), torch.arange(batch.size), replicas.classes, stream)
     return replicas.gradient_on_samples(parameters, batches, number, samples)[1]

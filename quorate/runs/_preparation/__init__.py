@@ -213,6 +213,17 @@ def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: R
     else:
         require_trainable(recipe.program, training)
     check_parameters(recipe, training)
+    _require_repeatable_samples(recipe, size, training, role)
+
+
+def _require_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
+    """Refuse data with which audits or a redundancy code would accuse honest workers."""
+    if not isinstance(training, Training) or training.train.in_memory or isinstance(role, RemoteServer):
+        return
+    if recipe.plan(size).needs_equal_machines or recipe.tables["program"].get("audits"):
+        from quorate.tasks.data._reading import require_repeatable
+
+        require_repeatable(training.train, role.shard if isinstance(role, RemoteClient) else None)
 
 
 def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, report: Report) -> None:
