@@ -28,13 +28,13 @@ def step(model, optimizer, x, y):  # the body of the loop, which the verifier ru
 
 
 def agreed():  # the training that worker and verifier have agreed on
-    return proofs.Loop(*setup(), DATA, step, steps=300, batch=32)
+    return proofs.Loop(*setup(), DATA, step, steps=300, batch=32, initialize="trainable")
 
 
 if __name__ == "__main__":
     key = keys.load(Path("worker.key")) if Path("worker.key").exists() else keys.create(Path("worker.key"))
     model, optimizer = setup()
     given = {"steps": 300, "batch": 32, "out": "proof", "signer": key, "nonce": "c0ffee"}  # `quorate proof nonce`
-    with proofs.record(model, optimizer, DATA, **given) as recording:
+    with proofs.record(model, optimizer, DATA, initialize="trainable", **given) as recording:
         for x, y in recording:
             step(model, optimizer, x, y)

@@ -99,7 +99,14 @@ def loop(data: Data, steps: int, out: Path | None, compress: bool = False) -> tu
     model, hashing = resnet(), 0.0
     optimizer = torch.optim.SGD(model.parameters(), lr=LR, momentum=MOMENTUM)
     if out is not None:
-        given = {"steps": steps, "batch": BATCH, "out": out, "signer": SIGNER, "every": EVERY}
+        given = {
+            "steps": steps,
+            "batch": BATCH,
+            "out": out,
+            "signer": SIGNER,
+            "initialize": "trainable",
+            "every": EVERY,
+        }
         with record(model, optimizer, data, compress=compress, **given) as recording:  # type: ignore[arg-type]
             began, cpu = time.perf_counter(), time.process_time()
             for x, y in recording:
@@ -148,7 +155,13 @@ def disputed(steps: int = 1_000) -> None:
     with tempfile.TemporaryDirectory() as folder:
         for name in ("honest", "forged"):
             model, optimizer, data = small()
-            given = {"steps": steps, "batch": 8, "out": Path(folder) / name, "signer": SIGNER}
+            given = {
+                "steps": steps,
+                "batch": 8,
+                "out": Path(folder) / name,
+                "signer": SIGNER,
+                "initialize": "trainable",
+            }
             with record(model, optimizer, data, **given) as running:  # type: ignore[arg-type]
                 for x, y in running:
                     step(model, optimizer, 2 * x if name == "forged" and running.step == 640 else x, y)

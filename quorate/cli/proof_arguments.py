@@ -49,10 +49,13 @@ def require_provable(recipe: Recipe, data: Path | None) -> list[str]:
     Raises:
         QuorateError: with the setting to change.
     """
+    from quorate.proofs.procedure import make_job
     from quorate.runs.proofs.recipe_procedure import RecipeProcedure
     from quorate.runs.proofs.recorder import describe_conditions
 
-    RecipeProcedure(recipe, recipe.workers, data).require_recordable(recipe.rand)
+    procedure = RecipeProcedure(recipe, recipe.workers, data)
+    make_job(procedure, "", 1)
+    procedure.require_recordable(recipe.rand)
     return describe_conditions(recipe)
 
 

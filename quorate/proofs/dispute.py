@@ -23,7 +23,7 @@ from quorate.core.errors import DataError
 from quorate.proofs.claim import Job
 from quorate.proofs.determinism import current_determinism, torch_threads
 from quorate.proofs.keys import is_signed
-from quorate.proofs.procedure import Procedure, require_same_training
+from quorate.proofs.procedure import Procedure, _match_release, require_same_training
 from quorate.proofs.response import Proof, require_fitting
 from quorate.proofs.state import State, digest_of_state
 from quorate.proofs.verification import verify
@@ -100,6 +100,7 @@ def settle(one: Prover, other: Prover, procedure: Procedure) -> Outcome:
     job = one.claim.job
     if job != other.claim.job:
         raise DataError("the two proofs are not for the same training run with the same nonce", "quorate proof show")
+    procedure = _match_release(procedure, one.claim)
     require_same_training(procedure, job)
     for prover in (one, other):
         _require_comparable(prover, procedure)

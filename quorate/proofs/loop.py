@@ -8,56 +8,58 @@ with quorate.proofs.record(model, optimizer, data, steps=1_000, batch=64, out="p
         optimizer.step()
 ```
 
-The recording draws the model's initial weights and the samples of each step, and sets torch's random state, all from a
+The recording draws the model's new weights and the samples of each step, and sets torch's random state, all from a
 seed that the worker can't choose. The verifier runs the body of the loop again, as a function; see `Loop`.
 """
 
 from __future__ import annotations
 
 import hashlib
+import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import copy
+from functools import cached_property, partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor, nn
 
+from quorate.core._release_rules import began_before
 from quorate.core.digests import digest_of_json, tensor_digest
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state, seed_temporarily, set_seed
 from quorate.core.prng import Rand
-from quorate.proofs.claim import Job
+from quorate.proofs._initial_weights import KeptWeights, reset_layers
+from quorate.proofs.claim import Job, read_document
 from quorate.proofs.determinism import current_determinism
 from quorate.proofs.keys import Signer
 from quorate.proofs.procedure import make_job
-from quorate.proofs.recorder import Recording, sign_proof
+from quorate.proofs.recorder import UNFINISHED, Recording, UnfinishedProof, sign_proof
 from quorate.proofs.state import REST, WEIGHTS, State
 from quorate.tasks import Data
+from quorate.tasks.data import to_device
+from quorate.tasks.data.rows import collate_samples
+from quorate.tasks.data.samples import Samples, convert_to_data, inputs_and_targets
 from quorate.tasks.partitions.iid import iid
 from quorate.training.data_shards import DataShards
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
 
 _BUFFERS = f"{REST}buffers/"
-Step = Callable[[nn.Module, torch.optim.Optimizer, Tensor, Tensor], object]
+_KEPT = "kept_weights"
+_Initialize = Callable[[nn.Module], None] | Literal["trainable", "keep"] | None
+Step = Callable[[nn.Module, torch.optim.Optimizer, Any, Any], object]
 
 
 def reset_weights(model: nn.Module) -> None:
-    """Draw new initial weights from torch's random state, with each layer's default initialisation.
+    """Draw all weights, also frozen ones, from torch's random state, with each layer's default initialisation.
 
     Raises:
         DataError: if a layer has parameters of its own but no method `reset_parameters`.
     """
-    for name, module in model.named_modules():
-        reset = getattr(module, "reset_parameters", getattr(module, "_reset_parameters", None))
-        if callable(reset):
-            reset()
-        elif next(module.parameters(recurse=False), None) is not None:
-            raise DataError(
-                f"`{name or type(module).__name__}` has parameters, but no method `reset_parameters` to draw them",
-                "pass `initialize`, a function that draws the initial weights of the model",
-            )
+    reset_layers(model.named_modules(), set(model.parameters()))
 
 
 class Loop:
@@ -66,42 +68,72 @@ class Loop:
     Args:
         model: the model; its parameters and buffers are overwritten.
         optimizer: the model's optimizer; its settings are part of the job, and its state is overwritten.
-        data: the training samples, on the model's device.
+        data: the training samples: `Data`, a pair of tensors, a map-style data set, or a DataLoader, whose order and
+            batch size are not used.
         step: the body of the loop: (model, optimizer, x, y); may depend on nothing else but torch's random state.
+            Several inputs arrive as a tuple or dict `x`, so a batch of transformers needs `model(**x, labels=y)`. A
+            batch without targets arrives whole as `x`, and `y` is None.
         steps: number of steps.
         batch: samples per step.
         learning_rate: schedule of the optimizer's learning rates; torch's schedulers are not supported.
-        initialize: draws or loads the initial weights, from torch's random state.
+        initialize: "keep" starts from the model's weights. "trainable" keeps frozen parameters, and draws those that
+            the optimizer trains; so does None, but `record` then warns. A function draws or loads the weights itself,
+            from torch's random state. The verifier's model must have the same kept weights.
         settings: further settings to agree on, as JSON values by name, e.g. {"loss": "cross_entropy"}.
 
     Raises:
-        DataError: if `data` is not a `quorate.Data`.
+        DataError: if `data` or `initialize` has none of these forms.
     """
 
     def __init__(
         self,
         model: nn.Module,
         optimizer: torch.optim.Optimizer,
-        data: Data,
+        data: Any,
         step: Step,
         *,
         steps: int,
         batch: int,
         learning_rate: LearningRate = constant,
-        initialize: Callable[[nn.Module], None] = reset_weights,
+        initialize: _Initialize = None,
         settings: Mapping[str, Any] | None = None,
     ) -> None:
         """Wrap a model, optimizer, data and step function as a training procedure that can be replayed."""
-        if not (hasattr(data, "x") and hasattr(data, "y")):
-            raise DataError(
-                f"the samples of a proven loop must be in a `quorate.Data`, not in a {type(data).__name__}",
-                "quorate.Data(x, y), with one tensor of all inputs and one of all targets",
-            )
-        self.model, self.optimizer, self.data, self.steps = model, optimizer, data, steps
+        if not callable(initialize) and initialize not in (None, "trainable", "keep"):
+            raise DataError(f"`initialize` is {initialize!r}", 'pass "keep", "trainable" or a function of the model')
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", QuorateWarning)  # of unused samplers, which `record` reports
+            self.data = _convert_data(data)
+        self.model, self.optimizer, self.steps = model, optimizer, steps
+        self._trained = {each for each in _parameters(optimizer) if each.requires_grad}
         self._step, self._batch, self._learning_rate = step, batch, learning_rate
         self._initialize, self._settings = initialize, dict(settings or {})
         self._rates = [float(group["lr"]) for group in optimizer.param_groups]
         self._shards: tuple[Rand, DataShards] | None = None
+
+    @cached_property
+    def _kept(self) -> KeptWeights | None:
+        """The weights that are not drawn, copied when first needed; None if there are none."""
+        if self._initialize == "keep":
+            return KeptWeights(self.model, set())
+        if callable(self._initialize) or self._trained.issuperset(self.model.parameters()):
+            return None
+        return KeptWeights(self.model, self._trained)
+
+    def _for_release(self, version: str, job: Job) -> Loop:
+        """Return this loop, or for a proof of version 0.6 or earlier, one that also draws frozen weights."""
+        is_earlier = not version or began_before({"quorate": version}, 7)
+        if not is_earlier or self._initialize is not None or self._kept is None or _KEPT in job.declared:
+            return self
+        warnings.warn(
+            "this proof is of version 0.6 or earlier, which replaced frozen weights by random ones. To accept only"
+            ' proofs that keep them, pass initialize="trainable"',
+            QuorateWarning,
+            stacklevel=2,
+        )
+        earlier = copy(self)
+        earlier._kept = None
+        return earlier
 
     @property
     def declared(self) -> Mapping[str, Any]:
@@ -112,7 +144,9 @@ class Loop:
             for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True)
         ]
         model, factors = str(self.model), [float(self._learning_rate(step, 1)) for step in range(self.steps)]
+        kept = {} if self._kept is None else {_KEPT: self._kept.digest.hex()}
         return {
+            **kept,
             "model": model if len(model) < 4_000 else hashlib.sha256(model.encode()).hexdigest(),
             "parameters": sum(each.numel() for each in self.model.parameters()),
             "optimizer": type(self.optimizer).__name__,
@@ -129,7 +163,12 @@ class Loop:
     def begin(self, rand: Rand) -> State:
         """Initialise the model and reset the optimizer from the random stream, and return that initial state."""
         with seed_temporarily(rand.fold("model").seed, self.device):
-            self._initialize(self.model)
+            if self._kept is not None:
+                self._kept.initialize()
+            elif callable(self._initialize):
+                self._initialize(self.model)
+            else:
+                reset_weights(self.model)
         self.optimizer.state.clear()
         self.model.zero_grad()
         return self.state()
@@ -156,6 +195,7 @@ class Loop:
 
     def load(self, state: State) -> None:
         """Set model and optimizer to a copy of a state."""
+        _ = self._kept  # copy them before they are overwritten
         self.model.load_state_dict(self.model_at(state))
         self.model.zero_grad()
         self.optimizer.state.clear()
@@ -182,14 +222,14 @@ class Loop:
             if name.startswith((WEIGHTS, _BUFFERS))
         }
 
-    def batches(self, first: int, last: int, rand: Rand) -> Iterator[tuple[Tensor, Tensor]]:
+    def batches(self, first: int, last: int, rand: Rand) -> Iterator[tuple[Any, Any]]:
         """Yield the samples and targets of each step, and set its learning rate and random state."""
         for step in range(first, last):
-            samples = self._indices(step, rand).to(self.device)
+            x, y = self.data.take(self._indices(step, rand), rand, ("step", step))
             for group, rate in zip(self.optimizer.param_groups, self._rates, strict=True):
                 group["lr"] = rate * self._learning_rate(step, 1)
             set_seed(rand.fold("step", step).seed, self.device)
-            yield self.data.x[samples], self.data.y[samples]
+            yield to_device(x, self.device), to_device(y, self.device)
 
     def drawn(self, first: int, last: int, rand: Rand) -> bytes:
         """Return a digest of the random seeds and sample indices of steps `first` to `last - 1`."""
@@ -228,7 +268,7 @@ class LoopRecording:
         """Return the digest of the random choices from the current step to the next checkpoint."""
         return self._loop.drawn(self.step, min(self.step + self.job.every, self.job.steps), self._rand)
 
-    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+    def __iter__(self) -> Iterator[tuple[Any, Any]]:
         """Yield the samples and targets of each remaining step; a step ends when the next one is requested."""
         for batch in self._loop.batches(self.step, self.job.steps, self._rand):
             yield batch
@@ -241,7 +281,7 @@ class LoopRecording:
 def record(
     model: nn.Module,
     optimizer: torch.optim.Optimizer,
-    data: Data,
+    data: Any,
     *,
     steps: int,
     batch: int,
@@ -250,7 +290,7 @@ def record(
     nonce: str = "",
     every: int = 32,
     learning_rate: LearningRate = constant,
-    initialize: Callable[[nn.Module], None] = reset_weights,
+    initialize: _Initialize = None,
     settings: Mapping[str, Any] | None = None,
     disk_limit: int | None = None,
     compress: bool = False,
@@ -275,7 +315,7 @@ def record(
     loop = Loop(
         model,
         optimizer,
-        data,
+        convert_to_data(data, "train"),
         _unused_step,
         steps=steps,
         batch=batch,
@@ -283,6 +323,16 @@ def record(
         initialize=initialize,
         settings=settings,
     )
+    if (Path(out) / UNFINISHED).exists():
+        begun = read_document(Path(out) / UNFINISHED, UnfinishedProof)
+        loop = loop._for_release(begun.quorate, begun.job)
+    elif initialize is None:  # nothing tells pretrained weights from new ones
+        warnings.warn(
+            "the proof draws the model's trainable weights anew from its seed. If they are pretrained, pass"
+            ' initialize="keep" here and to the verifier\'s `Loop`; otherwise pass initialize="trainable"',
+            QuorateWarning,
+            stacklevel=3,
+        )
     recording = Recording(
         Path(out), make_job(loop, nonce, every), current_determinism(loop.device), disk_limit, compress
     )
@@ -301,6 +351,26 @@ def record(
         )
     recording.close()
     sign_proof(recording.folder, signer)
+
+
+def _convert_data(given: Any) -> Data:
+    """Convert a loop's data as a task's, but allow batches without targets."""
+    data = convert_to_data(given, "train")
+    if isinstance(data, Samples):
+        collate = data.collate if data.takes_lists else partial(collate_samples, data.collate)
+        return Samples(data.dataset, partial(_split_batch, collate), None, 0, data.sampling_weights, data.takes_lists)
+    if data.in_memory and type(data) is not Data:  # stored proofs have used compact or padded texts as they are
+        return Data(data.x, data.y, None, data.sampling_weights)
+    return data
+
+
+def _split_batch(collate: Callable[[Any], Any], samples: Any) -> tuple[Any, Any]:
+    """Collate samples into inputs and targets; the targets are None if the batch has none."""
+    batch = collate(samples)
+    try:
+        return inputs_and_targets(batch, "data")
+    except DataError:
+        return batch, None
 
 
 def _unused_step(*_: Any) -> None:

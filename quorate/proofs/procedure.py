@@ -16,6 +16,7 @@ from quorate.proofs import merkle
 from quorate.proofs.claim import Claim, Job, differing_settings
 from quorate.proofs.state import State
 from quorate.tasks import Data
+from quorate.tasks.data._reading import digest_batch, is_one_row, read_sample, require_repeatable
 
 
 class Procedure(Protocol):
@@ -98,6 +99,21 @@ class MayDeliverOtherModel(Protocol):
         """Return why an honest worker may deliver another model than that of the last step; None if it can't."""
 
 
+@runtime_checkable
+class _HasEarlierRules(Protocol):
+    """A procedure that earlier releases have started in another way."""
+
+    def _for_release(self, version: str, job: Job) -> Procedure:
+        """Return the procedure as the release that has recorded a job ran it."""
+
+
+def _match_release(procedure: Procedure, claim: Claim) -> Procedure:
+    """Return the procedure as the claim's release ran it."""
+    if isinstance(procedure, _HasEarlierRules):
+        return procedure._for_release(claim.quorate, claim.job)
+    return procedure
+
+
 def group_weights(procedure: Procedure, state: State) -> State:
     """Return the state with all weights renamed under "weights/", as needed for measuring distances."""
     return procedure.rename_weights(state) if isinstance(procedure, HasOtherWeights) else state
@@ -170,8 +186,21 @@ def require_same_training(procedure: Procedure, job: Job) -> None:
 
 
 def data_root(data: Data) -> bytes:
-    """Return the Merkle root over all samples with their targets, in their order."""
-    return merkle.Merkle([sample_leaf(x, y) for x, y in zip(data.x, data.y, strict=True)]).root
+    """Return the Merkle root over all samples with their targets, in their order.
+
+    A data set has the same root as its samples in two tensors. Random transforms are drawn from a fixed seed.
+
+    Raises:
+        DataError: if its samples can't be read again with the same result.
+    """
+    if data.in_memory:
+        return merkle.Merkle([sample_leaf(x, y) for x, y in zip(data.x, data.y, strict=True)]).root
+    require_repeatable(data)
+    leaves = []
+    for position in range(len(data)):
+        parts = [each[0] if is_one_row(each) else each for each in read_sample(data, position)]
+        leaves.append(merkle.leaf(*map(digest_batch, parts)))
+    return merkle.Merkle(leaves).root
 
 
 def sample_leaf(x: Tensor, y: Tensor) -> bytes:

@@ -18,7 +18,7 @@ from quorate.proofs.claim import Claim, Digest, Document, read_document, write_d
 from quorate.proofs.determinism import torch_threads
 from quorate.proofs.keys import SEALED_BYTES, Unsealer, seal
 from quorate.proofs.merkle import Merkle
-from quorate.proofs.procedure import Procedure, require_same_training
+from quorate.proofs.procedure import Procedure, _match_release, require_same_training
 from quorate.proofs.recorder import CHECKPOINTS, LEAVES, read_leaves
 from quorate.proofs.state import State, max_bytes, mismatch
 from quorate.proofs.store import CheckpointStore, parse_tensors, read_tensors
@@ -112,7 +112,7 @@ def respond(proof: Proof, challenge: Challenge, out: Path) -> None:
         raise DataError("the challenge is for a different claim than this proof's")
     if not 0 <= min(challenge.parts) <= max(challenge.parts) < job.checkpoints - 1:
         raise DataError(f"the challenge requests segments that do not exist; there are {job.checkpoints - 1}")
-    require_same_training(proof.procedure, job)
+    require_same_training(_match_release(proof.procedure, proof.claim), job)
     for path in (out / FILE, *out.glob("*.safetensors")):
         require_no_input(path)
     out.mkdir(parents=True, exist_ok=True)

@@ -26,6 +26,7 @@ from quorate.proofs.procedure import (
     MayCompareBits,
     MayDeliverOtherModel,
     Procedure,
+    _match_release,
     bind_replay,
     explain_version,
     group_weights,
@@ -132,7 +133,7 @@ def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes |
         errors.append("the signature is invalid")
     if worker is not None and claim.worker != worker.hex():
         errors.append(f"it is signed by {claim.worker[:16]}..., not by {worker.hex()[:16]}...")
-    expected = make_job(procedure, nonce, job.every)
+    expected = make_job(_match_release(procedure, claim), nonce, job.every)
     if job.nonce != expected.nonce:
         errors.append("it has another nonce: it may be a replayed proof, or that of another worker")
     if (job.data, job.samples) != (expected.data, expected.samples):
@@ -174,6 +175,7 @@ def verify(
     Raises:
         DataError: if this machine is of another determinism class, and there is no tolerance.
     """
+    procedure = _match_release(procedure, claim)
     errors = claim_errors(claim, procedure, nonce, worker)
     if errors:
         return Verdict(tuple(errors), doubt=_explain_other_job(claim, procedure, nonce, errors))

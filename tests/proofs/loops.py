@@ -56,7 +56,7 @@ def train(out, make=sgd, samples=None, steps=STEPS, until=None, body=step, **mor
     """Train as a worker does; stop after `until` steps, as a crash would."""
     module = model()
     optimizer = make(module.parameters())
-    given = {"signer": SIGNER, "nonce": NONCE, "every": EVERY, **more}
+    given = {"signer": SIGNER, "nonce": NONCE, "every": EVERY, "initialize": "trainable", **more}
     with record(module, optimizer, samples or data(), steps=steps, batch=BATCH, out=out, **given) as recording:
         for x, y in recording:
             body(module, optimizer, x, y)

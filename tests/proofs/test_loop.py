@@ -5,13 +5,19 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
-from quorate.core.errors import DataError
+from quorate.core.errors import DataError, QuorateWarning
+from quorate.core.prng import Rand
 from quorate.proofs import claim as claims
+from quorate.proofs import recorder
 from quorate.proofs.claim import Claim, read_document
 from quorate.proofs.loop import Loop, record, reset_weights
+from quorate.proofs.procedure import data_root
 from quorate.proofs.response import Proof
 from quorate.proofs.verification import verify
+from tests.conformance.trust_forms import Lora
 from tests.proofs.loops import BATCH, EVERY, NONCE, SIGNER, STEPS, data, loop, model, sgd, step, train
+
+pytestmark = pytest.mark.filterwarnings("ignore:the proof draws")
 
 
 def adam(parameters):
@@ -35,10 +41,59 @@ def test_an_honest_loop_is_accepted_in_all_segments(make, more, tmp_path):
     assert verdict.cost == 1
 
 
-def test_a_data_set_of_torch_is_refused_with_the_class_to_use():
-    network, samples = model(), torch.utils.data.TensorDataset(data().x, data().y)
-    with pytest.raises(DataError, match=r"`quorate\.Data`, not in a TensorDataset"):
-        Loop(network, plain(network.parameters()), samples, step, steps=1, batch=1)
+def test_a_data_set_has_the_root_of_its_tensors():
+    pairs = list(zip(data().x, data().y.tolist(), strict=True))
+    assert data_root(loop(samples=pairs).data) == data_root(data())
+    pairs[-1] = pairs[0]
+    assert data_root(loop(samples=pairs).data) != data_root(data())
+
+
+@pytest.mark.parametrize("targets", [{}, {"labels": 1}])
+def test_a_dict_batch_reaches_the_step_as_keywords(targets):
+    rows = [{"input_ids": [3, 4], "attention_mask": [1, 0], **targets}] * BATCH
+    ((x, y),) = loop(samples=torch.utils.data.DataLoader(rows)).batches(5, 6, Rand(0))
+    assert {name: each[0].tolist() for name, each in x.items()} == {"input_ids": [3, 4], "attention_mask": [1, 0]}
+    assert y.tolist() == [1] * BATCH if targets else y is None
+
+
+def test_weights_are_not_drawn_silently(tmp_path):
+    with pytest.warns(QuorateWarning, match='initialize="keep"'):
+        train(tmp_path, initialize=None)
+
+
+def adapted(base=0.5, **more):
+    """Return a loop with a given frozen layer, and an adapter that differs in each call."""
+    module = Lora()
+    for each in module.base.parameters():
+        each.fill_(base)
+    return Loop(module, sgd(module.parameters()), data(), step, steps=2, batch=BATCH, **more)
+
+
+def record_adapted(out, **more):
+    own = adapted()
+    with record(own.model, own.optimizer, data(), steps=2, batch=BATCH, out=out, signer=SIGNER, **more) as batches:
+        for x, y in batches:
+            step(own.model, own.optimizer, x, y)
+    return Proof(out, adapted())
+
+
+def test_frozen_weights_and_an_adapters_zeros_are_kept_and_agreed_on(tmp_path):
+    proof = record_adapted(tmp_path)
+    assert proof.state(1)["weights/base.weight"].eq(0.5).all()
+    assert not proof.state(0)["weights/up.weight"].any()
+    for _ in range(2):  # the first replay overwrites the verifier's model
+        assert verify(proof.claim, proof, [0], proof.procedure).accepted
+    assert "kept_weights" in verify(proof.claim, proof, [0], adapted(base=0.25)).errors[0]
+
+
+def test_only_an_earlier_release_may_have_drawn_frozen_weights(tmp_path, monkeypatch):
+    proof = record_adapted(tmp_path / "new", initialize=reset_weights)
+    assert not verify(proof.claim, proof, [0], adapted()).accepted
+    monkeypatch.setattr(recorder, "VERSION", "0.6.0")
+    proof = record_adapted(tmp_path / "old", initialize=reset_weights)
+    with pytest.warns(QuorateWarning, match="replaced frozen weights"):
+        assert verify(proof.claim, proof, [0], adapted()).accepted
+    assert not verify(proof.claim, proof, [0], adapted(initialize="trainable")).accepted
 
 
 def test_an_interrupted_loop_is_resumed_and_ends_with_the_same_bits(tmp_path):
