@@ -140,7 +140,7 @@ class ProvenUpdates(ProtectedUpdates):
             )
         statement = self.make_statement(local, parameters, weight)
         require_size(statement)
-        table = self.network.encode_rows(data.x[local.shard], data.y[local.shard])
+        table = self.network._read_table(data, local.shard)
         _commit_to_rows(table, own)
         witness, adversary = compute_witness(statement, table), self.uplink.adversary
         if adversary is not None and own.number in adversary.byzantine(local.round, local.clients):

@@ -17,7 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
-from quorate.tasks import Task
+from quorate.tasks import Data, Task
+from quorate.tasks.data._reading import read_sample, stack_samples, varies
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import build_model
 
@@ -112,6 +113,17 @@ class Network:
             )
         return torch.cat([x.double().reshape(len(x), -1), targets], 1)
 
+    def _read_table(self, data: Data, positions: Tensor) -> Tensor:
+        """Return `encode_rows` of the samples at `positions` (rows,); raise `DataError` unless they are fixed rows."""
+        x, y = stack_samples(data, positions)
+        if x is None or y is None or varies(data, positions, second_seed=1):
+            raise DataError(
+                "encrypted proofs commit to fixed rows of one length, but these samples are random or differ in shape",
+                "transform and pad them once, before training; or `secure_aggregation = true` in [privacy] with"
+                " `audits = 2` in [program]",
+            )
+        return self.encode_rows(x, y)
+
     def compute_loss(self, parameters: Tensor, table: Tensor) -> Tensor:
         """Return the mean loss on plain rows, without weight decay."""
         features = table[:, :-1]
@@ -131,11 +143,12 @@ def describe_network(task: Task) -> Network:
     with torch.inference_mode(False), isolate(task.loss), torch.enable_grad():
         model = build_model(task.model)
         layers = _find_layers(model)
-        if not task.train.in_memory or task.train.y.shape[1:].numel() != 1:
-            raise _unsupported_error("the task's data are not an in-memory table with one target for each row")
-        if prod(task.train.x.shape[1:]) != layers[0].in_features or not task.train.x.is_floating_point():
+        x, y = (task.train.x, task.train.y) if task.train.in_memory else read_sample(task.train, 0)
+        if not isinstance(x, Tensor) or not isinstance(y, Tensor) or y.shape[1:].numel() != 1:
+            raise _unsupported_error("the task's data are not a table with one target for each row")
+        if prod(x.shape[1:]) != layers[0].in_features or not x.is_floating_point():
             raise _unsupported_error("the model's first layer does not take the features of a row")
-        probe = _Probe(copy.deepcopy(model).double().train(), task)
+        probe = _Probe(copy.deepcopy(model).double().train(), task, Data(x[:1], y[:1]))
         for network, labels in _list_candidates(probe, layers, task.l2):
             if probe.matches(network, labels):
                 return network
@@ -187,11 +200,12 @@ class _Probe:
 
     model: nn.Module
     task: Task
+    example: Data
 
     def compute_gradient(self, parameters: Tensor, x: Tensor, y: Tensor) -> Tensor | None:
         """Return the gradient (d,) of the task's loss; None if the task fails on these labels."""
         nn.utils.vector_to_parameters(parameters.clone(), self.model.parameters())
-        data = self.task.train
+        data = self.example
         y = y.to(torch.float64 if data.y.is_floating_point() else data.y.dtype).view(-1, *data.y.shape[1:])
         try:
             loss = self.task.loss(self.model(x.view(-1, *data.x.shape[1:])), y)
@@ -203,7 +217,7 @@ class _Probe:
         """Return the derivative of one row's loss with respect to the last output, at a given output and label."""
         layer = [each for each in self.model.modules() if isinstance(each, nn.Linear)][-1]
         value = torch.tensor([0.0, output][-layer.out_features :], dtype=torch.float64, requires_grad=True)
-        data = self.task.train
+        data = self.example
         y = torch.full((2, *data.y.shape[1:]), label).to(torch.float64 if data.y.is_floating_point() else data.y.dtype)
         with layer.register_forward_hook(lambda _module, _inputs, outputs: value.expand_as(outputs)):
             try:

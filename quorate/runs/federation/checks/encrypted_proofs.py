@@ -38,6 +38,11 @@ def check_task(recipe: Recipe, training: Training) -> None:
     load_context()  # or say which extra is missing
     for is_used, what, hint in (
         (
+            training.initial().element_size() == 2,
+            "check an update more precisely than a model in 16 bits computes it",
+            "convert the model and its inputs: `model.float()`",
+        ),
+        (
             recipe.early_stopping.metric is not None,
             "can't aggregate metrics for early stopping",
             "leave out [early_stopping]",
@@ -57,7 +62,7 @@ def check_task(recipe: Recipe, training: Training) -> None:
     for client, shard in enumerate(training.shards if _has_shards(recipe, training) else ()):
         try:
             if len(shard):
-                require_table(network.encode_rows(task.train.x[shard], task.train.y[shard]))
+                require_table(network._read_table(task.train, shard))
         except DataError as error:
             raise DataError(f"client {client}: {error.problem}", error.hint) from error
 
