@@ -16,6 +16,7 @@ from quorate.privacy.leakage import Finding, View, membership, reconstruction
 from quorate.privacy.leakage.attributes import attribute_inference
 from quorate.privacy.leakage.federated_membership import attacks_on_updates
 from quorate.tasks import Data
+from quorate.tasks.data.samples import subset
 
 Attack = Callable[[RunViews, Callable[[float], None]], Sequence[Finding]]
 """A function that attacks one party's view; its second argument is a callback for the completed fraction."""
@@ -169,6 +170,8 @@ def _test_samples(played: RunViews, rand: Rand, most: int) -> Data:
 def _random_subset(data: Data, indices: Tensor, rand: Rand, most: int = _SAMPLES) -> Data:
     """Return a random subset of at most `most` of the samples at `indices`."""
     chosen = indices[torch.randperm(len(indices), generator=rand.generator())[:most]]
+    if not data.in_memory:
+        return subset(data, chosen)
     return Data(data.x[chosen], data.y[chosen])
 
 

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 
 from quorate.privacy.leakage import Finding
+from quorate.privacy.leakage._joined_inputs import join_inputs
 from quorate.privacy.leakage.comparison import is_exact
 from quorate.privacy.leakage.image_quality import HIGHEST
 from quorate.tasks import Task
@@ -94,9 +95,17 @@ def _serialize_samples(recovered: Tensor, true: Tensor, task: Task) -> Record:
     if shape is None or task.describe is not None:
         rows = [[_format_sample_row(each, task) for each in pair] for pair in zip(true, recovered, strict=True)]
         return {"rows": rows, "frequent": _most_frequent_values(task)}
-    low, high = float(task.test.x.min()), float(task.test.x.max())
+    public = _read_public_inputs(task)
+    low, high = float(public.min()), float(public.max())
     pixels = [_encode_images(each.reshape(-1, *shape), low, high) for each in (true, recovered)]
     return {"shape": list(shape), "true": pixels[0], "recovered": pixels[1]}
+
+
+def _read_public_inputs(task: Task) -> Tensor:
+    """Return the test inputs, or their first batch if they are not in memory."""
+    if task.test.in_memory:
+        return task.test.x
+    return join_inputs(next(task.test.batches(_PUBLIC))[0])
 
 
 def _image_shape(shape: Sequence[int]) -> tuple[int, int, int] | None:
@@ -117,7 +126,7 @@ def _encode_images(images: Tensor, low: float, high: float) -> list[str]:
 
 def _most_frequent_values(task: Task) -> dict[str, str]:
     """Return each column's most frequent value in the test data, which can be guessed without any attack."""
-    public = [_format_sample_row(each, task) for each in task.test.x[:_PUBLIC]]
+    public = [_format_sample_row(each, task) for each in _read_public_inputs(task)[:_PUBLIC]]
     return {name: mode([each[name] for each in public]) for name in (public[0] if public else ())}
 
 

@@ -45,6 +45,7 @@ from quorate.runs.federation.simulation import build_federation_simulator, build
 from quorate.runs.open_run import build_program
 from quorate.runs.privacy_ledger import epsilons, with_budget
 from quorate.runs.recipe.recipe import Recipe
+from quorate.tasks.data._reading import load_into_memory
 from quorate.training.elastic_sampler import ElasticTraining
 from quorate.training.own_code import refuse_steps
 from quorate.training.training import Training
@@ -158,20 +159,41 @@ def _prepare(recipe: Recipe, data: Path | None) -> tuple[Recipe, Training]:
             "an audit needs to know each worker's samples, but they are divided anew when workers leave or join",
             "leave out the events in [cluster]",
         )
-    if not training.task.train.in_memory:
-        raise RecipeError("audits compare with the true samples, and need them in memory", "a task with tensors")
-    x = training.task.train.x
+    has_tensors = _load_true_samples(training)
     if is_split and not len(training.task.test):
         raise RecipeError(
             "an audit of split learning needs test data, which serve as the server's public samples, but the task has"
             " none"
         )
-    if is_split and not (isinstance(x, Tensor) and x.is_floating_point()):
+    if is_split and not (has_tensors and training.task.train.x.is_floating_point()):
         raise RecipeError(
             "audits of split learning invert activations, for which inputs must be a tensor of floating-point numbers",
             "a task with images or tables, such as `digits`",
         )
     return recipe, training
+
+
+def _load_true_samples(training: Training) -> bool:
+    """Give the attacks the task's samples as tensors, and return whether that is possible.
+
+    The audited run still reads `training.train`, with its random transforms.
+    """
+    task = training.task
+    if task.train.in_memory and task.test.in_memory:
+        return True
+    train = load_into_memory(task.train)
+    test = load_into_memory(task.test)
+    if train.in_memory and test.in_memory:
+        training.task = replace(task, train=train, test=test)
+        return True
+    warn_of_problem(
+        Problem(
+            "the inputs don't fit into one tensor of 1 GiB, so the audit infers no attributes. It reconstructs real"
+            " numbers only if all inputs are such, and have fixed shapes"
+        )
+    )
+    training.task = replace(task, attributes={})
+    return False
 
 
 def record_views(recipe: Recipe, training: Training, progress: Progress) -> RunViews:

@@ -23,6 +23,7 @@ from quorate.privacy.leakage.minimise import minimise
 from quorate.privacy.leakage.roc import clopper_pearson
 from quorate.privacy.leakage.sample_losses import adversary_training, per_sample_losses
 from quorate.tasks import Data
+from quorate.tasks.data._reading import load_into_memory
 
 _MOST_VALUES = 1_000
 _DECAY = 1e-4  # weight of the squared parameters of the logistic regression
@@ -64,6 +65,10 @@ def attribute_inference(
         TaskError: if the model fails.
     """
     training = adversary_training(knowledge, others, rand)
+    members = load_into_memory(members)
+    others = load_into_memory(others)
+    if public is not None:
+        public = load_into_memory(public)
     features = others.x.shape[1] if others.x.dim() == 2 else 0
     if not columns or not all(0 <= column < features for column in columns):
         raise DataError(

@@ -13,6 +13,7 @@ from torch.func import functional_call, grad
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.layout import Layout
 from quorate.privacy.leakage import Knowledge
+from quorate.tasks import logits
 from quorate.training.distance_correlation import MIN_SAMPLES
 from quorate.training.gradient import Objective, apply, build_model
 
@@ -58,6 +59,8 @@ class KnownModel:
         """Minimum number of samples for which the loss is defined."""
         self.has_batch_norm = False
         for module in self.objective.modules():
+            if isinstance(module, nn.Embedding | nn.EmbeddingBag):
+                module.sparse = False  # `torch.func` needs dense gradients
             if isinstance(module, _BATCH_NORMS):
                 self.has_batch_norm = True
                 module.train()
@@ -82,7 +85,7 @@ class KnownModel:
     def outputs(self, x: Any) -> Tensor:
         """Return the model's outputs for samples."""
         with torch.no_grad():
-            return apply(self.objective.model, x)  # type: ignore[no-any-return]
+            return logits(apply(self.objective.model, x))
 
     def calls(self, kind: type[nn.Module], x: Any) -> list[Call]:
         """Run a forward pass, and return the recorded calls of all trained layers of type `kind`, in order.

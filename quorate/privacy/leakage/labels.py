@@ -29,7 +29,10 @@ def last_bias(model: KnownModel, x: Tensor, y: Tensor) -> str | None:
     if not calls or calls[-1].bias is None:
         return None
     probabilities, name = _probabilities(model, x), calls[-1].bias
-    shown = model.layout.views(model.gradient(model.parameters, x, y))[name]
+    with torch.enable_grad():  # `torch.func` can't run all models, such as those with packed sequences
+        flat = model.parameters.clone().requires_grad_()
+        (gradient,) = torch.autograd.grad(model.loss(flat, x, y), flat)
+    shown = model.layout.views(gradient)[name]
     shown = shown - model.objective.l2 * model.layout.views(model.parameters)[name]
     if probabilities.shape[1:] != shown.shape or int(y.max()) >= len(shown) or int(y.min()) < 0:
         return None

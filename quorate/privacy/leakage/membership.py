@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import torch
 from torch import Tensor
+from torch.utils.data import ConcatDataset
 
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
@@ -19,6 +20,8 @@ from quorate.privacy.leakage.roc import Rate, area_under_curve, true_positive_ra
 from quorate.privacy.leakage.sample_losses import adversary_training, confidence, per_sample_losses
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
 from quorate.tasks import Data
+from quorate.tasks.data._reading import load_into_memory
+from quorate.tasks.data.samples import Samples
 
 _PRIOR = 16  # weight, in shadow models, of the pooled variance in each sample's variance estimate
 FALSE_POSITIVE_RATES = (0.001, 0.01)
@@ -129,22 +132,21 @@ def evaluate_membership_scores(
 
 
 def concatenate_samples(*parts: Data) -> Data:
-    """Concatenate in-memory data sets, in the given order.
+    """Concatenate data sets, in the given order.
 
     Raises:
-        DataError: if a part is empty or not in memory, or samples differ in shape.
+        DataError: if a part is empty, or samples differ in shape and no `collate_fn` pads them.
     """
-    if not all(part.in_memory for part in parts):
-        raise DataError(
-            "the attack needs samples in memory, but this data set loads them one by one",
-            "take some of them: `Data(*data.take(torch.arange(1000), rand))`",
-        )
     if not all(len(part) for part in parts):
         raise DataError(
             "members and non-members need at least one sample each; got"
             f" {' and '.join(str(len(part)) for part in parts)}",
             "give samples of the training data, and samples that were not used in training",
         )
+    lazy = [part for part in parts if isinstance(part, Samples) and not part.takes_lists]
+    if len(lazy) == len(parts):
+        return load_into_memory(Samples(ConcatDataset([part.dataset for part in lazy]), lazy[0].collate))
+    parts = tuple(map(load_into_memory, parts))
     shapes = {(tuple(part.x.shape[1:]), tuple(part.y.shape[1:])) for part in parts}
     if len(shapes) > 1:
         raise DataError(f"members and others must have the same shape; got {' and '.join(map(str, sorted(shapes)))}")

@@ -9,10 +9,13 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves, tree_map
 
+from quorate.core._precision import widen
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Finding, Knowledge, View
+from quorate.privacy.leakage._joined_inputs import accept_joined, can_join, join_inputs, widen_batch
 from quorate.privacy.leakage.comparison import chance_quality, compare, is_exact, quality_metric
 from quorate.privacy.leakage.embeddings import recover_tokens, token_f1_score
 from quorate.privacy.leakage.feature_inversion import invert_features
@@ -58,10 +61,15 @@ def attacks(view: View, knowledge: Knowledge, truth: Truth, rand: Rand, steps: i
     """
     found, test = list[Finding](), knowledge.task.test
     public = test.take(torch.arange(0, len(test), max(1, -(-len(test) // _PUBLIC))), rand, ("public",))
+    # The adversary is free to compute more precisely than the model does.
+    public = widen_batch(public)
+    view = replace(view, parameters=widen(view.parameters))
     for name, samples in truth.items():
         if name not in view.updates:
             raise RecipeError(f"the view has no update of `{name}`", suggestion(name, view.updates))
         x, y = samples.take(torch.arange(len(samples)), rand, ("true",)) if isinstance(samples, Data) else samples
+        x, y = widen_batch((x, y))
+        view = replace(view, updates={**view.updates, name: widen(view.updates[name])})
         if not y.is_floating_point() and int(public[1].min()) < 0:  # classes -1 and 1 are no numbers of logits
             y, public = y.to(view.parameters.dtype), (public[0], public[1].to(view.parameters.dtype))
         if not len(y) or not bool(view.updates[name].isfinite().all()):
@@ -72,8 +80,8 @@ def attacks(view: View, knowledge: Knowledge, truth: Truth, rand: Rand, steps: i
         labels, on_labels = _attack_labels(target, y)
         found += on_labels
         found += _attack_tokens(target, x)
-        if isinstance(x, Tensor) and x.is_floating_point():
-            found += _attack_inputs(target, x, labels)
+        if can_join(x, target.x):
+            found += _attack_inputs(replace(target, x=join_inputs(target.x)), x, labels)
     return found
 
 
@@ -113,7 +121,7 @@ def _attack_labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]
     classes = max(int(public.max()), int(true.max())) + 1
     frequent = apportion(torch.bincount(public, minlength=classes).double(), count)
     few = max(1, _PUBLIC * len(target.y) // len(public))  # samples, which may have several labels each
-    bias = last_bias(target.model, _take_first(target.x, _PROBE), target.y[:_PROBE])
+    bias = last_bias(target.model, *_take_first(target, _PROBE))
     if bias is None or not target.sees(bias):
         return torch.repeat_interleave(torch.arange(classes), frequent).view_as(true), []
 
@@ -126,7 +134,7 @@ def _attack_labels(target: _Target, true: Tensor) -> tuple[Tensor, list[Finding]
         after = target.view.parameters.clone()
         after[: len(target.seen.update)] -= target.seen.update
         models.append((KnownModel(target.knowledge, after), 1 - 1 / target.seen.steps))
-    labels = recover_labels(models, target.gradient(bias), count, _take_first(target.x, few), target.y[:few])
+    labels = recover_labels(models, target.gradient(bias), count, *_take_first(target, few))
     value = percent_correct(torch.bincount(labels, minlength=classes))
     name = "iDLG" if count == 1 else "label counts from the last bias"
     return labels.view_as(true), [
@@ -153,8 +161,10 @@ def _attack_tokens(target: _Target, x: Any) -> Iterator[Finding]:
         yield target.make_finding("embedding gradient", what, "F1 score, %", 100 * value, 100 * guessing)
 
 
-def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
+def _attack_inputs(target: _Target, inputs: Any, y: Tensor) -> Iterator[Finding]:
     """Try to reconstruct the input samples, fastest attack first, and yield a finding for each attack."""
+    x = join_inputs(inputs)
+    accept_joined(target.model.objective.model, inputs)
     prior, count = Prior.from_samples(target.x, target.y), min(len(x), _MOST)
     compared = x[:: -(-len(x) // _PUBLIC)]
 
@@ -189,6 +199,7 @@ def _attack_inputs(target: _Target, x: Tensor, y: Tensor) -> Iterator[Finding]:
     seen = seen.infer_sent_mask(target.model, *few)
     if count <= _FEW and not any(isinstance(each, _KINKED) for each in target.model.objective.modules()):
         exact = KnownModel(target.knowledge, target.view.parameters, torch.float64)
+        accept_joined(exact.objective.model, inputs)
         recovered = deep_leakage(exact, seen, y, prior, target.rand.fold("DLG"), iterations).x
         yield (found := score_reconstruction("DLG", recovered))
         if is_exact(found.value, found.measure):
@@ -250,8 +261,8 @@ def _is_twice_differentiable(model: KnownModel, x: Tensor, y: Tensor) -> bool:
         return False
 
 
-def _take_first(x: Any, count: int) -> Any:
-    """Return the first `count` rows of a tensor, or of each tensor in a tuple or mapping."""
-    if isinstance(x, Mapping):
-        return {name: part[:count] for name, part in x.items()}
-    return tuple(part[:count] for part in x) if isinstance(x, tuple) else x[:count]
+def _take_first(target: _Target, count: int) -> tuple[Any, Tensor]:
+    """Return the first `count` public samples; all of them if their batch has no rows, as with tokens and offsets."""
+    if all(isinstance(each, Tensor) and each.shape[:1] == target.y.shape[:1] for each in tree_leaves(target.x)):
+        return tree_map(lambda each: each[:count], target.x), target.y[:count]
+    return target.x, target.y

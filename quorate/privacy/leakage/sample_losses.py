@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -11,23 +12,16 @@ from torch.func import vmap
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import Knowledge
-from quorate.tasks import Data
+from quorate.tasks import Data, own_loss
+from quorate.tasks.data._reading import read_sample
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import TaskError, describe_exception
+from quorate.training.metrics.evaluation import MOST_SAMPLES, compute_output
 from quorate.training.training import Training
 
 
 def adversary_training(knowledge: Knowledge, data: Data, rand: Rand) -> Training:
-    """Build a `Training` with the recipe's model and loss on the adversary's own samples.
-
-    Raises:
-        DataError: if the samples are not in memory.
-    """
-    if not data.in_memory:
-        raise DataError(
-            "the attack needs samples in memory, but this data set loads them one by one",
-            "take some of them: `Data(*data.take(torch.arange(1000), rand))`",
-        )
+    """Build a `Training` with the recipe's model and loss on the adversary's own samples."""
     return Training(replace(knowledge.task, train=data), iid, 1, rand)
 
 
@@ -47,7 +41,21 @@ def per_sample_losses(training: Training, parameters: Tensor, data: Data) -> Ten
             f" {tuple(parameters.shape)}",
             "give the parameters and the recipe of the same run",
         )
-    outputs, y, loss = training.outputs(parameters, data.x).detach(), data.y.cpu(), training.task.loss
+    if training.task.loss is own_loss:
+        training.gradient.adopt(parameters)
+        losses = []
+        for position in range(len(data)):
+            x, y = read_sample(data, position)
+            losses.append(float(own_loss(compute_output(training.gradient.objective, x, y, training.device), y)))
+        return torch.tensor(losses, dtype=torch.float64)
+    batches = [(data.x, data.y)] if data.in_memory else data.batches(MOST_SAMPLES)
+    return torch.cat([_compute_losses(training, parameters, x, y.cpu()) for x, y in batches])
+
+
+def _compute_losses(training: Training, parameters: Tensor, x: Any, y: Tensor) -> Tensor:
+    """Return the loss of each sample of a batch, (b,), float64."""
+    outputs = training.outputs(parameters, x).detach()
+    loss = training.task.loss
 
     def single_sample_loss(output: Tensor, target: Tensor) -> Tensor:
         return loss(output.unsqueeze(0), target.unsqueeze(0))
