@@ -211,7 +211,7 @@ def _check_client_privacy(
     if chosen.noise == "local" and chosen.secure_aggregation:
         raise RecipeError(
             'noise = "local" makes updates longer than secure aggregation can encode, which ends at `clip_norm`',
-            'noise = "distributed" in [privacy], which needs less noise; or secure_aggregation = false',
+            'noise = "distributed" in [privacy], which needs less noise',
         )
     if settings.audits and chosen.noise in ("local", "distributed"):
         raise RecipeError(

@@ -6,7 +6,7 @@ import torch
 
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.differential.example_level import PrivateGradient, check_model, take_examples
+from quorate.privacy.differential.example_level import PrivateGradient, check_model
 from quorate.privacy.differential.randomness import system_randomness
 from quorate.tasks.data.repeats import has_repeats
 from quorate.training.gradient import Batch, TaskError, describe_exception
@@ -43,7 +43,6 @@ def check_examples(training: Training, settings: PrivacySettings, batch: int | s
         )
     if not training.task.train.absent:
         _require_unique_examples(training, batch)
-        take_examples(training.train, torch.zeros(1, dtype=torch.int64), training.rand, ("trial",))
 
 
 def try_private_step(training: Training, settings: PrivacySettings) -> None:

@@ -53,7 +53,7 @@ def _check_weights(exchange: Exchange, algorithm: Algorithm) -> None:
         raise RecipeError(
             f"the weight of a reply in `{type(algorithm).__name__}` depends on more than its own number of samples,"
             " but secure aggregation has to know all weights before clients train",
-            'let `weights` use each reply\'s "samples" only, or secure_aggregation = false in [privacy]',
+            'let `weights` use each reply\'s "samples" only',
         )
 
 

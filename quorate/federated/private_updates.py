@@ -9,6 +9,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen
 from quorate.core.errors import QuorateError, RecipeError, _RunDiverged
 from quorate.exchange.exchange import Exchange
 from quorate.federated.lazy_updates import materialize_tensor
@@ -66,13 +67,14 @@ def private_updates(
     factor = clip_factor(norm, clip_norm)
     if factor == 1 and not local:
         return dense
-    dense = {name: update * factor for name, update in dense.items()}
+    # Rounding to 16 bits could lengthen a clipped update, so it comes after the noise.
+    clipped = {name: widen(update) * factor for name, update in dense.items()}
     if local:
         charge(privacy, client, round, Charge(Release(settings.noise_multiplier), (str(client),)))
         random = privacy.randomness("update", client, round)
-        for update in dense.values():
+        for update in clipped.values():
             add_gaussian(update, settings.noise_multiplier * clip_norm, random)
-    return dense
+    return {name: update.to(dense[name].dtype) for name, update in clipped.items()}
 
 
 def encode_clipped(

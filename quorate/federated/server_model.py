@@ -10,6 +10,7 @@ from typing import NamedTuple, cast
 import torch
 from torch import Tensor
 
+from quorate.core._precision import widen, widen_dtype
 from quorate.core.errors import QuorateError
 from quorate.core.messages import Message, Ragged, describe_message, size_in_bytes
 from quorate.core.missing_gradients import empty_sum
@@ -248,7 +249,9 @@ class ServerModel:
         """Return the squared L2 norm of a reply's decoded update `name`; None if an entry is not finite."""
         like = self._templates[name]
         # Clipping depends on the last bits of the norm, which a sum over chunks would change.
-        if self._private is not None or not is_large_update(like):
+        if self._private is not None:
+            return squared_norm([widen(update)])
+        if not is_large_update(like):
             return squared_norm([update])
         if self._reads_pieces([reply], like):
             return squared_norm(read_pieces(cast(ReplyInFile, reply), name, like))
@@ -427,6 +430,7 @@ class ServerModel:
         if private is None:
             return aggregates, {}
         metrics = private.finish(aggregates[_UPDATE], self._round, lengths)
+        aggregates[_UPDATE] = aggregates[_UPDATE].to(self._templates[_UPDATE].dtype)
         return aggregates, metrics
 
     def _step(
@@ -489,7 +493,7 @@ class ServerModel:
         validated = self._validated.get((reply.client, reply.round))
         if validated is not None:
             return validated.norm
-        return float(self.decode(reply).norm())
+        return float(widen(self.decode(reply)).norm())
 
     def decode(self, reply: Reply) -> Tensor:
         """Return the `update` (d,) of a validated reply; read-only."""
@@ -508,6 +512,13 @@ class ServerModel:
                 updates.append(decoded)
             clients = [reply.client for reply in replies]
             return uplink.combine(updates, weights, self._context(name, replies[-1]), clients)
+        if self._private is not None and name == _UPDATE and like.dtype != widen_dtype(like.dtype):
+            # In 16 bits, rounding would let a client change the sum by more than `clip_norm`.
+            total = torch.zeros_like(like, dtype=widen_dtype(like.dtype))
+            for reply, weight in zip(replies, weights, strict=True):
+                self._pop_cached_update(name, reply)
+                total.add_(self.decode(reply), alpha=weight)
+            return total
         if self._reads_pieces(replies, like):
             total = torch.empty_like(like)
             for place, piece in zip(total.split(PIECE), self._sum_pieces(name, replies, weights), strict=True):

@@ -275,7 +275,7 @@ def require_data(training: Training, size: int) -> None:
     if training.size != size:
         raise RunError(
             "`audits` recompute replies from the clients' own samples, which this server does not have",
-            "leave out `audits`, or add `secure_aggregation` and `auditors` to [privacy] for `quorate federation"
+            "add `secure_aggregation` and `auditors` to [privacy] for `quorate federation"
             " serve`; simulations, and `quorate run --workers N`, have all data in one place",
         )
 

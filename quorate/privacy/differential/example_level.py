@@ -12,9 +12,9 @@ algorithm 1.
 from __future__ import annotations
 
 import warnings
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -23,7 +23,8 @@ from torch import Tensor, nn
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import functional_call, grad, vmap
 
-from quorate.core._torch_internals import AnyBatchNorm
+from quorate.core._precision import widen_dtype
+from quorate.core._torch_internals import AnyBatchNorm, count_writes
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.normalizer import compute_normalizer
 from quorate.core.prng import Rand
@@ -31,11 +32,14 @@ from quorate.privacy.differential.example_loss import ExampleLoss
 from quorate.privacy.differential.noise import add_gaussian
 from quorate.privacy.differential.randomness import Randomness, uniform
 from quorate.tasks import Data, own_loss
+from quorate.tasks.data._reading import is_one_row
 from quorate.training._trial_pass import isolate
+from quorate.training.call_mode import find_tensors
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError, describe_exception, require_finite
 
 _MEMORY = 1 << 26  # entries of per-sample gradients at a time
 _ACTIVATIONS = 1 << 30  # bytes that the backward pass of some examples needs
+_Loss = Callable[[Tensor, Any, Tensor], tuple[Tensor, Tensor]]
 _bytes = WeakKeyDictionary[Objective, int]()
 """The bytes that one example's backward pass needs, by model; measured once."""
 
@@ -63,6 +67,13 @@ def check_model(model: nn.Module) -> None:
             )
 
 
+class _WholeExample(NamedTuple):
+    """The batch of one example that can't be joined with others, such as tokens with offsets, or several crops."""
+
+    x: Any
+    y: Tensor
+
+
 def take_examples(data: Data, indices: Tensor, rand: Rand, stream: Sequence[str | int]) -> list[tuple[Any, Tensor]]:
     """Return the inputs and targets of examples, in batches of equal shapes.
 
@@ -70,23 +81,27 @@ def take_examples(data: Data, indices: Tensor, rand: Rand, stream: Sequence[str 
 
     Args:
         indices: the examples' positions (b,) in the data.
-
-    Raises:
-        RecipeError: if one example becomes several samples, each of which would be clipped separately.
     """
     if data.in_memory and not data._is_ragged:
         return [data.take(indices, rand, stream)]
     groups = dict[Hashable, list[tuple[Any, Tensor]]]()
+    whole = list[tuple[Any, Tensor]]()
     for index in indices.tolist():
         x, y = data.take(torch.tensor([index]), rand, stream)
-        shapes = _shapes((x, y))
-        if lengths := {shape[0] if shape else 0 for shape in shapes} - {1}:
-            raise RecipeError(
-                f"DP-SGD clips the gradient of each example, but example {index} becomes {max(lengths)} samples",
-                "let `collate_fn` return tensors whose first dimension is the number of examples",
-            )
-        groups.setdefault(shapes, []).append((x, y))
-    return [_concatenate(group) for group in groups.values()]
+        if _has_one_row((x, y)):
+            groups.setdefault(_shapes((x, y)), []).append((x, y))
+        else:
+            whole.append(_WholeExample(x, y))
+    return [_concatenate(group) for group in groups.values()] + whole
+
+
+def _has_one_row(value: Any) -> bool:
+    """Return whether a batch consists only of tensors (1, ...), in plain tuples and dicts."""
+    if isinstance(value, dict):
+        return all(map(_has_one_row, value.values()))
+    if type(value) is tuple:
+        return all(map(_has_one_row, value))
+    return is_one_row(value)
 
 
 def _shapes(value: Any) -> tuple[torch.Size, ...]:
@@ -104,12 +119,7 @@ def _concatenate(values: Sequence[Any]) -> Any:
         return torch.cat(list(values))
     if isinstance(first, Mapping):
         return {name: _concatenate([each[name] for each in values]) for name in first}
-    if isinstance(first, tuple | list):
-        return tuple(_concatenate(parts) for parts in zip(*values, strict=True))
-    raise RecipeError(
-        f"DP-SGD needs inputs and targets that are tensors, but a batch holds a `{type(first).__name__}`",
-        "let `collate_fn` return tensors only",
-    )
+    return tuple(_concatenate(parts) for parts in zip(*values, strict=True))
 
 
 def poisson_batches(shard: Tensor, steps: int, batch: int, random: Randomness) -> list[Tensor]:
@@ -166,27 +176,26 @@ class PrivateGradient:
 
     def _compute_for_groups(self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]) -> tuple[float, Tensor]:
         """Return the mean loss and the clipped, noisy gradient of one step's examples, given as several batches."""
-        total, losses, given = torch.zeros_like(parameters), 0.0, parameters.clone()
+        # In 16 bits, rounding would let an example change the sum by more than `clip_norm`.
+        total = torch.zeros_like(parameters, dtype=widen_dtype(parameters.dtype))
+        losses, given = 0.0, parameters.clone()
         objective, count = self.gradient.objective, 0.0
         if objective.no_peek is not None:
             raise RecipeError(
                 "distance correlation compares the samples of a batch, but the gradient of each example is clipped by"
                 " itself",
-                "leave out [distance_correlation], or `example_clip_norm` in [privacy]",
+                "leave out [distance_correlation]: the noise of DP-SGD also limits what a layer's weights reveal",
             )
-        for x, y in (group for group in groups if len(group[1])):
-            piece = max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
-            for start in range(0, len(y), piece):
-                places = slice(start, start + piece)
-                gradients, summaries = self._per_example(given, _index_inputs(x, places), y[places])
-                if getattr(objective.loss, "normalizer", None) is not None:  # without labels, its loss may be NaN
-                    empty = [not compute_normalizer(objective.loss, each) for each in y[places].split(1)]
-                    gradients[empty], summaries[empty] = 0.0, 0.0
-                values, weights, limits = summaries.unbind(1)
-                norms = torch.linalg.vector_norm(gradients, dim=1)
-                factors = (self.clip_norm * limits.to(norms.dtype) / norms.clamp(min=1e-30)).clamp(max=1.0)
-                total += factors @ gradients
-                losses, count = losses + float(values.contiguous().sum()), count + float(weights.double().sum())
+        for gradients, summaries, targets in self._iterate_gradients(given, groups):
+            if getattr(objective.loss, "normalizer", None) is not None:  # without labels, its loss may be NaN
+                empty = [not compute_normalizer(objective.loss, each) for each in targets]
+                gradients[empty], summaries[empty] = 0.0, 0.0
+            values, weights, limits = summaries.unbind(1)
+            widened = gradients.to(total.dtype)
+            norms = torch.linalg.vector_norm(widened, dim=1)
+            factors = (self.clip_norm * limits.to(norms.dtype) / norms.clamp(min=1e-30)).clamp(max=1.0)
+            total += factors @ widened
+            losses, count = losses + float(values.contiguous().sum()), count + float(weights.double().sum())
         require_finite(losses)
         if not torch.equal(given.view(torch.uint8), parameters.contiguous().view(torch.uint8)):
             raise RecipeError(
@@ -197,7 +206,22 @@ class PrivateGradient:
         total /= self.batch
         if objective.l2:
             total.add_(parameters, alpha=objective.l2)  # it depends on no example
-        return losses / count if count else 0.0, total
+        return losses / count if count else 0.0, total.to(parameters.dtype)
+
+    def _iterate_gradients(
+        self, parameters: Tensor, groups: Sequence[tuple[Any, Tensor]]
+    ) -> Iterator[tuple[Tensor, Tensor, Sequence[Tensor]]]:
+        """Yield the results of `_per_example` and each example's targets, for as many examples as fit into memory."""
+        for group in groups:
+            x, y = group
+            if isinstance(group, _WholeExample):
+                gradient, summary = self._differentiate(self._bind_loss(y), parameters, x, y)
+                yield gradient[None], summary[None], [y]
+            elif len(y):
+                piece = max(1, min(_MEMORY // len(parameters), _ACTIVATIONS // self._bytes_of_one(parameters, x, y)))
+                for start in range(0, len(y), piece):
+                    places = slice(start, start + piece)
+                    yield *self._per_example(parameters, _index_inputs(x, places), y[places]), y[places].split(1)
 
     def _bytes_of_one(self, parameters: Tensor, x: Any, y: Tensor) -> int:
         """Return the bytes that one example's backward pass needs; for a language model, it may be 100 MB."""
@@ -219,24 +243,29 @@ class PrivateGradient:
             del loss  # until here, it holds the tensors, so that no two have one place
         return _bytes[objective]
 
-    def _per_example(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
-        """Return the per-example gradients (b, d), and each example's `ExampleLoss.summarize` values (b, 3)."""
+    def _bind_loss(self, y: Tensor) -> _Loss:
+        """Return the loss function for the batch of one example whose targets have the shape of `y`."""
         objective, layout = self.gradient.objective, self.gradient.layout
         if not objective.training:
             objective.resume_training()
         loss = Objective(objective.model, getattr(objective.loss, "of_example", objective.loss), 0.0)
 
-        labels = y[0].numel()
-        counted = compute_normalizer(own_loss, torch.zeros_like(y[:1]), objective.model)
+        labels = y.numel()
+        counted = compute_normalizer(own_loss, torch.zeros_like(y), objective.model)
         unused = labels - int(counted) if objective.loss is own_loss and counted is not None else 0
 
         def example_loss(flat: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
             """Return one example's loss at the given flat parameters, and its summary."""
             observer = ExampleLoss(unused, labels)
-            value = functional_call(loss, layout.views(flat), (_index_inputs(x, None), y.unsqueeze(0), observer))
+            value = functional_call(loss, layout.views(flat), (x, y, observer))
             return value, observer.summarize(value)
 
-        of_one = grad(example_loss, has_aux=True)
+        return example_loss
+
+    def _per_example(self, parameters: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the per-example gradients (b, d), and each example's `ExampleLoss.summarize` values (b, 3)."""
+        loss = self._bind_loss(y[:1])
+        of_one = grad(lambda flat, x, y: loss(flat, _index_inputs(x, None), y[None]), has_aux=True)
         try:
             with self.gradient.rollback.attempt(), warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")  # attention takes examples one by one
@@ -247,17 +276,40 @@ class PrivateGradient:
         except RecipeError:
             raise
         except Exception:  # it branches on values, for instance: one example after the other takes longer
-            try:
-                found = [of_one(parameters, _index_inputs(x, place), y[place]) for place in range(len(y))]
-            except QuorateError:
-                raise
-            except Exception as error:
-                raise TaskError(
-                    f"the gradient of each example by itself can't be computed: {describe_exception(error)}",
-                    "drop `example_clip_norm` in [privacy]",
-                ) from error
+            rows = [slice(place, place + 1) for place in range(len(y))]
+            found = [self._differentiate(loss, parameters, _index_inputs(x, row), y[row]) for row in rows]
         gradients, values = zip(*found, strict=True)
         return torch.stack(gradients), torch.stack(values)
+
+    def _differentiate(self, loss: _Loss, parameters: Tensor, x: Any, y: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the gradient (d,) and the summary (3,) for the batch of one example, by plain autograd.
+
+        Raises:
+            TaskError: If that fails, or the model writes to its own tensors, by which an example could affect others.
+        """
+        objective = self.gradient.objective
+        attributes = [each for module in objective.modules() for each in find_tensors(list(vars(module).values()))]
+        versions = [(each, count_writes(each)) for each in attributes if not each.is_inference()]
+        buffers = [(each, each.clone()) for each in objective.buffers()]  # some kernels don't count their writes
+        flat = parameters.detach().requires_grad_()
+        try:
+            with torch.enable_grad():
+                value, summary = loss(flat, x, y)
+                gradient = torch.autograd.grad(value, flat)[0] if value.requires_grad else torch.zeros_like(flat)
+        except QuorateError:
+            raise
+        except Exception as error:
+            raise TaskError(
+                f"the gradient of each example by itself can't be computed: {describe_exception(error)}",
+                "let the model and its loss take a batch of one example, and return one number",
+            ) from error
+        is_written = any(count_writes(each) != version for each, version in versions)
+        if is_written or not all(torch.equal(*pair) for pair in buffers):
+            raise TaskError(
+                "the gradient of each example by itself can't be computed: the model writes to its own tensors",
+                "change no buffer or parameter in `forward`",
+            )
+        return gradient, summary
 
 
 def _index_inputs(x: Any, places: slice | int | None) -> Any:

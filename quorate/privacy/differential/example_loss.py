@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 
 from quorate.core.normalizer import IGNORED, argument_names, resolve_reduction
 from quorate.training.call_mode import CallMode
@@ -42,6 +43,8 @@ class ExampleLoss(CallMode):
             options = dict(zip(argument_names(function), args, strict=False)) | dict(named)
             if resolve_reduction(options) == "mean" and not options["target"].is_floating_point():
                 return self._compute_cross_entropy(function, options)
+        elif function in (functional.embedding, functional.embedding_bag):
+            named = {**named, "sparse": False}  # the same gradient; the noise makes it dense anyway
         elif function in MEANS and len(args) == 1 and not named and not args[0].numel():
             return attached_zero(args[0])
         elif function in DIVISIONS and len(args) == 2 and all(isinstance(e, Tensor) and not e.dim() for e in args):

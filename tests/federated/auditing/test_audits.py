@@ -127,5 +127,5 @@ def test_codecs_with_a_state_are_refused():
 
 
 def test_audits_need_the_clients_data():
-    with pytest.raises(RunError, match=r"own samples, which this server does not have\nhint: leave out `audits`"):
+    with pytest.raises(RunError, match=r"own samples, which this server does not have\nhint: add `secure_aggregation`"):
         require_data(training(1), 4)

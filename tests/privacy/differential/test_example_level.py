@@ -1,7 +1,7 @@
 import pytest
 import torch
 from torch import nn
-from torch.nn.utils.rnn import pad_sequence
+from torch.nn.utils.rnn import pack_sequence, pad_sequence
 from torch.utils.data import default_collate
 
 from quorate.core.errors import RecipeError
@@ -85,7 +85,7 @@ def test_a_loss_without_a_gradient_for_each_example_is_explained():
     private = PrivateGradient(gradient, 1.0, 1.0, 4, keyed_stream(bytes(32)))
     with pytest.raises(TaskError, match="each example by itself") as caught:
         private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
-    assert "example_clip_norm" in caught.value.hint
+    assert "batch of one example" in caught.value.hint
 
 
 def test_as_many_examples_are_computed_at_a_time_as_fit_into_memory(monkeypatch):
@@ -145,9 +145,10 @@ def test_a_collate_function_cannot_let_one_example_change_the_others(collate, ou
     assert not summed(dataset, collate, []).any()
 
 
-def test_a_collate_function_that_repeats_examples_is_refused():
-    with pytest.raises(RecipeError, match="example 4 becomes 2 samples"):
-        summed(list(zip(X, Y, strict=True)), lambda samples: default_collate(2 * samples), [4, 5])
+def test_the_samples_of_one_example_are_clipped_together():
+    dataset = list(zip(X, Y, strict=True))
+    twice = summed(dataset, lambda samples: default_collate(2 * samples), [4, 5])
+    torch.testing.assert_close(twice, summed(dataset, default_collate, [4, 5]))
 
 
 def test_a_model_that_writes_to_its_parameters_is_refused():
@@ -162,3 +163,26 @@ def test_a_model_that_writes_to_its_parameters_is_refused():
         private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
     with pytest.raises(RecipeError, match="`0` has `max_norm`"):
         check_model(nn.Sequential(nn.Embedding(5, 2, max_norm=1.0)))
+
+
+def test_a_model_that_writes_to_a_buffer_is_refused():
+    model = nn.Linear(3, 2)
+    model.register_buffer("seen", torch.zeros(()))
+    model.register_forward_pre_hook(lambda module, given: given[0] + module.seen.add_(given[0].sum()))
+    gradient = gradient_of(model)
+    private = PrivateGradient(gradient, 1.0, 1.0, 4, keyed_stream(bytes(32)))
+    with pytest.raises(TaskError, match="writes to its own tensors"):
+        private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
+
+
+def test_packed_sequences_give_the_plain_gradient_if_nothing_is_clipped():
+    class Packed(nn.GRU):
+        def forward(self, x):
+            return super().forward(pack_sequence(list(x[..., None])))[1][0]
+
+    model = Packed(1, 2)
+    expected = torch.autograd.grad(nn.functional.cross_entropy(model(X), Y), list(model.parameters()))
+    gradient = gradient_of(model)
+    private = PrivateGradient(gradient, 1e3, 0.0, len(Y), keyed_stream(bytes(32)))
+    _, found = private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
+    torch.testing.assert_close(found, nn.utils.parameters_to_vector(expected))
