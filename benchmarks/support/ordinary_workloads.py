@@ -304,3 +304,16 @@ class SkewedAdam(Skewed):
     def __init__(self) -> None:
         super().__init__()
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 0.012)
+
+
+class Wide(Digits):
+    """An MLP of 5 million parameters, in 300 steps."""
+
+    batch, epochs, rows = 8, 1, 2400
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.images = self.images[: 2 * self.rows]
+        self.labels = self.labels[: 2 * self.rows]
+        self.model = _make_mlp(self.images.shape[1], 5_000_000 // self.images.shape[1], 10)
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02)

@@ -44,6 +44,7 @@ TOPICS = (
         (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),
             Section("unequal_machines", "What do unequal or many machines gain?"),
+            Section("masked_scripts", "What do masks cost a script?"),
             Section(
                 "eight_machines",
                 "What do up to eight machines gain without `split_work`?",

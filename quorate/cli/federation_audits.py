@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from quorate.cli.federation_identity import require_installed, write_output
-from quorate.cli.options import INTERRUPTED, Proxy, RecipeFile, Seed, err_console
+from quorate.cli.options import INTERRUPTED, Proxy, Seed, err_console
 from quorate.core.log import format_log_line
 
 Bundle = Annotated[Path, typer.Argument(help="The bundle created by `quorate federation invite`.", show_default=False)]
@@ -40,7 +40,13 @@ def key(
 
 def audit(
     bundle: Bundle,
-    recipe: RecipeFile,
+    recipe: Annotated[
+        Path,
+        typer.Argument(
+            help="The run's recipe; or FILE.py:FUNCTION, which returns a script's `Loop` for a folder of data.",
+            show_default=False,
+        ),
+    ],
     clients: Annotated[
         Path,
         typer.Option(
@@ -61,8 +67,9 @@ def audit(
     proxy: Proxy = None,
     seed: Seed = None,
 ) -> None:
-    """Run an auditor, which recomputes masked updates from copies of the clients' data and reports if they match."""
+    """Run an auditor, which recomputes updates from copies of the clients' data and reports if they match."""
     require_installed()
+    from quorate.loops._federation.audits.command import audit_script
     from quorate.network.identity.credentials import ClientIdentity
     from quorate.network.proxy import use_proxy
     from quorate.network.signals import run_until_signal
@@ -72,11 +79,17 @@ def audit(
     from quorate.tasks.data import readable
 
     use_proxy(proxy)
-    identity, chosen, listed = ClientIdentity.load(bundle), runs.load_recipe(recipe, seed, None), read_clients(clients)
+    identity = ClientIdentity.load(bundle)
+    is_script = recipe.name.partition(":")[0].endswith(".py")
+    chosen = None if is_script else runs.load_recipe(recipe, seed, None)
+    listed = read_clients(clients)
     folder = _choose_home(bundle, home)
     try:
         with private_home(folder), readable():
-            run_until_signal(run_auditor(identity, chosen, folder, listed, give_up=give_up, log=_log))
+            if chosen is None:
+                audit_script(identity, str(recipe), folder, listed, give_up, _log)
+            else:
+                run_until_signal(run_auditor(identity, chosen, folder, listed, give_up=give_up, log=_log))
     except KeyboardInterrupt:
         _log("disconnected; the same command reconnects")
         raise typer.Exit(INTERRUPTED) from None
@@ -85,7 +98,9 @@ def audit(
 
 def _choose_home(bundle: Path, home: Path | None) -> Path:
     """Return `home`, or by default the folder `NAME-home` next to the bundle."""
-    return home or bundle.with_name(f"{bundle.stem}-home")
+    from quorate.runs.federation.home import _find_home
+
+    return home or _find_home(bundle)
 
 
 def _log(text: str) -> None:

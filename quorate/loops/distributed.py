@@ -15,10 +15,11 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 from torch import nn
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
 from quorate.core.extras import require
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
+from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._work.split_work import OPEN, Work
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.split_batches import ACTIVE
@@ -57,6 +58,9 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
 def _read_settings(program: Any, codec: Any, federation: object, settings: Mapping[str, Any]) -> Any:
     """Return the settings of a loop in a process group or in a federation, or raise if one is wrong."""
     if federation is None:
+        for name in settings if isinstance(program, str) and ":" not in program else ():  # a user's own takes any
+            if hint := suggest_protection(name):
+                raise RecipeError(f"a loop without a federation has no setting `{name}`", hint)
         return LoopSettings(program, codec, settings)
     if not isinstance(federation, str | os.PathLike):
         raise QuorateError(f"`federation` must be a path, got {federation!r}", 'federation="invitation.json"')
@@ -90,6 +94,7 @@ def distributed(
     scheduler: Any = None,
     sampler: Any = None,
     scaler: Any = None,
+    audited: Any = None,
     **settings: Any,
 ) -> Iterator[Loop | None]:
     """Distribute the enclosed training loop over all processes that torchrun or a framework has started.
@@ -121,9 +126,11 @@ def distributed(
         sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
             worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
+        audited: For a federation with `audits`, the `quorate.proofs.Loop` whose steps `loop.train()` makes.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
             `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
             the workers average after that step, so the script's last validation and save see the final model.
+            With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
 
     Yields:
         The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
@@ -146,6 +153,10 @@ def distributed(
     offload = None if federation is None else settings.pop("offload", None)  # each worker decides that for itself
     if offload not in (None, False, True):
         raise QuorateError(f"`offload` must be True or False, got {offload!r}", "offload=True")
+    if audited is not None:
+        if federation is None:
+            raise QuorateError("`audited` needs a server that draws the audits", 'federation="invitation.json"')
+        settings.setdefault("steps", getattr(audited, "steps", None))
     chosen = _read_settings(program, codec, federation, settings)
     if device not in (None, "cpu", "cuda", "auto"):
         raise QuorateError(
@@ -170,7 +181,9 @@ def distributed(
             if _count_processes() > 1:
                 synchronous = LoopSettings("synchronous_sgd", None, {})
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
-            loop = FederatedLoop(model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload)
+            loop = FederatedLoop(
+                model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload, audited
+            )
             stack.enter_context(loop)
         loop._script.may_repeat_data = True
         stack.callback(OPEN.set, OPEN.get())

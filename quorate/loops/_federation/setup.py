@@ -17,12 +17,15 @@ from quorate.core import registry
 from quorate.core.errors import RecipeError, nearest, suggestion
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
+from quorate.core.settings import AuditorSettings
 from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree, leaf
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
+from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, complete_trust, require_valid_trust
+from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.network.frames import Count
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
@@ -73,6 +76,11 @@ class Settings(BaseModel):
     outlier_ratio: Annotated[float, Field(gt=1, allow_inf_nan=False)] | None = 10.0
     seed: Count = 0
     has_default_codec: bool = False
+    secure_aggregation: Annotated[bool, Field(strict=True)] = False
+    members: tuple[Annotated[str, Field(pattern="^[0-9a-f]{64}$")], ...] | None = None
+    audits: Annotated[float, Field(ge=0, le=1)] = 0.0
+    auditor: AuditorSettings | None = None
+    tolerance: Annotated[float, Field(ge=0, le=0.5)] = 0.0
 
     @classmethod
     def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
@@ -96,7 +104,8 @@ class Settings(BaseModel):
         for name, value in values.items():
             known = [each for each in cls.model_fields if each not in ("program", "has_default_codec")]
             if name not in known:
-                raise RecipeError(f"a loop in a federation has no setting `{name}`", suggestion(name, known))
+                hint = suggest_protection(name) or suggestion(name, known)
+                raise RecipeError(f"a loop in a federation has no setting `{name}`", hint)
             if name in _COMPONENTS and value is not None and not _is_table(value):
                 raise RecipeError(f"`{name}` is an object, which the server can't build", "give its name or its table")
         if "outer_optimizer" in values and program != "diloco":
@@ -105,9 +114,10 @@ class Settings(BaseModel):
             settings = cls.model_validate({**values, "program": program})
         except ValidationError as error:
             first = error.errors()[0]
-            raise RecipeError(f"`{first['loc'][0]}` is {first['input']!r}", first["msg"].lower()) from None
+            name = str(first["loc"][0])
+            raise RecipeError(f"`{name}` is {first['input']!r}", EXAMPLES.get(name, first["msg"].lower())) from None
         own = complete_settings(program, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
-        settings = settings.model_copy(update=own)
+        settings = complete_trust(settings.model_copy(update=own), values)
         if settings.streams and "codec" not in values:
             settings._require_built_in()
             default = choose_streamed_codec(settings.build_aggregator(1))
@@ -120,10 +130,22 @@ class Settings(BaseModel):
         """Whether the rule is that of `streaming_sgd`."""
         return "period" not in RULES[self.program]
 
+    @property
+    def word_bits(self) -> int:
+        """The least length of a masked word; an audited period has no residual, and so needs more."""
+        if self.codec == "identity":
+            return 32
+        return 16 if self.audits else 8
+
+    @property
+    def pinned(self) -> frozenset[bytes] | None:
+        """The public keys of `members`."""
+        return None if self.members is None else frozenset(map(bytes.fromhex, self.members))
+
     def describe(self) -> str:
         """Return the program and the settings that it uses, in words."""
         own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
-        named = {"program", "period", "fragments", "codec", "has_default_codec"}
+        named = {"program", "period", "fragments", "codec", "has_default_codec", "members", "auditor"}
         others = self.model_dump(exclude=named, exclude_defaults=True)
         own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
         return ", ".join([self.program, *own])
@@ -142,6 +164,7 @@ class Settings(BaseModel):
             raise RecipeError("this aggregator trusts one worker, which may leave", 'aggregator="multi_krum"')
         if is_robust(aggregator) and self.weighting != "samples":
             raise RecipeError("a robust aggregator takes no weights, since workers could lie", "leave out `weighting`")
+        require_valid_trust(self)
         self.build_outer_optimizer()
         count_needed_updates(aggregator)
 
@@ -157,6 +180,8 @@ class Settings(BaseModel):
         """Return the exchanges that encode the workers' updates, and the server's changes."""
         uplink = Exchange(_build_codec("codec", self.codec))
         downlink = replace(uplink, codec=_build_codec("codec", self.downlink or self.codec))
+        if self.secure_aggregation:  # the server adds a sum as it is
+            uplink = Exchange()
         return uplink, downlink
 
     def build_outer_optimizer(self) -> OuterOptimizer | None:
@@ -190,6 +215,7 @@ class Setup(BaseModel):
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
         naming: What else the model's `state_dict` has; it is not compared.
+        arithmetic: For audits, what the bits of a step depend on.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -206,13 +232,14 @@ class Setup(BaseModel):
     has_fixed_length: bool = False
     rate_changes: tuple[Count, ...] = ()
     naming: Naming = Naming()
+    arithmetic: Annotated[str, Field(max_length=200)] = ""
 
     def make_method(self) -> Method:
         """Return the rule for the rounds, with its components."""
         settings = self.settings
         layout = self.make_layout()
         offsets = (offset for position, (_, _, offset) in enumerate(layout.places) if position in self.rate_changes)
-        return build_method(
+        method = build_method(
             settings.program,
             dict(settings),
             layout=replace(layout, rate_changes=tuple(offsets)),
@@ -224,10 +251,17 @@ class Setup(BaseModel):
             tolerance=Tolerance(self.adaptive_rate, self.lookahead, self.has_fixed_length),
             is_adaptive=self.is_adaptive,
         )
+        if settings.secure_aggregation:
+            return replace(method, summed=FEWEST_SUMMED, may_coarsen=False)
+        return method
 
     def count_bytes(self) -> int:
         """Return the size of the whole model."""
         return sum(each.nbytes for each in self.make_templates().values())
+
+    def count_packet_bytes(self) -> int:
+        """Return the size by which packets are limited; an audit's has two states of the optimizer, too."""
+        return self.count_bytes() * (4 if self.settings.audits or self.settings.secure_aggregation else 1)
 
     def make_layout(self, part: str = "parameters") -> Layout:
         """Return the layout of the "parameters" or the "statistics"."""
@@ -264,6 +298,8 @@ class Setup(BaseModel):
                 return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
         if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):
             return "it has another kind of optimizer, for which `auto` would choose other local steps"
+        if other.arithmetic != self.arithmetic and not self.settings.tolerance:
+            return "its machine or its torch rounds differently, so audits need `tolerance=0.01` on all workers"
         if other.rate_changes != self.rate_changes:
             return "the learning rates of its parameter groups have other ratios"
         return None

@@ -146,6 +146,12 @@ class Loop(ABC):
         with script.uses.show_common(lacks_steps=script.has_own_model()), self._transport.show_common():
             yield
 
+    def train(self) -> Iterator[Any]:
+        """Make the steps of the argument `audited` until the run ends, and yield what its function returns."""
+        raise QuorateError(
+            "`loop.train()` has no steps to make", "give `audits`, `auditor` and `audited`, with `federation=`"
+        )
+
     def __enter__(self) -> Self:
         return self
 

@@ -21,7 +21,7 @@ from quorate.core._torch_internals import LoaderIterator
 from quorate.core.errors import QuorateWarning
 from quorate.loops.script._reachable import list_reachable
 
-INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer")
+INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer", "original_optimizer")
 """The attributes in which wrappers keep an optimizer."""
 
 

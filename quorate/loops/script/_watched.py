@@ -25,6 +25,7 @@ from quorate.loops.script._writes import Writes
 from quorate.loops.script.same_batches import FirstBatch
 from quorate.loops.script.wrappers import (
     _list_layers,
+    _list_noisy_optimizers,
     _list_unoptimized,
     _require_own_optimizers,
     unwrap_model,
@@ -43,7 +44,15 @@ class WatchedScript:
     first_batch: FirstBatch
     _transport: Transport
 
-    def __init__(self, model: nn.Module, optimizer: Any) -> None:
+    def __init__(self, model: nn.Module, optimizer: Any, sends_gradients: bool = True) -> None:
+        self.noisy_optimizers = _list_noisy_optimizers(optimizer)
+        if sends_gradients and any(self.noisy_optimizers):
+            raise QuorateError(
+                "Opacus adds noise only in its step, so the workers of a process group could exchange unprotected"
+                " gradients",
+                "give `federation=`, and start each process as a worker of its own; or use Opacus's"
+                " `DifferentiallyPrivateDistributedDataParallel`",
+            )
         self.model = unwrap_model(model)
         self.optimizers = unwrap_optimizers(optimizer)
         _require_own_optimizers(self.model, self.optimizers)

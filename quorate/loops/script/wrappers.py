@@ -19,7 +19,7 @@ from quorate.loops.script._hooks import hide_from_copies, replace_attributes, re
 from quorate.loops.script.sharding import reshard
 from quorate.training._miniature import list_parameters
 
-_FRAMEWORKS = ("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning.")
+_FRAMEWORKS = ("accelerate.", "lightning.", "lightning_fabric.", "pytorch_lightning.", "opacus.")
 _Context = Callable[[], AbstractContextManager[Any]]
 
 
@@ -32,6 +32,8 @@ def unwrap_model(model: nn.Module) -> nn.Module:
         )
     if isinstance(model, DistributedDataParallel):
         return unwrap_model(model.module)
+    if _has_base(model, "AbstractGradSampleModule"):  # of Opacus
+        return unwrap_model(model.get_submodule("_module"))
     inner = model._modules.get("_orig_mod") if isinstance(model._modules, dict) else None
     return model if inner is None else unwrap_model(inner)
 
@@ -68,12 +70,6 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             "`ZeroRedundancyOptimizer` synchronises all workers in every step by itself",
             "use the plain optimizer; to save memory, shard the model within each site with FSDP2",
         )
-    if any(each.__name__ == "DPOptimizer" for each in type(optimizer).__mro__):
-        raise QuorateError(
-            f"Opacus's `{type(optimizer).__name__}` clips gradients and adds noise only in its step, so the workers"
-            " could exchange unprotected gradients, and its accountant would not count the other workers' batches",
-            "use Opacus's `DifferentiallyPrivateDistributedDataParallel` in place of `quorate.distributed`",
-        )
     if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
         if isinstance(optimizer, Optimizer):
             raise QuorateError(
@@ -85,6 +81,21 @@ def _unwrap_optimizer(optimizer: Any) -> Optimizer:
             "pass the optimizer of the loop, or a list of its optimizers",
         )
     return optimizer  # type: ignore[no-any-return]
+
+
+def _has_base(value: Any, name: str) -> bool:
+    return any(each.__name__ == name for each in type(value).__mro__)
+
+
+def _list_noisy_optimizers(given: Any) -> list[Any]:
+    """Return for each optimizer that of Opacus around it, or None."""
+    found = []
+    for optimizer in given if isinstance(given, Sequence) else [given]:
+        layer = optimizer
+        while layer is not None and not _has_base(layer, "DPOptimizer"):
+            layer = _find_inner(layer)
+        found.append(layer)
+    return found
 
 
 def _list_layers(given: Any) -> list[list[Optimizer]]:

@@ -12,7 +12,7 @@ then a server that restarts, or pretends to, can't obtain a second, different re
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from quorate.core.errors import QuorateError, RunError
@@ -115,6 +115,8 @@ class Participant:
     members: Sequence[bytes] | None = None
     certificate: Certificate | None = None
     pinned: frozenset[bytes] | None = None
+    # Key holders open only uploads with the same context, such as a digest of the scale of their words.
+    _context: bytes = field(default=b"", kw_only=True)
 
 
 Participants = Callable[[int, int], Participant]

@@ -180,7 +180,7 @@ class KeyHolders:
         seeds = [own.random(KEY_BYTES) for _ in groups.members]
         for seed in seeds:
             add_mask(words, seed)
-        label = _label(own.number, own.round)
+        label = _label(own.number, own.round) + own._context
         content = struct.pack("<IQ", own.number, own.round) + own.signer.public
         content += b"".join(struct.pack("<I", holder[0]) for holder in holders)
         content += b"".join(hashlib.sha256(label + seed).digest() for seed in seeds)
@@ -216,7 +216,7 @@ class KeyHolders:
         groups = self._groups(own.clients)
         content, signature = envelope[:-SIGNATURE_BYTES], envelope[-SIGNATURE_BYTES:]
         number, round = struct.unpack_from("<IQ", content)
-        identity, label = content[12 : 12 + KEY_BYTES], _label(number, round)
+        identity, label = content[12 : 12 + KEY_BYTES], _label(number, round) + own._context
         if number >= own.clients or not is_signed(identity, label + content, signature):
             return 1
         try:

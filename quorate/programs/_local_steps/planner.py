@@ -113,6 +113,7 @@ class Link(NamedTuple):
         is_coarse: Whether the codec is `sparse_sign`.
         block: The `transfer` of a round in which each worker averages one block of the codec. Shards consist of whole
             blocks, so with many workers, a shorter fragment takes as long.
+        serial: The share of a round's delay that can't overlap with that of the next round.
     """
 
     latency: float
@@ -124,6 +125,7 @@ class Link(NamedTuple):
     size: float = 1.0
     is_coarse: bool = False
     block: float = 0.0
+    serial: float = 0.0
 
     def find_delay(self, fragments: int) -> float:
         """Return the seconds from the last change of a round to its result."""
@@ -190,6 +192,7 @@ def forecast_rounds(fragments: int, interval: int, link: Link, workers: Workers,
     rounds = Rounds(fragments, interval, overlap, workers.lookahead, adaptive_rate=workers.adaptive_rate)
     busy = workers.step_seconds + (link.per_round + link.coding / fragments) / interval
     seconds = max(busy, RESERVE * link.bottleneck / cycle, RESERVE * (delay + link.waiting) / due)
+    seconds = max(seconds, RESERVE * link.serial * delay / interval)
     return Forecast(rounds, link, seconds, seconds * count_streamed_steps(rounds, link.is_coarse, workers, limits))
 
 

@@ -37,7 +37,8 @@ from quorate.programs._rounds.messages import (
     get_progress,
 )
 from quorate.programs._rounds.method import Method
-from quorate.programs._rounds.replica import OwnModel, make_replica
+from quorate.programs._rounds.packer import Packer
+from quorate.programs._rounds.replica import OwnModel
 
 _MOST_RELOADS = 3  # without two good cycles in between
 
@@ -75,6 +76,7 @@ class _InTransit(NamedTuple):
     update: Update
     change: Change
     extras: Mapping[str, Tensor]
+    tensors: Mapping[str, Message]
     time: float
     is_void: bool = False
 
@@ -104,6 +106,7 @@ class ServerAverager:
         common: dict[str, Tensor],
         describe: Callable[[], Mapping[str, Any]],
         take_report: Callable[[bool], Report | None] = lambda has_ended: None,
+        packer: Packer | None = None,
     ) -> None:
         method.load_kernels()
         self._method = method
@@ -113,7 +116,8 @@ class ServerAverager:
         self.common = common
         self._describe = describe
         self._take_report = take_report
-        self._replica = make_replica(method, model, common[PARAMETERS])
+        self._packer = packer or Packer()
+        self._replica = self._packer.make_replica(method, model, common[PARAMETERS])
         self._copy_check = CopyCheck()
         self.training = 0
         """The random number of the training; 0 before the first welcome."""
@@ -181,8 +185,7 @@ class ServerAverager:
             free = self._list_free(unsent)
             if free or not self._has_open_rounds:
                 unsent = [each for each in unsent if each not in free]
-                # A robust aggregator would outvote the few updates of a further round.
-                if unsent and self._method.is_robust and not self._wants_model:
+                if unsent and not self._method.takes_single_updates and not self._wants_model:
                     text = f"this worker's last steps are left out of {len(unsent)} fragments, whose updates are late"
                     self._link.log(Problem(text))
                     unsent = []
@@ -237,13 +240,6 @@ class ServerAverager:
         return [each for each in fragments if each not in self._in_transit and not self._wants_model]
 
     def _send_update(self, free: list[int], step: int, has_ended: bool = False, has_more: bool = False) -> None:
-        try:
-            changes = self._encode(free, has_ended)
-        except Diverged:
-            if not self._method.reloads:
-                raise
-            self._recover(self._faults + 1, "this worker's weights are not finite")
-            changes = self._encode(free, has_ended)
         own = {**self._describe(), **self._measured}
         self._measured.clear()
         self._sequence += 1
@@ -252,28 +248,42 @@ class ServerAverager:
             version=self.state.version,
             pace=self.state.pace.number,
             step=step,
-            fragments=tuple(free),
             has_ended=has_ended,
             has_more=has_more,
             faults=self._faults,
             **own,
         )
+        try:
+            changes = self._encode(free, update)
+        except Diverged:
+            if not self._method.reloads:
+                raise
+            self._recover(self._faults + 1, "this worker's weights are not finite, or have jumped")
+            update = update.model_copy(update={"faults": self._faults})
+            changes = self._encode(free, update)
         squares = self._model.list_squares() if self.state.pace.corrects_drift and len(changes) == 1 else ()
         for fragment, change in changes.items():
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
             if squares:
                 extras[SQUARES] = gather_squares(squares, self._find_piece(step))
-            self._in_transit[fragment] = _InTransit(update, change, extras, self._link.now())
+            tensors = self._packer.pack(fragment, change, extras, update)
+            if tensors is None:
+                self._replica.take_back(change, is_late=False)
+                self.changed += [each.place for each in change.buckets]
+            else:
+                self._in_transit[fragment] = _InTransit(update, change, extras, tensors, self._link.now())
         self._last_update = update
         self._has_open_rounds = True
         self._transmit(update, self._take_report(has_ended))
 
-    def _encode(self, fragments: Iterable[int], is_final: bool) -> dict[int, Change]:
+    def _encode(self, fragments: Iterable[int], update: Update) -> dict[int, Change]:
         context = self._method.make_context(self.state.version, self._worker)
         changes = {}
         for fragment in fragments:
-            buckets = self._coding.get_fragment(fragment, is_up=True, is_final=is_final)
-            changes[fragment] = self._replica.encode(buckets, context)
+            usual = self._coding.get_fragment(fragment, is_up=True, is_final=update.has_ended)
+            buckets = self._packer.choose_buckets(fragment, usual, update)
+            if buckets is not None:
+                changes[fragment] = self._replica.encode(buckets, context)
         return changes
 
     def _find_piece(self, step: int) -> slice:
@@ -296,11 +306,11 @@ class ServerAverager:
         """Send an update with those of its fragments that are still in transit."""
         own = {fragment: each for fragment, each in self._in_transit.items() if each.update is update}
         tensors: dict[str, Message] = {}
-        for fragment, each in own.items():
-            tensors |= each.change.name_messages(fragment) | as_messages(each.extras)
+        for each in own.values():
+            tensors |= each.tensors
         waits = [each.change.outgoing.wait for each in own.values() if each.change.outgoing is not None]
         header = update.model_copy(update={"fragments": tuple(own), "report": report})
-        self._link.send(Packet(header, PendingMessages(tensors, waits)))
+        self._link.send(self._packer.complete(header, PendingMessages(tensors, waits)))
 
     def _send_again(self) -> None:
         """Repeat the updates that may not have arrived; the server ignores those that it knows."""
@@ -326,6 +336,7 @@ class ServerAverager:
     def _handle(self, arrival: Arrival) -> None:
         header, tensors = arrival.packet
         if isinstance(header, WantsModel):
+            self._packer.require_public_model()
             own = Upload(schedule=self._describe().get("schedule"))
             if self.training:
                 state = self.state
@@ -334,7 +345,7 @@ class ServerAverager:
             self._link.send(Packet(own, as_messages(copies)))
         elif isinstance(header, Welcome):
             self._handle_welcome(header, tensors)
-            if tensors:
+            if PARAMETERS in tensors:
                 self._measured["model_download"] = _find_seconds_per_byte(arrival)
         elif not self.training or not isinstance(header, Call | Result):
             raise InvalidMessage(f"the server has sent an unexpected `{header.kind}`")
@@ -364,7 +375,7 @@ class ServerAverager:
         if SQUARES in tensors:
             piece = self._find_piece(result.step)
             load_squares(self._model.list_squares(), piece, read_squares(tensors, piece))
-        self._adopt(result)
+        self._adopt(result, tensors)
 
     def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:
         if own is not None and own.is_void:
@@ -372,6 +383,8 @@ class ServerAverager:
         self._good_changes += own is not None
         is_late = own is not None and self._is_late(own)
         self._replica.merge(answer, None if own is None else own.change, is_late)
+        if own is not None:
+            self._packer.note_merge(fragment, own.change, own.update)
         self.changed += [each.place for each in self._coding.get_fragment(fragment, is_up=True)]
 
     def _is_late(self, own: _InTransit) -> bool:
@@ -390,11 +403,11 @@ class ServerAverager:
             merge = make_merge(self._method.merge, self._method.keep, {0: own.extras[STATISTICS]})
             now = self._model.read_extras()[STATISTICS]
             copies[STATISTICS] = merge(copies[STATISTICS].clone(), now, 0, slice(None), buffers=len(now))
-        self._model.write_extras(copies)
+        self._replica.merge_extras(copies)
 
     def _handle_welcome(self, welcome: Welcome, tensors: Mapping[str, Message]) -> None:
         self._link.note_welcome()
-        model = read_model(tensors, self._method.templates) if tensors else None
+        model = read_model(tensors, self._method.templates) if PARAMETERS in tensors else None
         if not self.training:
             self.welcome = welcome
             self.state = welcome
@@ -419,7 +432,7 @@ class ServerAverager:
         if taken and welcome.taken is None:
             text = f"a new server can't tell whether its model has this worker's last changes of {len(taken)} fragments"
             self._link.log(Problem(f"{text}; they may be lost, since sending them again could apply them twice"))
-        self._adopt(welcome)
+        self._adopt(welcome, tensors)
         if not welcome.is_last:
             self._send_again()
 
@@ -448,18 +461,22 @@ class ServerAverager:
         what = "an older state of this run" if is_same else "another run"
         raise OtherRun(f"the server's folder holds {what}, at step {welcome.step}, but this worker has step {own.step}")
 
-    def _adopt(self, state: State) -> None:
-        """Take the server's state, and check that the copy of its model is right."""
-        if not state.pace.has_same_rounds(self.state.pace):
-            for own in self._in_transit.values():  # the server drops these changes
-                if own.is_void:
-                    continue
+    def _take_back(self, fragments: Collection[int]) -> None:
+        """Keep the progress of changes in transit that the server drops."""
+        for fragment in self._in_transit.keys() & fragments:
+            own = self._in_transit.pop(fragment)
+            if not own.is_void:
                 self._replica.take_back(own.change, self._is_late(own))
                 self.changed += [each.place for each in own.change.buckets]
-            self._in_transit.clear()
+
+    def _adopt(self, state: State, tensors: Mapping[str, Message]) -> None:
+        """Take the server's state, and check that the copy of its model is right."""
+        if not state.pace.has_same_rounds(self.state.pace):
+            self._take_back(self._in_transit.keys())
             self._has_open_rounds = False
             self._measured.pop("delay", None)
             self._coding = Coding(self._method, state.pace, self._replica.device)
+        self._take_back(self._packer.read_notices(state, tensors))
         self.state = state
         at_once = isinstance(state, Welcome) or state.is_last
         is_right = self._copy_check.is_right(self._replica.common, state.checksum, at_once)
@@ -499,6 +516,7 @@ class ServerAverager:
         """Give up all steps that no round has taken."""
         self._in_transit = {fragment: each._replace(is_void=True) for fragment, each in self._in_transit.items()}
         self._replica.forget_changes()
+        self._packer.forget_steps(self._describe()["made"])
         self._load_common()
 
     def _load_common(self) -> None:

@@ -39,6 +39,7 @@ _RECOVERED = 1.5  # times the time of a usual leader's link, below which a follo
 _THINNER = 2.5  # times the time of another link, from which on a worker may follow
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
 _ROUND_SECONDS = 2e-3  # of a worker for each round, whatever its size
+_SUMMED_BYTES = 2  # for each entry: a word of a change, and then one that opens the sum
 _FIRST_FRAGMENTS = 16  # until the links have been measured
 _COARSE_CODING_SECONDS = 16e-9  # it has no compiled kernels
 _COARSE_WORK = 4.0  # times the server's work with the usual codec, for the same reason
@@ -81,6 +82,8 @@ class Chooser:
         self._method = method
         like = method.templates[PARAMETERS]
         self._upload_bytes = method.uplink.message_bytes(like)
+        if method.summed:
+            self._upload_bytes = _SUMMED_BYTES * len(like)
         self._download_bytes = method.downlink.message_bytes(like)
         self._sizes = {False: 1.0}  # of the messages, by `is_coarse`
         if method.may_coarsen:
@@ -137,9 +140,8 @@ class Chooser:
             lookahead=method.lookahead,
             has_clock=has_clock,
         )
-        may_follow = (
-            has_clock and pace.adaptive_rate and not (method.is_robust or pace.skew or method.weighting == "equal")
-        )
+        may_follow = has_clock and pace.adaptive_rate and not pace.skew
+        may_follow &= method.takes_single_updates and method.weighting != "equal"
         self.followers = self._choose_followers(pace, workers) if may_follow else frozenset()
         if self.followers:
             times = self._measure(pace, liars, self.followers) or times
@@ -259,6 +261,7 @@ class Chooser:
             waiting=times.waiting,
             size=size,
             is_coarse=is_coarse,
+            serial=0.5 if self._method.summed else 0.0,
         )
 
 

@@ -140,7 +140,9 @@ class Coding:
             if fragment >= self.count:
                 raise InvalidMessage(f"fragment {fragment} of {self.count}")
             buckets = self.get_fragment(fragment, is_up=is_up, is_final=is_final)
-            messages = [_read(tensors, f"{fragment}.{number}", each.template) for number, each in enumerate(buckets)]
+            messages = [
+                read_message(tensors, f"{fragment}.{number}", each.template) for number, each in enumerate(buckets)
+            ]
             changes[fragment] = Change(buckets, messages, context)
         return changes
 
@@ -159,12 +161,14 @@ def _find_bucket_length(method: Method) -> int:
 
 def read_extras(tensors: Mapping[str, Message], templates: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the running statistics and the other buffers in a packet, if it has them."""
-    return {name: _read(tensors, name, (templates[name],))[0] for name in (STATISTICS, BUFFERS) if name in tensors}
+    return {
+        name: read_message(tensors, name, (templates[name],))[0] for name in (STATISTICS, BUFFERS) if name in tensors
+    }
 
 
 def read_model(tensors: Mapping[str, Message], templates: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the whole model in a packet, which is read-only."""
-    return {name: _read(tensors, name, (each,))[0].cpu() for name, each in templates.items()}
+    return {name: read_message(tensors, name, (each,))[0].cpu() for name, each in templates.items()}
 
 
 def as_messages(tensors: Mapping[str, Tensor]) -> dict[str, Message]:
@@ -172,7 +176,7 @@ def as_messages(tensors: Mapping[str, Tensor]) -> dict[str, Message]:
     return {name: (each,) for name, each in tensors.items()}
 
 
-def _read(tensors: Mapping[str, Message], name: str, like: Message) -> Message:
+def read_message(tensors: Mapping[str, Message], name: str, like: Message) -> Message:
     """Return a message that has the shapes of a template; that of a ragged one may have fewer rows."""
     message = tensors.get(name)
     if message is None:

@@ -14,13 +14,13 @@ from torch.nn import functional
 from quorate.core.messages import Message
 from quorate.programs._local_steps.mean_squares import SQUARES_DTYPE, select_piece
 from quorate.programs._local_steps.skew import LAG, find_skew, is_clear
-from quorate.programs._rounds.coding import _read
+from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import Pace, Update
 from quorate.programs._rounds.rule import Round
 
 SQUARES = "squares"
 """The name of a piece of Adam's mean squares in a packet."""
-_PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
+PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
@@ -29,12 +29,14 @@ _MEASUREMENTS = 24  # whose mean counts
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
     """Return the mean squares that travel with the round at a step."""
-    return select_piece(entries, step // pace.period, _PIECES)
+    return select_piece(entries, step // pace.period, PIECES)
 
 
 def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:
     """Return the mean squares in a packet, or raise `InvalidMessage`."""
-    return _read(tensors, SQUARES, (torch.empty(piece.stop - piece.start, dtype=SQUARES_DTYPE, device="meta"),))[0]
+    return read_message(tensors, SQUARES, (torch.empty(piece.stop - piece.start, dtype=SQUARES_DTYPE, device="meta"),))[
+        0
+    ]
 
 
 class SkewWatch:
@@ -100,10 +102,14 @@ class SkewWatch:
         correlation *= 1 + (1 / fidelity - 1) * (self.pace.cycle / self._length) ** 2
         momentum = max(each.momentum for each in self._last.values())
         difference = float(now.square().sum()) / (len(workers) - 1)
-        self._measured.append(find_skew(correlation, difference, momentum, distance * steps))
+        skew = find_skew(correlation, difference, momentum, distance * steps)
+        self.add_measurement(skew, len(workers), min(1.0, steps / _WINDOW / 2))
+
+    def add_measurement(self, skew: float, workers: int, independence: float) -> None:
+        """Take a result of `find_skew`, and the share of such results that count as independent."""
+        self._measured.append(skew)
         skew = mean(self._measured)
-        independent = len(self._measured) * min(1.0, steps / _WINDOW / 2)
-        self.skew = skew if is_clear(skew, len(workers), inf if self.skew else independent) else 0.0
+        self.skew = skew if is_clear(skew, workers, inf if self.skew else independence * len(self._measured)) else 0.0
 
 
 class SquaresMean:
@@ -113,14 +119,17 @@ class SquaresMean:
         self._entries = entries
         self._sums: dict[tuple[int, int], tuple[Tensor, int]] = {}
 
+    def add(self, piece: slice, squares: Tensor) -> None:
+        """Keep a piece until its turn."""
+        total, count = self._sums.get((piece.start, piece.stop), (0.0, 0))
+        self._sums[piece.start, piece.stop] = (squares.float() + total, count + 1)
+
     def take(self, round: Round, pace: Pace) -> Tensor | None:
         """Add the pieces in a round, and return the mean of that whose turn it is, if any worker has sent it."""
         for contributions in round.contributions.values():
             for each in contributions.values():
                 if each.change is not None and SQUARES in each.extras:
-                    piece = find_piece(self._entries, pace, each.update.step)
-                    total, count = self._sums.get((piece.start, piece.stop), (0.0, 0))
-                    self._sums[piece.start, piece.stop] = (each.extras[SQUARES].float() + total, count + 1)
+                    self.add(find_piece(self._entries, pace, each.update.step), each.extras[SQUARES])
         piece = find_piece(self._entries, pace, round.step)
         found = self._sums.pop((piece.start, piece.stop), None)
         return None if found is None else (found[0] / found[1]).to(SQUARES_DTYPE)

@@ -36,6 +36,7 @@ Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
 """The number of rounds that a model includes; -1 for no model of the run."""
 Fragments = Annotated[tuple[Count, ...], Field(max_length=MOST_FRAGMENTS)]
 Name = Annotated[str, Field(max_length=LONGEST_NAME)]
+Hexadecimal = Annotated[str, Field(max_length=512, pattern="^([0-9a-f]{2})*$")]
 
 
 class InvalidMessage(RunError):
@@ -157,6 +158,8 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
+        holder: Its signed key as a holder of masks.
+        auditor: Its public key, if it is an auditor, who only answers questions.
     """
 
     kind: Literal["hello"] = "hello"
@@ -170,6 +173,8 @@ class Hello(_Header):
     crc: Count = 0
     generators: Annotated[tuple[Count, ...], Field(max_length=8)] = ()
     samplers: Count = 0
+    holder: Hexadecimal = ""
+    auditor: Hexadecimal = ""
 
     def advance(self, state: State) -> Hello:
         """Return the state with which to connect again after a result or a welcome has arrived."""
@@ -317,7 +322,23 @@ class Call(_Header):
     is_final: bool = False
 
 
-Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call
+class Question(_Header):
+    """A request on whose `Reply` a round depends. A worker's link answers it, whatever its script is doing."""
+
+    kind: Literal["question"] = "question"
+    number: Count
+    topic: Name
+
+
+class Reply(_Header):
+    """The answer to the `Question` with a number; it has no tensors if it has a `refusal`."""
+
+    kind: Literal["reply"] = "reply"
+    number: Count
+    refusal: Annotated[str, Field(max_length=500)] = ""
+
+
+Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply
 HEADERS: TypeAdapter[Header] = TypeAdapter(Annotated[Header, Field(discriminator="kind")])
 
 

@@ -64,6 +64,7 @@ class Method:
         reloads: Whether a worker whose numbers are not finite reloads the model, instead of raising an error.
         server: The number that stands for the server in a codec's context; the workers have the others.
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
+        summed: The fewest changes in a sum, if the server can read only sums; otherwise 0.
     """
 
     layout: Layout
@@ -89,6 +90,7 @@ class Method:
     reloads: bool = False
     server: int = 0
     size: int = 0
+    summed: int = 0
 
     @property
     def streams(self) -> bool:
@@ -103,7 +105,12 @@ class Method:
     @cached_property
     def needed_updates(self) -> int:
         """The fewest updates with which the aggregator keeps its promise."""
-        return count_needed_updates(self.build_aggregator(1))
+        return max(self.summed, count_needed_updates(self.build_aggregator(1)))
+
+    @property
+    def takes_single_updates(self) -> bool:
+        """Whether an update counts on its own; a robust aggregator would outvote it, and a sum would not hide it."""
+        return not self.is_robust and not self.summed
 
     @property
     def may_code_on_gpu(self) -> bool:

@@ -85,7 +85,7 @@ class OuterModel:
         # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
         # has left out, and leaves with the next answer.
         self._exact = leaf(state, "exact") if "exact" in state else None
-        self._squares = SquaresMean(method.layout.numel)
+        self.squares = SquaresMean(method.layout.numel)
 
     def get_state(self) -> Tree:
         """Return all that the server needs after a crash; later rounds change these tensors."""
@@ -134,11 +134,20 @@ class OuterModel:
             if not changes and not round.is_final:
                 continue
             answer = Change(coding.get_fragment(fragment, is_up=False, is_final=round.is_final), [], own_context)
+            total = round.totals.get(fragment)
+            weighted = [(worker, round.weights[worker], each) for worker, each in changes.items()]
+            if total is not None:
+                weighted = [(self._method.server, sum(each[1] for each in weighted) / total.weight, total.change)]
+                if pace.adaptive_rate:
+                    agreement[fragment] = total.measured
+                self.tensors |= total.extras
+                messages |= as_messages(total.extras)
+            measures = pace.adaptive_rate and total is None
             pairs = []
             for number, bucket in enumerate(answer.buckets):
-                terms = [_Term(worker, round.weights[worker], *each.select(number)) for worker, each in changes.items()]
+                terms = [_Term(worker, weight, *each.select(number)) for worker, weight, each in weighted]
                 context = locate_context(own_context, bucket)
-                if pace.adaptive_rate and terms and len({each.bucket for each in terms}) == 1:  # none has ended
+                if measures and terms and len({each.bucket for each in terms}) == 1:  # none has ended
                     measured = [(each.message, each.weight, each.context) for each in terms]
                     pairs.append(measure_agreement(terms[0].bucket, measured))
                 if self._method.streams:
@@ -156,8 +165,8 @@ class OuterModel:
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
         if not pace.corrects_drift:
-            self._squares = SquaresMean(self._method.layout.numel)
-        elif (squares := self._squares.take(round, pace)) is not None:
+            self.squares = SquaresMean(self._method.layout.numel)
+        elif (squares := self.squares.take(round, pace)) is not None:
             messages[SQUARES] = (squares,)
         return Answer(changed, messages, agreement)
 

@@ -44,7 +44,7 @@ class Rates:
         self._control.has_fixed_length = method.has_fixed_length
         self._control.efforts = [Effort()] * len(record.workers) if record.scripts.clock else ()
         self._control.assume_boost(record.pace.boost)
-        self._watch = SkewWatch(record.pace)
+        self.watch = SkewWatch(record.pace)
         self._workers: list[int] = []  # of the efforts
         self._verdict_due = record.step + _FIRST_VERDICT
         self._told: set[str] = set()
@@ -81,8 +81,9 @@ class Rates:
             are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
             self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
         if self._method.pace is None and not round.is_final:
-            self._watch.add(round, record.pace, self._control.fidelity)
-            self._follow_skew(_shorten(self._watch.skew))
+            if not self._method.summed:  # otherwise each worker measures its own part
+                self.watch.add(round, record.pace, self._control.fidelity)
+            self._follow_skew(_shorten(self.watch.skew))
             if len(counted) > 1 and not any(can_find_skew(each.update.momentum) for each in counted):
                 self._tell_once("blind", _BLIND)
         if record.step >= self._verdict_due and self._workers:
@@ -116,7 +117,7 @@ class Rates:
         control = self._control
         if pace.adaptive_rate:
             overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
-            control.skew = _shorten(self._watch.skew)
+            control.skew = _shorten(self.watch.skew)
             control.set_rounds(pace.fragments, pace.period, overlap, self._method.lookahead)
             factors = {"boost": control.boost, "stretch": control.stretch, "worth": _shorten(control.worth)}
             self._record.pace = pace.model_copy(update=factors)

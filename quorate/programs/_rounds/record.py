@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from math import ceil
+from types import MappingProxyType
 from typing import Literal, NamedTuple, Protocol
 
 from pydantic import BaseModel
@@ -12,8 +13,8 @@ from quorate.core.trees import Tree
 from quorate.programs._rounds.messages import Pace
 from quorate.programs._rounds.scripts import Scripts
 
-ProblemKind = Literal["fault", "stalled", "lost"]
-"""A worker has sent wrong numbers; it makes no steps; or it has progress that the run lacks."""
+ProblemKind = Literal["fault", "stalled", "lost", "excluded"]
+"""A worker has sent wrong numbers; it makes no steps; it has progress that the run lacks; or it has cheated."""
 
 
 class Record(BaseModel):
@@ -25,6 +26,7 @@ class Record(BaseModel):
         generation: How often an operator has taken the run back to an earlier model.
         returned_to: The step of the last such model.
         workers: The numbers of those that were connected at the end of the last round.
+        suspects: Those that have evaded an audit, and `excluded` those that have failed one.
     """
 
     training: int
@@ -36,6 +38,8 @@ class Record(BaseModel):
     is_over: bool = False
     workers: list[int] = []
     scripts: Scripts = Scripts()
+    suspects: list[int] = []
+    excluded: list[int] = []
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""
@@ -52,10 +56,12 @@ class Summary(NamedTuple):
     Args:
         steps: For each worker in it, the steps that it has made since its last round.
         late: The workers that have no update in it, and have not reached it in time.
+        values: Those of the `Round`.
     """
 
     steps: Mapping[int, int]
     late: list[int]
+    values: Mapping[str, float] = MappingProxyType({})
 
 
 class Observer(Protocol):

@@ -41,7 +41,8 @@ class Recovered(NamedTuple):
         # Updates for the server's model may be on their way. The new number drops them, so they leave again.
         pace = stored.pace.model_copy(update={"number": stored.pace.number + 1})
         record = self.make_record(stored.training, pace)
-        return record.model_copy(update={name: getattr(stored, name) for name in ("workers", "scripts", "returned_to")})
+        kept = ("workers", "scripts", "returned_to", "suspects", "excluded")
+        return record.model_copy(update={name: getattr(stored, name) for name in kept})
 
 
 class Recovery:

@@ -97,6 +97,10 @@ class Replica(ABC):
     def forget_changes(self) -> None:  # noqa: B027 - a stream has no state besides the models
         """Drop what is left of this worker's changes, before it continues from the common model."""
 
+    def merge_extras(self, extras: dict[str, Tensor]) -> None:
+        """Load the running statistics and other buffers of a round."""
+        self._model.write_extras(extras)
+
     def replace_common(self, values: Tensor) -> None:
         """Continue from another common model (d,), with this worker's progress since the last one."""
         for place in divide(0, len(values), -(-len(values) // _PIECE)):

@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 
+from quorate.programs._local_steps.step_lengths import Measured
 from quorate.programs._rounds.coding import Change
 from quorate.programs._rounds.messages import Call, Pace, Update
 from quorate.programs._rounds.method import Method
@@ -46,6 +47,20 @@ class Contribution(NamedTuple):
     largest: Mapping[str, float]
 
 
+class Total(NamedTuple):
+    """The sum of the contributions to a fragment, if the server can read none of them.
+
+    Args:
+        weight: The sum of the factors by which their workers have multiplied them.
+        extras: The mean running statistics, if the fragment has them.
+    """
+
+    change: Change
+    weight: float
+    extras: Mapping[str, Tensor]
+    measured: Measured
+
+
 class Round(NamedTuple):
     """A round that ends.
 
@@ -56,6 +71,8 @@ class Round(NamedTuple):
         is_final: Whether the workers' loops have ended, so that all fragments are averaged.
         late: The workers that have not reached it in time.
         speeds: The share of the steps that each worker with a weight makes.
+        totals: By fragment, what stands for its contributions.
+        values: The means of what scripts have logged, if no report has that.
     """
 
     step: int
@@ -66,6 +83,8 @@ class Round(NamedTuple):
     is_last: bool
     late: list[int]
     speeds: Mapping[int, float] = MappingProxyType({})
+    totals: Mapping[int, Total] = MappingProxyType({})
+    values: Mapping[str, float] = MappingProxyType({})
 
 
 @dataclass
@@ -307,7 +326,7 @@ class RoundRule:
             return None
         late = [worker for worker in self._present if worker not in ended]
         is_in_time = self._end_time is None or now < self._end_time + self._find_longest_wait()
-        if not self._method.is_robust:
+        if self._method.takes_single_updates:
             unfinished = [worker for worker, each in self._present.items() if each.has_more]
             if unfinished and is_in_time:
                 return self._end_late_round(now)

@@ -161,7 +161,7 @@ class Server:
                 for worker in self._health.find_stalled(self._leaders, self.record, now):
                     self._rule.leave(worker)
             self._replace_lost_leaders()
-            while not self.record.is_over and (round := self._rule.take_round(now)) is not None:
+            while not self.record.is_over and (round := self._take_round(now)) is not None:
                 self._end_round(round)
             if not self.record.is_over:
                 calls = self._rule.take_calls(now)
@@ -368,7 +368,7 @@ class Server:
             if self._whole_model is None:  # one copy serves all workers until the next round
                 self._whole_model = as_messages({name: each.clone() for name, each in self.model.tensors.items()})
             tensors = self._whole_model
-        self._outbox.append((worker, Packet(welcome, tensors)))
+        self._outbox.append((worker, Packet(welcome, {**tensors, **self._list_notices(is_welcome=True)})))
         member.version = self.record.version
         member.is_welcome = True
         member.was_welcome = True
@@ -431,6 +431,17 @@ class Server:
             self._observer.log(f"`{self._observer.name(worker)}` gets the whole model again: {why}")
             self._welcome(worker, member, sends_model=True)
 
+    def _drops_old_update(self, worker: int, update: Update) -> bool:
+        """Return whether an update is too late to be used, and say so."""
+        record = self.record
+        if not update.fragments or not self._method.is_too_old(update.step, record.step, record.pace):
+            return False
+        name = self._observer.name(worker)
+        self._observer.log(
+            Problem(f"the update of `{name}` is {record.step - update.step} steps late, and is not used")
+        )
+        return True
+
     def _read_contributions(
         self, worker: int, member: Member, update: Update, tensors: Mapping[str, Message]
     ) -> dict[int, Contribution]:
@@ -442,11 +453,7 @@ class Server:
         if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS, SQUARES}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
         record = self.record
-        is_too_old = bool(changes) and self._method.is_too_old(update.step, record.step, record.pace)
-        if is_too_old:
-            name = self._observer.name(worker)
-            age = record.step - update.step
-            self._observer.log(Problem(f"the update of `{name}` is {age} steps late, and is not used"))
+        is_too_old = self._drops_old_update(worker, update)
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}
@@ -463,12 +470,20 @@ class Server:
                 contributions[fragment] = Contribution(process, update, change, extras, largest)
         return contributions
 
+    def _take_round(self, now: float) -> Round | None:
+        """Return the next round that ends, without faulty changes; None if it has to wait."""
+        round = self._rule.take_round(now)
+        return round and self._health.screen(round, self.model.tensors, self.record.pace, self._first_step > 0)
+
+    def _list_notices(self, is_welcome: bool) -> Mapping[str, Message]:
+        """Return the further tensors of a welcome or a result, for the workers' `Packer`s."""
+        return {}
+
     def _end_round(self, round: Round) -> None:
         """Update the model, let the observer store it, and send the result."""
         record = self.record
         previous = self._describe_state()
         self._whole_model = None
-        round = self._health.screen(round, self.model.tensors, record.pace, self._first_step > 0)
         followers = {worker: Effort(self._members[worker].speed, each.lag) for worker, each in self._trails.items()}
         round = self._rates.weigh(round, followers)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
@@ -499,8 +514,9 @@ class Server:
         period = record.pace.period
         steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
         late = [each for each in round.late if each not in steps or round.is_last]
-        self._observer.note_model(record, self.model.get_state(), Summary(steps, late))
+        self._observer.note_model(record, self.model.get_state(), Summary(steps, late, round.values))
         result = Result(**dict(self._describe_state()), fragments=tuple(changed), is_final=round.is_final)
+        tensors |= self._list_notices(is_welcome=False)
         self._send_result(Entry(result, Packet(result, tensors), previous, dict(used)))
 
     def _choose_pace(self, chooser: Chooser) -> None:

@@ -13,6 +13,7 @@ from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._rounds.averager import Link, ServerAverager
 from quorate.programs._rounds.messages import Pace, Report
 from quorate.programs._rounds.method import Method
+from quorate.programs._rounds.packer import Packer
 from quorate.programs._rounds.replica import OwnModel
 
 _LAST_SHARE = 0.05  # of `steps`, within which a loop may end early, as after steps that a `GradScaler` has skipped
@@ -45,11 +46,12 @@ class PacedWorker:
         initial: dict[str, Tensor],
         describe: Callable[[], Mapping[str, Any]] = dict,
         take_report: Callable[[bool], Report | None] = lambda has_ended: None,
+        packer: Packer | None = None,
     ) -> None:
         self._method = method
         self._link = link
         self._describe_script = describe
-        self.averager = ServerAverager(method, link, worker, model, initial, self._describe, take_report)
+        self.averager = ServerAverager(method, link, worker, model, initial, self._describe, take_report, packer)
         self.step = 0
         """The global step: the number of steps that the run has done, with those that this worker has skipped."""
         self._made = 0

@@ -21,3 +21,8 @@ def private_home(home: Path) -> AbstractContextManager[None]:
     An existing folder is made private unless it has other files.
     """
     return private_folder(home, lambda name: re.fullmatch(_ENTRY, name) is not None)
+
+
+def _find_home(bundle: Path) -> Path:
+    """Return the default home of a client: the folder `NAME-home` next to its bundle."""
+    return bundle.with_name(f"{bundle.stem}-home")

@@ -95,6 +95,24 @@ def case_both_equal_diloco_by_hand(folder):
             assert net.rounds()[0][f"worker/w{worker}/loss"] == pytest.approx(expected, rel=1e-5)
 
 
+def case_both_do_so_under_masks(folder):
+    def step_of(model, optimizer, worker, step):
+        optimizer.param_groups[0]["lr"] = 0.01 * (1 - step / 10)
+        take_step(model, optimizer, make_batch(worker, step))
+
+    fits = (fit_lightning, fit_trainer, fit_trainer)
+    for settings in ({"period": 4, "overlap": 0, "codec": "identity"}, {"program": "auto"}):
+        with Federation(folder / str(len(settings))) as net:
+            workers = [
+                net.join(train, at, fit=fit, count=10, secure_aggregation=True, **settings)
+                for at, fit in enumerate(fits)
+            ]
+            expected = train_by_hand(3, 10, 4, step_of=step_of) if "period" in settings else None
+            require_same([each.result()[0] for each in workers], expected, 1e-4)
+            net.server.wait()
+            assert {name for each in net.rounds() for name in each if name.endswith("loss")} == {"loss"}
+
+
 def case_both_stream_on_gpus_as_a_plain_loop_does_on_cpus(folder):
     def train_on_gpu(number, fit, **settings):
         patch = pytest.MonkeyPatch()

@@ -146,5 +146,6 @@ def train(seed, before_step, rate=0.06, **settings):
             x = torch.randn(64, INPUTS, generator=draws)
             errors = x @ (model.weight.detach() - _TRUTH).T + torch.randn(64, len(_TRUTH), generator=draws)
             model.weight.grad = errors.T @ x / len(x)
+            quorate.log(loss=errors.square().mean())
             optimizer.step()
     return model.weight.detach()

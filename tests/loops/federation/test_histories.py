@@ -31,7 +31,7 @@ class Fleet:
         self._machines = {}
         self._pending = {}
         self.errors = []
-        for worker in range(histories.WORKERS):
+        for worker in range(settings["workers"]):
             self._start(worker, 0.0)
 
     def _start(self, worker, delay):

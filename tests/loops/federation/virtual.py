@@ -9,6 +9,7 @@ import heapq
 import itertools
 import threading
 from collections import Counter, deque
+from pathlib import Path
 from types import SimpleNamespace
 
 import torch
@@ -17,12 +18,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
+from quorate.loops._federation.server.guarded import make_server
 from quorate.loops._federation.setup import to_worker
 from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
+from quorate.loops._log import RECEIVERS
 from quorate.loops.script import _search
-from quorate.programs._rounds.messages import Arrival, Farewell, State, Upload, Welcome
-from quorate.programs._rounds.server import Server
+from quorate.programs._rounds.messages import Arrival, Farewell, Packet, Question, Reply, State, Upload, Welcome
 
 
 class Killed(BaseException):
@@ -37,12 +39,13 @@ class Machine:
         self.number = number
         self.rate = rate
         self.latency = latency
-        self.result = self.error = self.hello = None
+        self.result = self.error = self.hello = self.responder = None
         self.has_ended = self.is_killed = self.is_waiting = self.is_cut = False
         self.tamper = lambda packet: packet
         self.lines = []
         self.log = self.lines.append
         self.received = []
+        self._receivers = []
         self.connection = self._welcomed = None
         self._arrivals = deque()
         self._welcomes = deque()
@@ -64,8 +67,11 @@ class Machine:
     def resume(self):
         if not self.has_ended:
             self.world.current = self
+            RECEIVERS[:] = self._receivers  # which each real process has for itself
             self._turn.release()
             self.world.turn.acquire()
+            self._receivers = RECEIVERS.copy()
+            RECEIVERS.clear()
 
     def _pause(self):
         self.world.turn.release()
@@ -112,6 +118,9 @@ class Machine:
 
     def deliver(self, arrival):
         header = arrival.packet.header
+        if isinstance(header, Question) and self.responder is not None:
+            self.send(self.responder.answer(*arrival.packet))
+            return
         if isinstance(header, State):
             self.hello = self.hello.advance(header)
         self.received.append(arrival.packet)
@@ -123,10 +132,12 @@ class Machine:
         return self.world.now
 
     def wait_for_identity(self):
-        return SimpleNamespace(name=f"w{self.number}", number=self.number)
+        return SimpleNamespace(name=f"w{self.number}", number=self.number, bundle=Path(f"w{self.number}.json"))
 
     def send(self, packet):
-        if self.connection is not None and (self._welcomed is self.connection or isinstance(packet.header, Upload)):
+        if self.connection is not None and (
+            self._welcomed is self.connection or isinstance(packet.header, Upload | Reply)
+        ):
             worker = to_worker(self.number)
             announce = lambda header: self.world.server.announce(worker, header)  # noqa: E731
             self.carry("up", self.tamper(packet), announce, lambda arrival: self.world.receive(self, arrival))
@@ -175,6 +186,7 @@ class World:
         self.log = self.note_waiting = self.lines.append
         self.problems = []
         self.rounds = []
+        self.heard = deque(maxlen=0)  # a test that needs all that the server gets makes this a list
         self._store_every = store_every
         self._events = []
         self._order = itertools.count()
@@ -240,20 +252,25 @@ class World:
         """Return the steps of each worker in all rounds."""
         return sum((Counter(each.steps) for each in self.rounds), Counter())
 
-    def _open_link(self, identity, setup, hello, *_):
+    def _open_link(self, identity, setup, hello, timeout, log, on_idle, responder):
         self.setup = self.setup or setup
         if (difference := self.setup.describe_difference(setup)) is not None:
             raise RunError(difference)
         self.current.hello = hello
+        self.current.responder = responder
         self.current.connect()
         return self.current
 
     def join(self, machine):
         if self.server is None:
             saved = self.stored and (self.stored[0].model_copy(deep=True), self.stored[1])
-            self.server = Server(self.setup.make_method(), self, self.now, next(self._order) + 1, saved)
+            self.server = make_server(self.setup, self, self.now, next(self._order) + 1, saved)
         self._joined[to_worker(machine.number)] = machine
-        self.server.join(to_worker(machine.number), machine.hello)
+        hello = machine.hello
+        if machine.responder is not None:
+            hello = machine.responder.introduce(hello, to_worker(machine.number))
+        self.heard.append((machine.number, Packet(hello)))
+        self.server.join(to_worker(machine.number), hello)
 
     def leave(self, machine):
         worker = to_worker(machine.number)
@@ -263,6 +280,7 @@ class World:
                 self.server.leave(worker)
 
     def receive(self, machine, arrival):
+        self.heard.append((machine.number, arrival.packet))
         self.server.receive(to_worker(machine.number), arrival)
         if isinstance(arrival.packet.header, Farewell):
             machine.disconnect()
@@ -283,6 +301,8 @@ class World:
 
     def note_problem(self, worker, kind, text):
         self.problems.append((worker - 1, kind, text))
+        if kind == "excluded":
+            self.after(0, self._joined[worker].kill)
 
     def note_recovery(self, worker):
         self.problems.append((worker - 1, "recovered", ""))
@@ -297,5 +317,7 @@ class World:
             steps = {worker - 1: count for worker, count in summary.steps.items()}
             late = [each - 1 for each in summary.late]
             self.rounds.append(
-                SimpleNamespace(step=record.step, time=self.now, pace=record.pace, steps=steps, late=late)
+                SimpleNamespace(
+                    step=record.step, time=self.now, pace=record.pace, steps=steps, late=late, values=summary.values
+                )
             )

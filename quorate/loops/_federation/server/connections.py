@@ -21,8 +21,9 @@ from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
 from quorate.loops._federation.server.enrolment import Enroller
+from quorate.loops._federation.server.guarded import find_role_problem
 from quorate.loops._federation.server.measures import describe_training
-from quorate.loops._federation.setup import Setup
+from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
     SERVED,
     TIMEOUTS,
@@ -75,6 +76,7 @@ class Peer:
     problem: str = ""
     is_refused: bool = False
     is_stalled: bool = False
+    has_cheated: bool = False
     steps: int = 0
     columns: dict[str, float] = field(default_factory=dict)
     problem_round: int = 0
@@ -199,7 +201,7 @@ class Connections:
         return tuple(found)
 
     def _describe_state(self, peer: Peer) -> str:
-        if self._is_excluded(peer):
+        if self._is_excluded(peer) or peer.has_cheated:
             return "shut out"
         if peer.connection is not None and peer.is_stalled:
             return "stalled"
@@ -248,6 +250,8 @@ class Connections:
                 self._note_refusal(peer, _NO_RECIPES)
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             joining = await _read_first(context, Joining)
+            if joining.hello.auditor and self.setup is None:
+                return Rejected(why="the auditor can join after the first worker", is_final=False)
             problem = self._find_problem(peer, joining)
             if problem is not None:
                 self._note_refusal(peer, problem)
@@ -285,8 +289,9 @@ class Connections:
             return f"it is excluded from this run after {peer.violations} protocol violations"
         try:
             setup = Setup.model_validate(joining.setup)
-            if self.setup is not None:
-                return self.setup.describe_difference(setup)
+            problem = find_role_problem(self.setup or setup, setup, to_worker(peer.number), peer.name, joining.hello)
+            if self.setup is not None or problem is not None:
+                return problem
             setup.settings.require_valid()
         except ValueError:
             return f"it is no training loop of this server's version of quorate, {VERSION}"
@@ -305,7 +310,7 @@ class Connections:
             if peer.connection.process != hello.process:
                 peer.evicted = time.monotonic()
             peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
-        connection = Connection(peer, self.setup, PacketReader(self.setup.count_bytes()), hello.process)
+        connection = Connection(peer, self.setup, PacketReader(self.setup.count_packet_bytes()), hello.process)
         peer.connection = connection
         peer.last_seen = time.monotonic()
         peer.problem = ""

@@ -76,17 +76,25 @@ class Measures:
 
     def add(self, worker: str, report: Report, traffic: tuple[int, int]) -> dict[str, float]:
         """Note a report, given the bytes from and to its worker; return that worker's columns."""
-        values = {}
-        for name, value in report.values.items():
-            if NAME.fullmatch(name) and (name in self._names or len(self._names) < MOST_VALUES):
-                self._names.add(name)
-                is_taken = name in _OF_SERVER + _MEASURED or name.startswith(WORKER)
-                values[f"script/{name}" if is_taken else name] = value
+        values = self._name_columns(report.values)
         latest = _Sums()
         for each in (self._run, self._workers.setdefault(worker, _Sums()), latest):
             each.add(report, values)
         self._traffic[worker] = traffic
         return latest.describe_worker()
+
+    def add_means(self, means: Mapping[str, float]) -> None:
+        """Note logged values that are known only for the run."""
+        self._run.add(Report(steps=0, seconds=0, waited=0), self._name_columns(means))
+
+    def _name_columns(self, logged: Mapping[str, float]) -> dict[str, float]:
+        values = {}
+        for name, value in logged.items():
+            if NAME.fullmatch(name) and (name in self._names or len(self._names) < MOST_VALUES):
+                self._names.add(name)
+                is_taken = name in _OF_SERVER + _MEASURED or name.startswith(WORKER)
+                values[f"script/{name}" if is_taken else name] = value
+        return values
 
     def take_columns(self, step: int, seconds: float, traffic: tuple[int, int], is_last: bool) -> dict[str, float]:
         """Return the columns of a line, given the bytes from and to all workers."""

@@ -19,8 +19,10 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops._federation.server.earlier_models import EarlierModels
+from quorate.loops._federation.server.guarded import make_server
 from quorate.loops._federation.server.storage import STORE, RoundLog, Saved, StateWriter, load_run
 from quorate.loops._federation.setup import Setup, to_worker
+from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Packet, Update
@@ -50,6 +52,7 @@ class Rounds:
         self._server: Server | None = None
         self._setup: Setup | None = None
         self._joined: dict[int, Connection] = {}
+        self._auditor = 0  # its number among them, which no worker has before
         self._left: dict[int, float] = {}
         self._names: dict[int, str] = {}
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
@@ -142,7 +145,7 @@ class Rounds:
         self._setup = setup
         self._is_small = setup.count_bytes() < _SMALL
         self._method = setup.make_method()
-        self._server = Server(self._method, self, self._started, secrets.randbits(52) + 1, saved)
+        self._server = make_server(setup, self, self._started, secrets.randbits(52) + 1, saved)
         self._server.invited = self._invited
         if self._method.layout.numel >= _NEEDS_KERNELS and not _cpu_kernels.is_installed():
             self.log(f"hint: compiled kernels would make rounds several times faster: {install_command('kernels')}")
@@ -181,6 +184,8 @@ class Rounds:
         self._joined[worker] = connection
         self._names[worker] = connection.peer.name
         self._server.join(worker, hello)
+        if hello.auditor:
+            self._auditor = worker
         self._add_event("joined", worker)
 
     def _leave(self, worker: int) -> None:
@@ -218,7 +223,7 @@ class Rounds:
 
     def _add_event(self, event: str, worker: int) -> None:
         step = 0 if self.saved is None else self.saved.record.step
-        self._round_log.add_event(step, event, self.name(worker), len(self._joined))
+        self._round_log.add_event(step, event, self.name(worker), len(self._joined.keys() - {self._auditor}))
 
     # As the server's observer, in the thread.
 
@@ -241,6 +246,9 @@ class Rounds:
             peer.problem = f"at step {step}, it {text}"[:500]
             peer.problem_round = peer.rounds
             peer.is_stalled = kind == "stalled"
+            if kind == "excluded":
+                peer.has_cheated = True
+                self._actions.append(partial(self._joined[worker].close, Rejected(why=f"it {text}", is_final=True)))
 
     def note_recovery(self, worker: int) -> None:
         """Log that a worker is no longer stalled."""
@@ -256,6 +264,8 @@ class Rounds:
             self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
         if self.saved is None:
             self.log(f"its settings: {self._setup.settings.describe()}")
+            for line in describe_protections(self._setup.settings):
+                self.log(line)
             settings = self._setup.settings.model_dump(mode="json", exclude={"has_default_codec"}, exclude_none=True)
             self._actions.append(partial(run_folder.update, self._where, {"settings": settings}))
         self.saved = Saved(self._setup, record, state, time.monotonic() - self._clock_start)
@@ -277,5 +287,6 @@ class Rounds:
                     peer.problem = ""
             steps = {self.name(worker): count for worker, count in summary.steps.items()}
             late = [self.name(each) for each in summary.late]
+            self.measures.add_means(summary.values)
             traffic = self.connections.traffic
             self._round_log.add(self.saved, steps, late, self._method.streams, (traffic.up, traffic.down))

@@ -59,6 +59,9 @@ class WorkerGpu:
         """
         if self._device.type != "cuda":
             return
+        if method.summed:
+            log("changes are masked on the host, for which the GPU waits in each round")
+            return
         if not method.may_code_on_gpu:
             log(
                 'this codec works on the host, for which the GPU waits in each round; "int8" and "int2" work on the GPU'

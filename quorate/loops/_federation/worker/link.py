@@ -7,18 +7,19 @@ import socket
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from typing import Any
+from typing import Any, Protocol
 
 import grpc
 
 from quorate.core.errors import RunError
+from quorate.core.messages import Message
 from quorate.core.terminal import escape_line
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
-from quorate.loops._federation.setup import Setup
+from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
     CONFIGURATION,
     TIMEOUTS,
@@ -38,11 +39,21 @@ from quorate.network.channels import _choose_window, channel_options
 from quorate.network.frames import MessageHeader, frame
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, State, Upload, Welcome
+from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, Question, State, Upload, Welcome
 
 _POLL = 0.05  # seconds between two checks whether the loop has ended
 _IDLE = 5.0  # seconds between two calls of `on_idle`
 _FAREWELL = 10.0  # seconds for the server to learn that this worker has the last model
+
+
+class Responder(Protocol):
+    """Serves the server in the link's thread, so that no round waits for a script's step or validation."""
+
+    def introduce(self, hello: Hello, worker: int) -> Hello:
+        """Return the state with which to connect."""
+
+    def answer(self, question: Question, request: Mapping[str, Message]) -> Packet:
+        """Return a reply."""
 
 
 class GrpcLink(ReconnectingClient[None]):
@@ -62,10 +73,12 @@ class GrpcLink(ReconnectingClient[None]):
         timeout: float,
         log: Callable[[str], None],
         on_idle: Callable[[], None] = lambda: None,
+        responder: Responder | None = None,
     ) -> None:
         super().__init__(invitation.identity, TIMEOUTS, log)
         self._needs_identity = invitation.is_shared
         self._on_idle = on_idle
+        self._responder = responder
         self._idle_seconds = min(_IDLE, timeout / 4)
         self.log = log
         self._setup = setup
@@ -107,7 +120,7 @@ class GrpcLink(ReconnectingClient[None]):
     def send(self, packet: Packet) -> None:
         """Start to send a packet, on the connection whose `Welcome` the training thread has handled last."""
         self._has_last_model |= isinstance(packet.header, Farewell)
-        queue = self._newest if isinstance(packet.header, Upload) else self._welcomed
+        queue = self._newest if isinstance(packet.header, Upload) or self._hello.auditor else self._welcomed
         if queue is not None and self._loop is not None:
             with suppress(RuntimeError):  # the link has failed, which the next `receive` reports
                 self._loop.call_soon_threadsafe(queue.put_nowait, packet)
@@ -182,7 +195,10 @@ class GrpcLink(ReconnectingClient[None]):
     async def _connect(self, address: str) -> None:
         if self._needs_identity:
             await self._enrol(address)
-        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=self._hello)
+        hello = self._hello
+        if self._responder is not None:
+            hello = self._responder.introduce(hello, to_worker(self._identity.number))
+        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=hello)
         async with self._open_stream(address, joining) as call:
             admitted, _ = await self._read(call, (Admitted,))
             assert isinstance(admitted, Admitted)
@@ -201,12 +217,15 @@ class GrpcLink(ReconnectingClient[None]):
                 await asyncio.gather(writing, return_exceptions=True)
 
     async def _read_packets(self, call: Any, queue: asyncio.Queue[Packet]) -> None:
-        reader = PacketReader(self._setup.count_bytes())
+        reader = PacketReader(self._setup.count_packet_bytes())
         while True:
             arrival = reader.add(*await self._read(call, (Head, Piece)))
             if arrival is None:
                 continue
             header = arrival.packet.header
+            if isinstance(header, Question) and self._responder is not None:
+                queue.put_nowait(await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors))
+                continue
             if isinstance(header, State):
                 self._hello = self._hello.advance(header)
             with self._changed:

@@ -41,10 +41,12 @@ class FederatedLoop(Loop):
         timeout: float,
         objects: ScriptObjects,
         offload: bool | None = None,
+        audited: Any = None,
     ) -> None:
-        script = WatchedScript(model, optimizer)
+        script = WatchedScript(model, optimizer, sends_gradients=False)
+        self._is_audited = audited is not None
         self._team = Team(group)
-        self._server = ServerTransport(script, settings, invitation, self._team, timeout, objects, offload)
+        self._server = ServerTransport(script, settings, invitation, self._team, timeout, objects, offload, audited)
         self._open(script, self._server, objects.list_scalers())
 
     @property
@@ -83,6 +85,10 @@ class FederatedLoop(Loop):
         """Exchange the gradients between this worker's processes now; a single process has nothing to exchange."""
         if self._team.loop is not None:
             self._team.loop.exchange(is_scaled)
+
+    def train(self) -> Iterator[Any]:
+        """Make the steps of `audited` until the run ends, and yield what its function returns."""
+        return self._server.train() if self._is_audited else super().train()
 
     def _adapt_to_framework(self) -> bool:
         self._server.interrupts = False

@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._host_copies import copy_to_device
+from quorate.core.arithmetic import arithmetic_class
 from quorate.core.errors import QuorateError
 from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.loops._federation.naming import describe_naming
@@ -32,6 +33,7 @@ class ModelParts:
         self._optimizers = optimizers
         self.is_replicated = False
         """Whether further processes have the same optimizer, whose state must stay equal."""
+        self._fixed: dict[str, Tensor] | None = None
         self.trained = self.find_trained(self._optimizers)
         if not self.trained:
             raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
@@ -57,6 +59,7 @@ class ModelParts:
             has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),
             rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
             naming=describe_naming(model, self.trained | statistics, buffers),
+            arithmetic=_describe_arithmetic(next(iter(self.trained.values())).device) if settings.audits else "",
         )
         self._templates = self.setup.make_templates()
         self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
@@ -123,10 +126,28 @@ class ModelParts:
             piece.copy_(tensor)
         for buffer, piece in zip(buffers, flat[BUFFERS].split([each.nbytes for each in buffers]), strict=True):
             piece.copy_(buffer.detach().contiguous().view(-1).view(torch.uint8))
-        return {name: each.cpu() if len(each) else self._templates[name].clone() for name, each in flat.items()}
+        flat = {name: each.cpu() if len(each) else self._templates[name].clone() for name, each in flat.items()}
+        if self._fixed is not None and not all(flat[name].equal(each) for name, each in self._fixed.items()):
+            raise QuorateError(
+                "training has changed a buffer of the model, which has no noise, and so must not leave this worker",
+                "register it with `persistent=False`; replace BatchNorm by `opacus.validators.ModuleValidator.fix`",
+            )
+        return flat
+
+    def fix_buffers(self) -> None:
+        """Refuse from now on to read buffers that anything but `write_extras` has changed."""
+        self._fixed = None
+        self._fixed = self.read_extras()
 
     def write_extras(self, extras: Mapping[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
+        if self._fixed is not None:
+            self.read_extras()
+        self._write_extras(extras)
+        if self._fixed is not None:
+            self.fix_buffers()
+
+    def _write_extras(self, extras: Mapping[str, Tensor]) -> None:
         statistics, others = self._find_buffers()
         buffers = list(others.values())
         if STATISTICS in extras:
@@ -155,6 +176,10 @@ class ModelParts:
             for state in optimizer.state.values():  # which only its constructor creates
                 for each in state.values():
                     each.zero_()
+
+
+def _describe_arithmetic(device: torch.device) -> str:
+    return f"{torch.__version__} {arithmetic_class(str(device))}"
 
 
 def _pair(tensors: Mapping[str, Tensor], flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

@@ -26,6 +26,7 @@ from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
 from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops._federation.worker.protections import Protections
 from quorate.loops._federation.worker.reports import Reports
 from quorate.loops._federation.worker.schedules import Schedules
 from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
@@ -75,6 +76,7 @@ class ServerTransport:
         timeout: float,
         objects: ScriptObjects,
         offload: bool | None,
+        audited: Any = None,
     ) -> None:
         self._script = script
         self._model = script.model
@@ -106,6 +108,7 @@ class ServerTransport:
         self._warned: set[str] = set()
         self.script_reads_steps = False
         self._has_left = False
+        self._is_replayable = False  # whether the function of `audited` runs, which may go on after its update
         self.interrupts = True
         self._has_told_weight = False
         self._has_told_skew = False
@@ -118,6 +121,7 @@ class ServerTransport:
                 "use an optimizer that updates the weights in place, such as AdamW with `torch.autocast`; or leave out"
                 ' `federation`, and use "auto" in a process group',
             )
+        self._protections = Protections(script, self._parts, audited, self.warn)
 
     def start(self, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
@@ -128,8 +132,11 @@ class ServerTransport:
                 "the processes of one process group are one worker, but have different invitations",
                 "start each worker by itself, with `python` or `torchrun --standalone`",
             )
-        seeds = draws.list_seeds(self._objects.list_samplers())
+        samplers = self._objects.list_samplers()
+        seeds = draws.list_seeds(samplers)
         if self._team.is_first:
+            for line in self._protections.start(invitation, samplers, stack):
+                print_event(line)
             model = self._parts.read()
             link = GrpcLink(
                 invitation,
@@ -138,6 +145,7 @@ class ServerTransport:
                 self._timeout,
                 print_event,
                 self._team.keep_waiting,
+                self._protections,
             )
             stack.callback(link.close)
             identity = link.wait_for_identity()
@@ -176,13 +184,25 @@ class ServerTransport:
         """Wait for the run's model; return whether another process has had the same generators, and samplers."""
         self._now = link.now
         self._reports = Reports(link.now, self._settings.steps, self.warn)
-        RECEIVERS.append(self._reports.add)
-        stack.callback(RECEIVERS.remove, self._reports.add)
+        if not self._protections.has_noise:
+            RECEIVERS.append(self._reports.add)
+            stack.callback(RECEIVERS.remove, self._reports.add)
         self._method = self._parts.setup.make_method()
-        self._worker = PacedWorker(self._method, link, worker, self._parts, model, self._describe, self._reports.take)
+        packer = self._protections.make_packer(worker)
+        self._worker = PacedWorker(
+            self._method, link, worker, self._parts, model, self._describe, self._reports.take, packer
+        )
         self._run(self._worker.begin())
         self._reports.begin()
         welcome = self._worker.averager.welcome
+        if self._protections.has_noise:  # no server may choose its seeds
+            if welcome.step and not welcome.is_last:
+                self.warn(
+                    f"this worker joins at step {welcome.step}, but Opacus counts only its further steps; if the same"
+                    f" data"
+                    " have trained before, epsilon is too low unless the script has loaded the accountant's state"
+                )
+            return False, False
         return welcome.same_generator, welcome.same_samplers
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -201,7 +221,7 @@ class ServerTransport:
     def _describe(self) -> Mapping[str, Any]:
         schedule = (self._by_clock or self._schedules).describe()
         rate = max(self._rates or schedule.rates)
-        return {
+        fields = {
             "first_batch": self._first_batch_checksum,
             "samples": self.samples,
             "rate": rate,
@@ -209,6 +229,18 @@ class ServerTransport:
             "schedule": schedule,
             "entry_seconds": self._gpu.entry_seconds,
         }
+        return self._protections.withhold(fields)
+
+    def train(self) -> Iterator[Any]:
+        """Make the steps of `audited` until the run ends, and yield the result of each."""
+        assert self._worker is not None
+        while not self.is_over:
+            self._is_replayable = True
+            result = self._protections.take_audited_step(self.step, self._worker.averager.common)
+            self._is_replayable = False
+            self.end_step(is_late=False)
+            self._script.accept_weights(0)
+            yield result
 
     def _follow_worker(self) -> None:
         """Give all processes the step of the first one, the server's state, and the parameters that have changed."""
@@ -274,7 +306,8 @@ class ServerTransport:
 
     def before_update(self, optimizer: int) -> RateFactors:
         """Return the run's learning rates, raised as far as the pace wants."""
-        if not self._is_in_step:
+        self._protections.require_allowed_update(optimizer)
+        if not self._is_in_step and not self._is_replayable:  # whose rates follow from the run's step alone
             self._is_in_step = True
             self._begin_step()
         if self.is_over:
@@ -290,6 +323,12 @@ class ServerTransport:
 
     def begin_clock(self) -> Place:
         """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""
+        if self._protections.has_noise:
+            raise QuorateError(
+                "`quorate.split_work` draws other batches than Opacus counts, and lets other workers train on the"
+                " same data",
+                "iterate over the loader of `make_private` itself, with each worker's own data",
+            )
         if not self._state.pace.adaptive_rate:
             self.warn(NO_GAIN)
         self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
@@ -393,8 +432,10 @@ class ServerTransport:
 
     def end_step(self, is_late: bool) -> None:
         """Send and merge what is due."""
+        if self._is_replayable:
+            return
         if not self._made:
-            if self._script.describe_data():
+            if not self._protections.hides_data and self._script.describe_data():
                 self._script.tell_of_repeated_data("if the other workers read the same data")
             self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
                 1 << 52

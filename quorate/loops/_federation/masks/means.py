@@ -1,0 +1,71 @@
+"""The server's means of masked numbers that are no part of the model, such as logged losses."""
+
+from __future__ import annotations
+
+from torch import Tensor
+
+from quorate.core.messages import Message
+from quorate.loops._federation.masks.unmasking import Committee, Opened, Unmasking
+from quorate.loops._federation.masks.words import (
+    LOGGED,
+    PIECE,
+    SKEW,
+    decode_numbers,
+    describe_numbers,
+)
+from quorate.loops._federation.questions import Tensors, Waiting, run_together
+from quorate.loops._federation.trust_settings import FEWEST_SUMMED
+from quorate.programs._local_steps.mean_squares import select_piece
+from quorate.programs._rounds.coding import read_message
+from quorate.programs._rounds.different_data import PIECES
+from quorate.programs._rounds.messages import (
+    MOST_VALUES,
+    InvalidMessage,
+)
+
+
+class Means:
+    """Keeps each worker's last upload of each name, until enough others have that name."""
+
+    def __init__(self, unmasking: Unmasking, entries: int) -> None:
+        self._unmasking = unmasking
+        self._committee: Committee | None = None
+        self._uploads: dict[str, dict[int, Message]] = {}
+        self._overdue: set[str] = set()
+        self.pieces = {f"{PIECE}{each}": select_piece(entries, each, PIECES) for each in range(PIECES)}
+
+    def add(self, worker: int, name: str, tensors: Tensors) -> None:
+        """Take a worker's upload, or raise `InvalidMessage`."""
+        if not (name.startswith(LOGGED) or name == SKEW or name in self.pieces) or not tensors[name]:
+            raise InvalidMessage(f"an unexpected tensor {name!r}")
+        committee = self._unmasking.committee
+        if committee is None or tensors[name][0].tolist() != [committee.number]:
+            return
+        if committee is not self._committee:
+            self._committee = committee
+            self._uploads.clear()
+        piece = self.pieces.get(name, slice(0, 1))
+        message = read_message(tensors, name, committee.describe_upload((describe_numbers(piece.stop - piece.start),)))
+        if name not in self._uploads and len(self._uploads) > MOST_VALUES + PIECES:
+            return
+        uploads = self._uploads.setdefault(name, {})
+        if worker in uploads:
+            self._overdue.add(name)
+        uploads[worker] = tuple(each.clone() for each in message[1:])  # a view would keep its packet in memory
+
+    def open(self, is_final: bool) -> Waiting[dict[str, Tensor]]:
+        """Return the means that are due. Each waits a while for all workers, since changing subsets tell more."""
+        committee = self._committee
+        if committee is None:
+            return {}
+        names = []
+        for name, uploads in self._uploads.items():
+            is_due = is_final or name in self._overdue or uploads.keys() >= self._unmasking.keys.keys()
+            if is_due and len(uploads) >= FEWEST_SUMMED:
+                names.append(name)
+        self._overdue.difference_update(names)
+        tasks = [self._unmasking.open_sum(self._uploads.pop(each), each.encode(), committee) for each in names]
+        pairs = zip(names, (yield from run_together(tasks)), strict=True)
+        return {
+            name: decode_numbers(each.words[0]) / len(each.workers) for name, each in pairs if isinstance(each, Opened)
+        }

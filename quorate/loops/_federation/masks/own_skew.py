@@ -1,0 +1,57 @@
+"""A worker's own measurement of how its data differ, since the server can't compare masked changes."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from quorate.programs._local_steps.skew import LAG, find_skew
+from quorate.programs._rounds.coding import Change
+from quorate.programs._rounds.messages import (
+    Update,
+)
+
+_SAMPLED = 4096  # entries
+_WINDOW = 8  # steps whose changes are added up, at least
+
+
+class OwnSkew:
+    """Compares this worker's changes with those of the common parameters (d,), under one pace."""
+
+    def __init__(self, common: Tensor) -> None:
+        self._stride = len(common) // _SAMPLED | 1
+        self._common = common[:: self._stride]
+        self._before = self._common.clone()
+        self._own = torch.zeros_like(self._before)
+        self._began: int | None = None
+        self._windows: deque[tuple[int, Tensor]] = deque(maxlen=LAG)  # each with the steps made by its end
+
+    def add(self, change: Change) -> None:
+        """Take a change that is now in the common model."""
+        for bucket, message, context in change.iterate():
+            first = -(-bucket.place.start // self._stride)
+            sampled = bucket.decode(message, context)[first * self._stride - bucket.place.start :: self._stride]
+            self._own[first : first + len(sampled)] += sampled
+
+    def end_cycle(self, update: Update) -> float | None:
+        """Return a result of `find_skew`, if a new one is due."""
+        began = self._began
+        if began is not None and update.made < began + _WINDOW:
+            return None
+        own, mean = functional.normalize(torch.stack([self._own, self._common - self._before]), eps=1e-30)
+        self._began = update.made
+        self._own.zero_()
+        self._before.copy_(self._common)
+        if began is None:  # that cycle was incomplete
+            return None
+        apart = own - own.dot(mean) * mean
+        earlier = [each for each in list(self._windows)[:-1] if each[0] <= update.made - LAG]
+        self._windows.append((update.made, apart))
+        if not earlier:
+            return None
+        made, before = earlier[-1]
+        correlation = float(functional.cosine_similarity(apart, before, dim=0))
+        return find_skew(correlation, float(apart.square().sum()), update.momentum, update.made - made)

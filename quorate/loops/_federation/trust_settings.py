@@ -1,0 +1,103 @@
+"""What secure aggregation and audits need of a run's other settings, and what they promise."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from quorate.core.errors import RecipeError
+from quorate.core.terminal import escape_line
+from quorate.exchange.aggregators._properties import is_mean
+
+if TYPE_CHECKING:
+    from quorate.loops._federation.setup import Settings
+
+
+FEWEST_SUMMED = 3
+EXAMPLES = {
+    "secure_aggregation": "secure_aggregation=True",
+    "members": "a list of all workers' keys, as `quorate federation key INVITATION` prints them",
+    "audits": "the probability that an update is checked, as in audits=0.2",
+    "auditor": 'auditor={"name": "lab", "key": KEY}, with the KEY of `quorate federation key lab.json --auditor`',
+}
+"""The hints for wrong values."""
+
+
+def complete_trust(settings: Settings, given: Mapping[str, Any]) -> Settings:
+    """Return the settings with the defaults of their protections, given a script's arguments."""
+    changes: dict[str, Any] = {}
+    if (settings.secure_aggregation or settings.audits) and given.get("codec", "int8") not in ("int8", "identity"):
+        raise RecipeError(
+            f"changes with the codec {given['codec']!r} can't be added under masks, or compared in an audit",
+            "leave out `codec`; `downlink` still chooses that of the server's changes",
+        )
+    if settings.secure_aggregation and "workers" not in given:
+        changes["workers"] = FEWEST_SUMMED
+    if settings.members is not None:
+        changes["members"] = tuple(sorted(set(settings.members)))
+    if settings.audits and settings.overlap is None and not settings.streams:
+        changes["overlap"] = 0
+    return settings.model_copy(update=changes)
+
+
+def require_valid_trust(settings: Settings) -> None:
+    """Raise a `RecipeError` if a protection can't work with the other settings."""
+    if settings.members is not None and not settings.secure_aggregation:
+        raise RecipeError("`members` pins the workers of secure aggregation", "add secure_aggregation=True")
+    if settings.secure_aggregation:
+        _require_valid_masks(settings)
+    if settings.audits:
+        _require_valid_audits(settings)
+    elif settings.auditor is not None or settings.tolerance:
+        raise RecipeError("`auditor` and `tolerance` have no effect without `audits`", "add audits=0.2")
+
+
+def _require_valid_masks(settings: Settings) -> None:
+    if settings.workers < FEWEST_SUMMED or (settings.members is not None and len(settings.members) < settings.workers):
+        raise RecipeError(
+            f"secure aggregation needs at least {FEWEST_SUMMED} `workers`, and any `members` must list them all;"
+            f" `workers` is {settings.workers}",
+            f"start {FEWEST_SUMMED} or more workers, and list each one's key",
+        )
+    if not is_mean(settings.build_aggregator(1)):
+        raise RecipeError(
+            "this `aggregator` or `pre_aggregator` reads each update, which secure aggregation hides",
+            "check the workers by `audits` instead, which work under masks",
+        )
+
+
+def _require_valid_audits(settings: Settings) -> None:
+    if settings.auditor is None or settings.auditor.clients is not None:
+        raise RecipeError("`audits` need one auditor for all workers", EXAMPLES["auditor"])
+    if settings.streams or settings.fragments != 1 or settings.overlap != 0:
+        raise RecipeError(
+            "an auditor can replay only periods that begin with the server's whole model",
+            'use "local_sgd" or "diloco", without `fragments` and `overlap`',
+        )
+    if settings.weighting != "samples":
+        raise RecipeError("an auditor can't check the speeds that `weighting` needs", "leave out `weighting`")
+
+
+def describe_protections(settings: Settings) -> list[str]:
+    """Return who can read what, and what is checked."""
+    lines = []
+    if settings.secure_aggregation:
+        lines += [
+            f"secure aggregation: the server reads only sums of at least {FEWEST_SUMMED} workers' changes, running"
+            " statistics and logged values. It also reads the initial weights, and each worker's steps, times, learning"
+            " rates and given batch size. All workers read the model, which can still reveal samples",
+            "without `members`, whoever can invite workers can invent two, and so read a third one's changes"
+            if settings.members is None
+            else f"only the {len(settings.members)} `members` take part; some that help the server can read another's"
+            f" changes",
+            "the server can't check for outliers, use a robust aggregator, notice repeated batches, or spare a thin"
+            " link."
+            " Each worker checks its own changes, but one that lies can ruin the model unnamed",
+        ]
+    if settings.auditor is not None:
+        lines.append(
+            f"the auditor `{escape_line(settings.auditor.name)}` replays each update with a probability of"
+            f" {settings.audits:.3g},"
+            " and reads it; the server learns only whether it is confirmed"
+        )
+    return lines

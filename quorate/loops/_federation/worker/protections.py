@@ -1,0 +1,216 @@
+"""What a worker does for secure aggregation, audits and Opacus, by its own settings alone."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import QuorateError
+from quorate.core.keys import KEY_BYTES, Signer
+from quorate.loops._federation.audits.packer import AuditedPacker
+from quorate.loops._federation.audits.periods import OPENING, Trainee
+from quorate.loops._federation.masks.holder import Holder
+from quorate.loops._federation.masks.packer import MaskingPacker
+from quorate.loops._federation.questions import Tensors
+from quorate.loops._federation.setup import Settings
+from quorate.loops._federation.trust_settings import describe_protections
+from quorate.loops._federation.worker import opacus
+from quorate.loops._federation.worker.invitation import Invitation
+from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops.script._watched import WatchedScript
+from quorate.loops.script.wrappers import _count_optimizer_steps, unwrap_model
+from quorate.privacy.secure_aggregation._vaults import identity
+from quorate.programs._rounds.messages import (
+    Hello,
+    InvalidMessage,
+    Packet,
+    Question,
+    Reply,
+    Schedule,
+)
+from quorate.programs._rounds.packer import Packer
+from quorate.proofs.loop import Loop
+from quorate.runs.federation.home import _find_home
+
+_MOST_AUDITED_BYTES = 1 << 28  # an opening has up to seven times as many, and is encrypted in one piece
+
+
+def _load_signer(invitation: Invitation, settings: Settings) -> Signer:
+    """Return the key by which others know this worker; a new one if nobody needs to."""
+    if settings.members is None and not settings.audits:
+        return Signer(os.urandom(KEY_BYTES))
+    bundle = invitation.identity.bundle
+    if bundle is None:
+        raise QuorateError(
+            "`members` and `audits` know each worker by a key beside its invitation, which a shared secret or a"
+            " variable lacks",
+            "give each worker a file of its own: quorate federation invite FOLDER NAME --out NAME.json",
+        )
+    hint = f"give the others the output of `quorate federation key {bundle}`"
+    if not (_find_home(bundle) / "identity.key").exists():
+        raise QuorateError(f"this worker has no key in `{_find_home(bundle)}`", hint)
+    signer = identity(_find_home(bundle))
+    if settings.pinned is not None and signer.public not in settings.pinned:
+        raise QuorateError(
+            f"`members` lacks this worker's own key, {signer.public.hex()}", "give all workers the same whole list"
+        )
+    return signer
+
+
+def _make_trainee(audited: Any, script: WatchedScript, parts: ModelParts) -> Trainee:
+    settings = parts.setup.settings
+    if not settings.audits or not isinstance(audited, Loop):
+        raise QuorateError(
+            "an auditor replays a step that is given as a function, so `audits` and `audited` need each other",
+            "audits=0.2, audited=quorate.proofs.Loop(model, optimizer, data, step, steps=..., batch=...)",
+        )
+    if any(script.noisy_optimizers):
+        raise QuorateError(
+            "an auditor can't replay Opacus's secret noise", 'withstand cheats by aggregator="multi_krum" instead'
+        )
+    if (unwrap_model(audited.model), [audited.optimizer], audited.steps) != (
+        script.model,
+        script.optimizers,
+        settings.steps,
+    ):
+        raise QuorateError(
+            "`audited` has another model, optimizer or `steps`", "pass its `model` and `optimizer`, and no `steps`"
+        )
+    if parts.is_replicated:
+        raise QuorateError("an auditor replays one process", "start each process as a worker of its own")
+    if parts.setup.count_bytes() > _MOST_AUDITED_BYTES:
+        raise QuorateError(
+            f"audits take up to {_MOST_AUDITED_BYTES >> 20} MiB of trained parameters", "freeze layers, or use LoRA"
+        )
+    trainee = Trainee(audited, parts)
+    trainee.require_repeatable(settings.tolerance)
+    return trainee
+
+
+class Protections:
+    """A worker's protections, if it has any; its link calls `introduce` and `answer` in another thread.
+
+    Args:
+        audited: That argument of `quorate.distributed`.
+    """
+
+    def __init__(self, script: WatchedScript, parts: ModelParts, audited: Any, warn: Callable[[str], None]) -> None:
+        self._script = script
+        self._parts = parts
+        self._settings = parts.setup.settings
+        self._warn = warn
+        opacus.require_known_wrapper(script)
+        self.has_noise = any(script.noisy_optimizers)
+        self.hides_data = self.has_noise or self._settings.secure_aggregation
+        # Adagrad has a state from the start.
+        self._has_own_weights = any(
+            _count_optimizer_steps(each) if isinstance(each, torch.optim.Adagrad) else each.state
+            for each in script.optimizers
+        )
+        self._trainee = None
+        if audited is not None or self._settings.audits:
+            self._trainee = _make_trainee(audited, script, parts)
+        self._noisy_steps: opacus.NoisySteps | None = None
+        self._holder: Holder | None = None
+        self._has_stepped = False
+        self._allowed_steps = 0
+        self._audited: AuditedPacker | None = None
+        self._lock = threading.Lock()
+
+    def start(self, invitation: Invitation, samplers: Iterable[Any], stack: ExitStack) -> list[str]:
+        """Prepare all before the first connection, and return who can read what."""
+        self._signer = _load_signer(invitation, self._settings)
+        lines = describe_protections(self._settings)
+        if self.has_noise:
+            self._noisy_steps = opacus.NoisySteps(self._script, samplers, stack)
+            self._parts.fix_buffers()
+            lines.append(opacus.NOTICE)
+        return lines
+
+    def _get_holder(self, worker: int) -> Holder:
+        with self._lock:
+            if self._holder is None:
+                most_bytes = self._parts.setup.count_packet_bytes() + 1024
+                self._holder = Holder(worker, self._signer, self._settings.pinned, most_bytes)
+            return self._holder
+
+    def introduce(self, hello: Hello, worker: int) -> Hello:
+        """Return the state with which to connect."""
+        changes: dict[str, Any] = {}
+        if self.has_noise or self._trainee is not None:  # a checksum would let the server test a guess of a seed
+            changes |= {"generators": (), "samplers": 0}
+        if self._settings.secure_aggregation:
+            changes["holder"] = self._get_holder(worker).key.hex()
+            if self._has_own_weights and hello.version < 0:
+                changes |= {"checksum": 0, "crc": 0}
+        return hello.model_copy(update=changes)
+
+    def answer(self, question: Question, request: Tensors) -> Packet:
+        """Return the reply to the server's question."""
+        try:
+            if self._holder is not None and question.topic in ("survivors", "sum"):
+                tensors = self._holder.reply(question.topic, request)
+            elif self._audited is not None and question.topic == OPENING:
+                tensors = self._audited.open(request)
+            else:
+                raise InvalidMessage("this worker answers no such question")
+        except QuorateError as error:
+            return Packet(Reply(number=question.number, refusal=error.problem[:500]))
+        return Packet(Reply(number=question.number), tensors)
+
+    def make_packer(self, worker: int) -> Packer:
+        """Return the packer of all updates."""
+        packer = Packer()
+        if self._settings.secure_aggregation:
+            packer = MaskingPacker(self._get_holder(worker), self._has_own_weights, self._warn)
+        if self._trainee is not None:
+            self._audited = AuditedPacker(packer, self._trainee, worker, self._signer, self._settings)
+            return self._audited
+        return packer
+
+    def withhold(self, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of an update without those that depend on the data."""
+        if self.has_noise or self._trainee is not None:
+            del fields["samples"]
+        if self.hides_data or self._trainee is not None:
+            del fields["first_batch"]
+            schedule: Schedule = fields["schedule"]
+            # A scheduler may keep a loss, as `ReduceLROnPlateau` does.
+            counters = {name: each for name, each in schedule.numbers.items() if isinstance(each, int)}
+            fields["schedule"] = schedule.model_copy(update={"numbers": counters})
+        return fields
+
+    def require_allowed_update(self, optimizer: int) -> None:
+        """Raise if the update that begins would break a promise."""
+        if not self._has_stepped:
+            self._has_stepped = True
+            opacus.require_known_wrapper(self._script)
+        if self._noisy_steps is not None:
+            self._noisy_steps.require_noise(optimizer)
+        if self._trainee is not None:
+            self._allowed_steps -= 1
+            if self._allowed_steps:
+                raise _make_step_error()
+
+    def take_audited_step(self, step: int, common: Mapping[str, Tensor]) -> Any:
+        """Call the script's function for a step of the run."""
+        assert self._audited is not None
+        self._allowed_steps = 1
+        result = self._audited.take_step(step, common, partial(self._script.accept_weights, 0))
+        if self._allowed_steps:
+            raise _make_step_error()
+        return result
+
+
+def _make_step_error() -> QuorateError:
+    return QuorateError(
+        "an auditor replays only the function of `audited`, which must call `optimizer.step()` exactly once",
+        "write the loop as `for result in loop.train():`",
+    )

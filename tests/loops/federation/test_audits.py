@@ -1,0 +1,268 @@
+"""Spot checks on a virtual clock; QUORATE_ALL_CASES=1 runs 100 honest runs, and 100 with a cheat."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+from scipy.stats import binomtest
+from torch import nn
+
+import quorate
+from quorate import proofs
+from quorate.core.errors import QuorateError
+from quorate.core.keys import Unsealer
+from quorate.core.prng import Rand
+from quorate.loops._federation.audits import draws
+from quorate.loops._federation.audits.auditor import Auditor
+from quorate.loops._federation.audits.packer import AuditedPacker
+from quorate.loops._federation.server.guarded import find_role_problem
+from quorate.programs._rounds.messages import Hello, Packet, Reply
+from quorate.runs.federation.auditor import AuditedClient
+from tests.integrations.launch import require_cases_pass
+from tests.loops.federation.histories import ALL_CASES
+from tests.loops.federation.machines import require_same
+from tests.loops.federation.test_masks import make_keys
+from tests.loops.federation.virtual import World
+
+pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+KEY = Unsealer(bytes(range(32)))
+WORKERS, STEPS, PERIOD = 4, 8, 2
+SETTINGS = {
+    "program": "local_sgd",
+    "period": PERIOD,
+    "audits": 1.0,
+    "auditor": {"name": "lab", "key": KEY.public.hex()},
+}
+
+
+@pytest.fixture(autouse=True)
+def in_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def take_step(model, optimizer, x, y):
+    optimizer.zero_grad()
+    loss = nn.functional.cross_entropy(model(x), y)
+    loss.backward()
+    optimizer.step()
+    model[0].weight.data.clamp_(-0.45, 0.45)
+    return loss
+
+
+def skip_work(model, optimizer, x, y):
+    return take_step(model, optimizer, x[:2], y[:2])
+
+
+def flip_labels(model, optimizer, x, y):
+    return take_step(model, optimizer, x, 1 - y)
+
+
+def forge_state(model, optimizer, x, y):
+    loss = take_step(model, optimizer, x, y)
+    state = optimizer.state[model[0].weight]
+    if state["step"] == PERIOD:  # the change of this period is right
+        state["exp_avg"] += 5
+    return loss
+
+
+def forge_statistics(model, optimizer, x, y):
+    model[1].running_var += 1
+    return take_step(model, optimizer, x, y)
+
+
+def agreed(folder, step=take_step, dtype=torch.float32):
+    x = torch.randn(64, 4, generator=torch.Generator().manual_seed(int(folder.name))).to(dtype)
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(4, 8, bias=False), nn.BatchNorm1d(8), nn.Dropout(0.2), nn.Linear(8, 2)).to(dtype)
+    optimizer = torch.optim.Adam(model.parameters(), 0.05)
+    data = quorate.Data(x, (x[:, 0] > 0).long())
+    return proofs.Loop(model, optimizer, data, step, steps=STEPS, batch=16, learning_rate=lambda at, _: 1 - at / 16)
+
+
+def work(machine, step=take_step, dtype=torch.float32, seconds=1.0, **settings):
+    training = agreed(Path(str(machine.number)), step, dtype)
+    with quorate.distributed(training.model, training.optimizer, audited=training, **SETTINGS | settings) as loop:
+        for loss in loop.train():
+            quorate.log(loss=loss)
+            training.model.eval()
+            machine.sleep(seconds)
+    return training.model.state_dict()
+
+
+def audit(machine, federation, dtype, keys):
+    clients = [AuditedClient(number=number, key=key, data=Path(str(number))) for number, key in enumerate(keys)]
+    auditor = Auditor(partial(agreed, dtype=dtype), clients, KEY)
+    machine.hello = Hello(process=0, auditor=KEY.public.hex())
+    assert find_role_problem(machine.world.setup, auditor.setup, 9, "lab", machine.hello) is None
+    assert "its name" in find_role_problem(machine.world.setup, auditor.setup, 9, "w0", machine.hello)
+    machine.connect()
+    auditor.serve(machine)
+
+
+def start(world, step=take_step, dtype=torch.float32, seconds=1.0, arrival=0.5, known=lambda keys: keys, **settings):
+    """Start the workers, of which the last one has the given step, and the auditor."""
+    keys = make_keys(WORKERS)
+    for number in range(WORKERS - 1):
+        world.start(work, number, workers=WORKERS, dtype=dtype, **settings)
+    world.start(work, WORKERS - 1, workers=WORKERS, dtype=dtype, step=step, seconds=seconds, **settings)
+    return world.start(audit, 8, at=arrival, dtype=dtype, keys=known(keys))
+
+
+@pytest.mark.parametrize("masks", [False, True])
+def test_honest_workers_are_confirmed_and_train_as_by_hand(world, masks):
+    auditor = start(world, secure_aggregation=masks, codec="identity", arrival=50)
+    *states, _ = world.run()
+    assert sum(each.endswith("is confirmed") for each in auditor.lines) == WORKERS * STEPS // PERIOD
+    assert not world.problems
+    trainings = [agreed(Path(str(number))) for number in range(WORKERS)]
+    mean = trainings[0].model.state_dict()
+    for first in range(0, STEPS, PERIOD):
+        for number, each in enumerate(trainings):
+            for x, y in each.batches(first, first + PERIOD, Rand(0).fold("worker", number + 1)):
+                take_step(each.model, each.optimizer, x, y)
+        mean = {
+            name: (sum(each.model.state_dict()[name] for each in trainings) / WORKERS).to(like)
+            for name, like in mean.items()
+        }
+        for each in trainings:
+            each.model.load_state_dict(mean)
+    require_same(states, mean, 1e-4)
+
+
+@pytest.mark.parametrize(("masks", "tolerance"), [(False, 0.0), (True, 0.01)])
+@pytest.mark.parametrize("cheat", [skip_work, flip_labels, forge_state, forge_statistics])
+def test_a_cheat_is_excluded_before_its_update_counts(world, cheat, masks, tolerance):
+    auditor = start(world, cheat, secure_aggregation=masks, tolerance=tolerance)
+    world.run()
+    assert [each[:2] for each in world.problems] == [(3, "excluded")]
+    assert world.count_steps() == dict.fromkeys(range(3), STEPS)
+    assert sum("relative error" in each for each in auditor.lines) == 1
+
+
+def test_a_forged_change_is_found_although_its_optimizer_is_right():
+    def shift(model, optimizer, x, y):
+        loss = take_step(model, optimizer, x, y)
+        model[3].bias.data += 0.02 * (optimizer.state[model[3].bias]["step"] == PERIOD)
+        return loss
+
+    for masks in (False, True):
+        with pytest.MonkeyPatch.context() as patch:
+            world = World(patch)
+            auditor = start(world, shift, secure_aggregation=masks)
+            world.run()
+        assert sum("confirmed: its change has" in each for each in auditor.lines) == 1
+
+
+def test_an_exclusion_outlasts_the_worker_and_the_server(world):
+    start(world, known=lambda keys: [*keys[:3], keys[0]])
+    world.at(2.5, lambda: world.crash(1))
+    world.start(work, 3, at=4.0, workers=WORKERS)
+    world.run()
+    assert [worker for worker, kind, _ in world.problems if kind == "excluded"] == [3, 3]
+
+
+def test_a_worker_that_evades_an_audit_gets_no_further_update_past_one(world, monkeypatch):
+    def refuse(packet):
+        return (
+            Packet(packet.header.model_copy(update={"refusal": "no"})) if isinstance(packet.header, Reply) else packet
+        )
+
+    monkeypatch.setattr(draws, "draw", lambda _: not world.rounds)
+    start(world, flip_labels)
+    world.machines[3].tamper = refuse
+    world.run(raises=False)
+    assert world.count_steps() == dict.fromkeys(range(3), STEPS)
+
+
+@pytest.mark.parametrize(("commitment", "kind"), [(None, "excluded"), ("ab", "fault")])
+def test_a_state_that_is_forged_between_periods_is_found(world, monkeypatch, commitment, kind):
+    pack = AuditedPacker.pack
+
+    def forge(self, *arguments):
+        upload = pack(self, *arguments)
+        if self._worker == 4 and not world.rounds:
+            self._next = ({name: 2 * each for name, each in self._next[0].items()}, commitment or self._next[1])
+        return upload
+
+    monkeypatch.setattr(AuditedPacker, "pack", forge)
+    start(world)
+    world.run()
+    assert [each[:2] for each in world.problems] == [(3, kind)]
+    assert 3 not in world.rounds[1].steps
+
+
+def test_draws_have_their_probability():
+    assert sum(draws.draw(0.2) for _ in range(10_000)) == pytest.approx(2000, abs=280)  # seven deviations
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("seed", range(100 if ALL_CASES else 10))
+def test_no_failure_gets_an_honest_worker_accused(world, seed):
+    chance = random.Random(seed)
+    settings = {"secure_aggregation": seed % 2 == 1, "program": chance.choice(["local_sgd", "diloco"])}
+    settings["dtype"] = chance.choice([torch.float32, torch.float64, torch.bfloat16])
+    auditor = start(world, seconds=chance.choice([1.0, 1.5, 9.0, 15.0]), **settings)
+
+    def replace():
+        world.machines[1].kill()
+        world.start(work, 1, at=world.now + 1, workers=WORKERS, **settings)
+
+    failures = [replace, partial(world.crash, 1), partial(world.crash, 1, False), partial(auditor.cut, 3)]
+    for each in chance.sample([*failures, partial(world.machines[2].cut, 20)], 2):
+        world.at(chance.choice([1, 2, 3, 5]) + 0.02 * chance.random(), each)
+    world.run()
+    assert auditor.lines
+    assert all(each.endswith("is confirmed") for each in auditor.lines)
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(600)
+def test_a_cheat_is_found_with_the_stated_probability():
+    forged = found = 0
+    for seed in range(100 if ALL_CASES else 12):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("secrets.SystemRandom", partial(lambda same: same, random.Random(seed)))
+            world = World(patch)
+            start(world, (skip_work, flip_labels)[seed % 2], secure_aggregation=seed % 4 > 1, audits=0.3)
+            world.run()
+        found += len(world.problems)
+        forged += len(world.problems) + sum(3 in each.steps for each in world.rounds)
+    print(f"found {found} of {forged} forged updates")
+    assert binomtest(found, forged, 0.3).pvalue > 0.01
+
+
+def step_twice(*arguments):
+    take_step(*arguments)
+    return take_step(*arguments)
+
+
+def count_calls(model, optimizer, x, y, calls=itertools.count()):  # noqa: B008
+    return take_step(model, optimizer, x.roll(next(calls)), y)
+
+
+@pytest.mark.parametrize(
+    ("settings", "says"),
+    [
+        ({"step": step_twice}, "exactly once"),
+        ({"step": count_calls}, "same two steps"),
+        ({"overlap": 1}, "without `fragments` and `overlap`"),
+        ({"auditor": None}, "federation key lab.json --auditor"),
+        ({"audits": 0, "auditor": None}, "need each other"),
+    ],
+)
+def test_what_an_auditor_cannot_replay_is_refused(world, settings, says):
+    make_keys(1)
+    world.start(work, 0, **settings)
+    with pytest.raises(QuorateError, match=says):
+        world.run()
+
+
+@pytest.mark.processes
+def test_masks_and_audits_on_real_processes(tmp_path, monkeypatch):
+    monkeypatch.undo()
+    require_cases_pass("trust_cases", tmp_path, package="loops.federation", ranks=1)
