@@ -27,6 +27,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._release_rules import began_before
+from quorate.core._shared_models import is_shared
 from quorate.core.digests import digest_of_json, tensor_digest
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state, seed_temporarily, set_seed
@@ -271,6 +272,7 @@ class LoopRecording:
     def __iter__(self) -> Iterator[tuple[Any, Any]]:
         """Yield the samples and targets of each remaining step; a step ends when the next one is requested."""
         for batch in self._loop.batches(self.step, self.job.steps, self._rand):
+            _require_own_steps(self._loop.model)
             yield batch
             self.step += 1
             if self.step % self.job.every == 0 or self.step == self.job.steps:
@@ -312,6 +314,7 @@ def record(
     Raises:
         DataError: if the folder has another proof, a checkpoint can't be written, or the loop ends early.
     """
+    _require_own_steps(model)
     loop = Loop(
         model,
         optimizer,
@@ -351,6 +354,15 @@ def record(
         )
     recording.close()
     sign_proof(recording.folder, signer)
+
+
+def _require_own_steps(model: nn.Module) -> None:
+    if is_shared(model):
+        raise DataError(
+            "within `quorate.distributed`, other workers' steps change the model, so no verifier could replay this"
+            " proof",
+            "have an auditor check the workers: pass `audits`, `auditor` and `audited` with `federation=`",
+        )
 
 
 def _convert_data(given: Any) -> Data:

@@ -11,6 +11,7 @@ from typing import Any, Self
 
 import torch
 
+from quorate.core._shared_models import mark_shared
 from quorate.core.errors import QuorateError
 from quorate.loops.script._boost import Boost
 from quorate.loops.script._step_ends import StepEnds
@@ -74,6 +75,7 @@ class Loop(ABC):
         self._hooks: list[StepHooks] = []
         self._on_finish: Callable[[float, int], None] | None = None
         with ExitStack() as stack:
+            stack.enter_context(mark_shared(script.model))
             script.watch(transport, stack)
             for number, optimizer in enumerate(optimizers):
                 self._hooks.append(StepHooks(optimizer, partial(self._run_step, number), stack))

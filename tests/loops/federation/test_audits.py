@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from torch import nn
 import quorate
 from quorate import proofs
 from quorate.core.errors import QuorateError
-from quorate.core.keys import Unsealer
+from quorate.core.keys import Signer, Unsealer
 from quorate.core.prng import Rand
 from quorate.loops._federation.audits import draws
 from quorate.loops._federation.audits.auditor import Auditor
@@ -259,6 +260,23 @@ def test_what_an_auditor_cannot_replay_is_refused(world, settings, says):
     make_keys(1)
     world.start(work, 0, **settings)
     with pytest.raises(QuorateError, match=says):
+        world.run()
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_any_other_recording_is_refused_before_its_first_step(world, order):
+    def record(machine, federation):
+        own = agreed(Path("0"))
+        contexts = [
+            quorate.distributed(own.model, own.optimizer, "auto", federation=federation),
+            proofs.record(own.model, own.optimizer, own.data, steps=4, batch=4, out="proof", signer=Signer(bytes(32))),
+        ]
+        with ExitStack() as stack:
+            _, batches = [stack.enter_context(each) for each in contexts[::order]][::order]
+            next(iter(batches))
+
+    world.start(record, 0)
+    with pytest.raises(QuorateError, match="no verifier could replay"):
         world.run()
 
 

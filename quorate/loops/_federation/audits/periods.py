@@ -27,6 +27,7 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.proofs.loop import Loop, _copy_optimizer_tensor
 from quorate.proofs.state import digest_of_state
+from quorate.tasks.data._reading import require_repeatable
 from quorate.training._miniature import list_parameters
 
 CLAIM, OPENING, VERDICT = "claim", "opening", "verdict"
@@ -137,6 +138,7 @@ class Trainee:
 
     def require_repeatable(self, tolerance: float) -> None:
         """Make two steps twice, and raise if an auditor would take their difference for a forgery."""
+        require_repeatable(self._training.data)
         model = self.parts.read()
         changes = []
         for _ in range(2):
