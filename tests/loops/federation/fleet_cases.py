@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import time
+from contextlib import closing
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -15,7 +16,8 @@ from safetensors.torch import load_file
 
 import quorate
 from quorate.core.jsonl import read_lines
-from quorate.loops._federation.server import enrolment
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.loops._federation.server import enrolment, storage
 from quorate.network.identity import provisioning
 from tests.commands import until
 from tests.integrations.launch import run_cases
@@ -121,7 +123,13 @@ def case_a_finished_run_goes_on_and_goes_back(folder):
         net.command("export", net.run, "--step", 20).wait()
         require_same([finished, load_file(net.run / "model.safetensors")])
         assert "no model of step 19" in net.command("federation", "rewind", net.run, "--step", 19).wait()
+        with closing(ServerStore(net.run / storage.STORE)) as store:
+            saved = storage.load_run(store)
+            verdicts = {"suspects": [6], "excluded": [7], "version": saved.record.version + 1}
+            storage.commit(store, saved._replace(record=saved.record.model_copy(update=verdicts)))
         assert "back at step 20" in net.command("federation", "rewind", net.run, "--step", 20).wait()
+        rewound = storage.read_run(net.run / storage.STORE).record
+        assert (rewound.step, rewound.suspects, rewound.excluded) == (20, [6], [7])
         net.server = net.command("resume", net.run)
         again, lower = net.join(train, 0, rate=1e-9, steps=40, **settings).result()
         assert lower == pytest.approx({step: 1e-7 * rate for step, rate in rates.items()}, rel=1e-6, abs=0)

@@ -58,6 +58,9 @@ def rewind(where: Path, step: int) -> None:
         record.training = present.training
         record.generation = present.generation + 1
         record.returned_to = step
+        # A rewind is how an operator undoes the earlier updates of a cheat, who must not return with it.
+        record.suspects = present.suspects
+        record.excluded = present.excluded
         record.version = present.version + 1
         record.is_over = False
         record.workers = []
