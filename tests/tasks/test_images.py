@@ -1,6 +1,8 @@
 import json
 import os
+import runpy
 import tomllib
+from operator import itemgetter
 from pathlib import Path
 
 import numpy as np
@@ -9,12 +11,13 @@ import torch
 from PIL import Image
 
 import quorate
-from examples.files.pictures import FORMS, save, write
 from quorate.core.errors import DataError
 from quorate.runs.report.page import write_report
 from quorate.tasks.images import images, read_image
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+# Loaded by path, because Opacus installs a package that is also called `examples`.
+FORMS, save, write = itemgetter("FORMS", "save", "write")(runpy.run_path(str(EXAMPLES / "files/pictures.py")))
 
 
 @pytest.fixture

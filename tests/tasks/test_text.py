@@ -1,4 +1,5 @@
 import json
+import runpy
 import tomllib
 from dataclasses import replace
 from pathlib import Path
@@ -8,7 +9,6 @@ import pytest
 import torch
 
 import quorate
-from examples.files.letters import write
 from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import RecipeError
 from quorate.runs.federation.agreement import fingerprints
@@ -18,6 +18,8 @@ from quorate.tasks.data._token_rows import TokenRows
 from quorate.tasks.text import hash_words, text
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
+# Loaded by path, because Opacus installs a package that is also called `examples`.
+write = runpy.run_path(str(EXAMPLES / "files/letters.py"))["write"]
 GOOD = ("a good day", "ein guter Tag", "une bonne journ\u00e9e")
 BAD = ("a bad night", "eine schlechte Nacht", "une mauvaise nuit")
 

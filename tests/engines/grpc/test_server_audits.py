@@ -110,6 +110,6 @@ def test_a_server_without_the_clients_data_refuses_to_audit(tmp_path):
         async with lab(tmp_path, chosen(), create_identities(tmp_path, 3)):
             pass
 
-    with pytest.raises(RunError, match=r"which this server does not have\nhint: leave out `audits`"):
+    with pytest.raises(RunError, match=r"does not have\nhint: add `secure_aggregation` and `auditors`"):
         run(main)
     assert not (tmp_path / "run").exists()
