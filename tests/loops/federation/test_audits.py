@@ -18,7 +18,7 @@ from quorate import proofs
 from quorate.core.errors import QuorateError
 from quorate.core.keys import Signer, Unsealer
 from quorate.core.prng import Rand
-from quorate.loops._federation.audits import draws
+from quorate.loops._federation.audits import draws, packer
 from quorate.loops._federation.audits.auditor import Auditor
 from quorate.loops._federation.audits.packer import AuditedPacker
 from quorate.loops._federation.server.guarded import find_role_problem
@@ -195,6 +195,30 @@ def test_a_state_that_is_forged_between_periods_is_found(world, monkeypatch, com
     world.run()
     assert [each[:2] for each in world.problems] == [(3, kind)]
     assert 3 not in world.rounds[1].steps
+
+
+def test_a_period_that_begins_with_other_weights_than_it_claims_is_found(world, monkeypatch):
+    take_own_step = AuditedPacker.take_step
+    digest = packer.digest_of_state
+
+    def double(self, step, common, on_load):
+        if self._worker == 4:
+            common = {name: 2 * each for name, each in common.items()}
+        return take_own_step(self, step, common, on_load)
+
+    # It uploads last, so the first digest is that of the run's initial model.
+    digests = []
+
+    def claim_first(model):
+        digests.append(digest(model))
+        return digests[-1 if world.rounds else 0]
+
+    monkeypatch.setattr(AuditedPacker, "take_step", double)
+    monkeypatch.setattr(packer, "digest_of_state", claim_first)
+    auditor = start(world, seconds=1.01)
+    world.run()
+    assert [each[:2] for each in world.problems] == [(3, "excluded")]
+    assert sum("other states than it has committed to" in each for each in auditor.lines) == 1
 
 
 def test_draws_have_their_probability():

@@ -71,6 +71,15 @@ def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, 
     assert notes == [0, weighting == "samples"]
 
 
+@pytest.mark.parametrize(("seconds", "notes"), [(0.1, 0), (0.41, 1)])
+def test_a_newcomer_is_called_slow_only_if_it_is(world, seconds, notes):
+    settings = {"count": 300, "steps": 300, "program": "local_sgd", "period": 20}
+    world.start(count_up, 0, seconds=0.1, **settings)
+    newcomer = world.start(count_up, 1, at=3.75, seconds=seconds, **settings)
+    world.run()
+    assert sum("Each trained sample counts once" in line for line in newcomer.lines) == notes
+
+
 def test_a_worker_with_larger_batches_counts_more(world):
     for number, samples in enumerate((30, 10)):
         world.start(count_up, number, count=40, steps=40, workers=2, samples=samples, **PROGRAMS["streaming_sgd"])

@@ -43,7 +43,7 @@ def case_the_auditor_excludes_a_cheat_among_pinned_members(folder):
         assert "is excluded from this run" in cheat.wait()
         assert "client 3 is not confirmed: its change has a relative error" in auditor.wait()
         assert "the run is finished" in auditor.log
-        assert "confirmed 12 of this server's 13 updates; workers excluded: 1" in net.server.wait()
+        assert "13 of 13 updates, and the auditor has confirmed 12; workers excluded: 1" in net.server.wait()
 
 
 def case_a_fleet_with_masks_goes_on_while_a_key_holder_validates(folder):

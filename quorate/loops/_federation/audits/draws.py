@@ -64,6 +64,7 @@ class Audits:
         self._cases: dict[int, _Case] = {}
         self._last: dict[int, Claim] = {}
         self._made: defaultdict[int, int] = defaultdict(int)  # the claimed steps, by process
+        self._drawn = 0
         self._confirmed = 0
         self._changes = 0
 
@@ -102,14 +103,15 @@ class Audits:
                 drawn[worker] = self._audit(worker, case, record, terms, _PATIENCE + _TRANSFERS * upload_seconds)
         verdicts = yield from run_together(list(drawn.values()))
         for worker, is_confirmed in zip(drawn, verdicts, strict=True):
+            self._drawn += 1
             self._confirmed += is_confirmed
             if not is_confirmed:
                 del self._last[worker]
                 contributions[worker] = contributions[worker]._replace(change=None)
         if round.is_last:
             self._observer.log(
-                f"the auditor has confirmed {self._confirmed} of this server's {self._changes} updates; workers"
-                f" excluded: {len(record.excluded)}"
+                f"this server has drawn {self._drawn} of {self._changes} updates, and the auditor has confirmed"
+                f" {self._confirmed}; workers excluded: {len(record.excluded)}"
             )
         return round._replace(contributions={0: contributions})
 
@@ -135,5 +137,6 @@ class Audits:
             else:
                 verdict = yield from self._questions.ask(self.auditor, VERDICT, question)
         if isinstance(verdict, str):
+            self._observer.log(f"step {case.update.step}: the auditor rejects the update of client {worker - 1}")
             record.excluded = sorted({*record.excluded, worker})
         return not isinstance(verdict, str)

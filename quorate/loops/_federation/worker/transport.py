@@ -111,6 +111,7 @@ class ServerTransport:
         self._is_replayable = False  # whether the function of `audited` runs, which may go on after its update
         self.interrupts = True
         self._has_told_weight = False
+        self._counted_from = (0, 0)  # this worker's steps and the run's, from which its speed counts
         self._has_told_skew = False
         self._trained = [self._parts.find_trained([each]) for each in self._optimizers]
         self._has_loaded_frozen = False
@@ -453,7 +454,7 @@ class ServerTransport:
             self._reports.begin_exchange()
             self._run(self._worker.after_step(self._is_step_computed))
             self._reports.end_exchange()
-            self._tell_weight(self._made / (self._worker.step - self._worker.averager.welcome.step or 1))
+            self._tell_weight()
         self._follow_worker()
         self._follow_clock()
 
@@ -461,9 +462,14 @@ class ServerTransport:
         self._reports.note_computing()
         return self._gpu.is_computed()
 
-    def _tell_weight(self, speed: float) -> None:
+    def _tell_weight(self) -> None:
         """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""
-        if self._has_told_weight or self._made < _FIRST_STEPS or not 0 < speed < _SLOW:
+        if self._worker.averager.welcome.step and self._made <= self._settings.period:
+            # A newcomer skips the steps that the others had made in its first round, however fast it is.
+            self._counted_from = (self._made, self._worker.step)
+        made = self._made - self._counted_from[0]
+        speed = made / (self._worker.step - self._counted_from[1] or 1)
+        if self._has_told_weight or made < _FIRST_STEPS or not 0 < speed < _SLOW:
             return
         self._has_told_weight = True
         if self._settings.aggregator == "mean" and self._settings.weighting == "samples":
