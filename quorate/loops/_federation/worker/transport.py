@@ -464,6 +464,7 @@ class ServerTransport:
 
     def _tell_weight(self) -> None:
         """Say once what the run minimises, if this worker makes so few of its steps that the weightings differ."""
+        assert self._worker is not None
         if self._worker.averager.welcome.step and self._made <= self._settings.period:
             # A newcomer skips the steps that the others had made in its first round, however fast it is.
             self._counted_from = (self._made, self._worker.step)
