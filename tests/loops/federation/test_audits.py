@@ -27,8 +27,7 @@ from quorate.runs.federation.auditor import AuditedClient
 from tests.integrations.launch import require_cases_pass
 from tests.loops.federation.histories import ALL_CASES
 from tests.loops.federation.machines import require_same
-from tests.loops.federation.test_masks import make_keys
-from tests.loops.federation.virtual import World
+from tests.loops.federation.virtual import World, make_keys
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 KEY = Unsealer(bytes(range(32)))

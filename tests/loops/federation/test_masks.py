@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from pathlib import Path
 from statistics import fmean
 
 import pytest
@@ -19,11 +18,11 @@ from quorate.loops._federation.masks.unmasking import Committee, find_key_proble
 from quorate.loops._federation.questions import write_bytes
 from quorate.loops._federation.setup import Settings
 from quorate.privacy.secure_aggregation import Refused
-from quorate.privacy.secure_aggregation._vaults import identity
 from quorate.programs._rounds.messages import Hello, Packet, Update, Upload, WantsModel
 from quorate.programs._rounds.server import Server
 from tests.loops.federation import virtual
 from tests.loops.federation.machines import create, make_batch, require_same, take_step, train_by_hand
+from tests.loops.federation.virtual import make_keys
 from tests.loops.work.scripts import Noise
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
@@ -50,13 +49,6 @@ def run(world, workers=3, function=train, **settings):
 
 def list_updates(world):
     return [packet for _, packet in world.heard if isinstance(packet.header, Update)]
-
-
-def make_keys(count):
-    homes = [Path(f"w{number}-home") for number in range(count)]
-    for each in homes:
-        each.mkdir(exist_ok=True)
-    return [identity(each).public.hex() for each in homes]
 
 
 @pytest.mark.parametrize(("workers", "codec", "tolerance"), [(3, "identity", 1e-4), (5, None, 0.02)])

@@ -24,6 +24,7 @@ from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script import _search
+from quorate.privacy.secure_aggregation._vaults import identity
 from quorate.programs._rounds.messages import Arrival, Farewell, Packet, Question, Reply, State, Upload, Welcome
 
 
@@ -321,3 +322,10 @@ class World:
                     step=record.step, time=self.now, pace=record.pace, steps=steps, late=late, values=summary.values
                 )
             )
+
+
+def make_keys(count):
+    homes = [Path(f"w{number}-home") for number in range(count)]
+    for each in homes:
+        each.mkdir(exist_ok=True)
+    return [identity(each).public.hex() for each in homes]
