@@ -24,7 +24,7 @@ from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, complete_trust, require_valid_trust
+from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.network.frames import Count
@@ -117,7 +117,8 @@ class Settings(BaseModel):
             name = str(first["loc"][0])
             raise RecipeError(f"`{name}` is {first['input']!r}", EXAMPLES.get(name, first["msg"].lower())) from None
         own = complete_settings(program, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
-        settings = complete_trust(settings.model_copy(update=own), values)
+        settings = settings.model_copy(update=own)
+        settings = settings.model_copy(update=choose_trust_defaults(settings, values))
         if settings.streams and "codec" not in values:
             settings._require_built_in()
             default = choose_streamed_codec(settings.build_aggregator(1))

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from quorate.core.errors import RecipeError
+from quorate.core.settings import AuditorSettings
 from quorate.core.terminal import escape_line
+from quorate.exchange.aggregators import Aggregator
 from quorate.exchange.aggregators._properties import is_mean
-
-if TYPE_CHECKING:
-    from quorate.loops._federation.setup import Settings
-
+from quorate.programs._rounds.method import Weighting
 
 FEWEST_SUMMED = 3
 EXAMPLES = {
@@ -23,8 +22,27 @@ EXAMPLES = {
 """The hints for wrong values."""
 
 
-def complete_trust(settings: Settings, given: Mapping[str, Any]) -> Settings:
-    """Return the settings with the defaults of their protections, given a script's arguments."""
+class _Settings(Protocol):
+    """Those of a run's settings on which its protections depend."""
+
+    secure_aggregation: bool
+    members: tuple[str, ...] | None
+    audits: float
+    auditor: AuditorSettings | None
+    tolerance: float
+    workers: int
+    fragments: int
+    overlap: int | None
+    weighting: Weighting
+
+    @property
+    def streams(self) -> bool: ...
+
+    def build_aggregator(self, updates: int) -> Aggregator: ...
+
+
+def choose_trust_defaults(settings: _Settings, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings that the protections change, given a script's arguments."""
     changes: dict[str, Any] = {}
     if (settings.secure_aggregation or settings.audits) and given.get("codec", "int8") not in ("int8", "identity"):
         raise RecipeError(
@@ -37,10 +55,10 @@ def complete_trust(settings: Settings, given: Mapping[str, Any]) -> Settings:
         changes["members"] = tuple(sorted(set(settings.members)))
     if settings.audits and settings.overlap is None and not settings.streams:
         changes["overlap"] = 0
-    return settings.model_copy(update=changes)
+    return changes
 
 
-def require_valid_trust(settings: Settings) -> None:
+def require_valid_trust(settings: _Settings) -> None:
     """Raise a `RecipeError` if a protection can't work with the other settings."""
     if settings.members is not None and not settings.secure_aggregation:
         raise RecipeError("`members` pins the workers of secure aggregation", "add secure_aggregation=True")
@@ -52,7 +70,7 @@ def require_valid_trust(settings: Settings) -> None:
         raise RecipeError("`auditor` and `tolerance` have no effect without `audits`", "add audits=0.2")
 
 
-def _require_valid_masks(settings: Settings) -> None:
+def _require_valid_masks(settings: _Settings) -> None:
     if settings.workers < FEWEST_SUMMED or (settings.members is not None and len(settings.members) < settings.workers):
         raise RecipeError(
             f"secure aggregation needs at least {FEWEST_SUMMED} `workers`, and any `members` must list them all;"
@@ -66,7 +84,7 @@ def _require_valid_masks(settings: Settings) -> None:
         )
 
 
-def _require_valid_audits(settings: Settings) -> None:
+def _require_valid_audits(settings: _Settings) -> None:
     if settings.auditor is None or settings.auditor.clients is not None:
         raise RecipeError("`audits` need one auditor for all workers", EXAMPLES["auditor"])
     if settings.streams or settings.fragments != 1 or settings.overlap != 0:
@@ -78,7 +96,7 @@ def _require_valid_audits(settings: Settings) -> None:
         raise RecipeError("an auditor can't check the speeds that `weighting` needs", "leave out `weighting`")
 
 
-def describe_protections(settings: Settings) -> list[str]:
+def describe_protections(settings: _Settings) -> list[str]:
     """Return who can read what, and what is checked."""
     lines = []
     if settings.secure_aggregation:

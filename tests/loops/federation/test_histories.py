@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
-import random
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -11,63 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from quorate.core.errors import RunError
 from tests.integrations.launch import require_cases_pass
 from tests.loops.federation import histories
 from tests.loops.federation.virtual import World
+from tests.loops.federation.virtual_fleet import SECONDS, Fleet
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
-SECONDS = 0.1  # of a step
-
-
-class Fleet:
-    """Starts a new process whenever one has failed."""
-
-    def __init__(self, world, settings, seed):
-        self._world = world
-        self._settings = settings
-        self._draws = random.Random(seed)
-        self._seeds = itertools.count(1000 * seed)
-        self._machines = {}
-        self._pending = {}
-        self.errors = []
-        for worker in range(settings["workers"]):
-            self._start(worker, 0.0)
-
-    def _start(self, worker, delay):
-        link = {"latency": self._draws.choice([0.001, 0.04]), "rate": self._draws.choice([2e4, 1e6])}
-        seconds = SECONDS * self._draws.choice([1.0, 1.05, 1.5])
-        at = self._world.now + delay
-        self._machines[worker] = self._world.start(self._train, worker, at=at, seconds=seconds, **link)
-
-    def _train(self, machine, seconds, federation):
-        def before_step(model, _):
-            machine.sleep(seconds)
-            self._pending.pop(machine, lambda model: None)(model)
-
-        try:
-            return histories.train(next(self._seeds), before_step, federation=federation, **self._settings)
-        except RunError as error:
-            self.errors.append(error.problem)
-            self._start(machine.number, 2.0)
-
-    def cause(self, event):
-        machine = self._machines[event.worker]
-        seconds = SECONDS * event.length
-        if event.kind in ("restart", "lost folder"):
-            self._world.crash(seconds, keeps_folder=event.kind == "restart")
-        elif event.kind == "kill":
-            machine.kill()
-            self._start(event.worker, seconds)
-        elif event.kind == "fault":
-            self._pending[machine] = partial(histories.spoil, event=event)
-        else:
-            if event.kind != "hang":
-                machine.cut(seconds)
-            if event.kind == "hang":  # for ever, or until the run is nearly over
-                seconds = 100 if event.length < 30 else SECONDS * max(1, histories.STEPS - event.time - 5)
-            if event.kind != "cut":
-                self._pending[machine] = lambda _: machine.sleep(seconds)
 
 
 def run_history(settings, events, seed):

@@ -16,8 +16,8 @@ from quorate.loops._federation.masks.holder import Holder
 from quorate.loops._federation.masks.unmasking import Unmasking
 from quorate.programs._rounds.messages import PARAMETERS, Reply, Update, Upload
 from tests.loops.federation import histories
-from tests.loops.federation.test_histories import SECONDS, Fleet
 from tests.loops.federation.virtual import World
+from tests.loops.federation.virtual_fleet import SECONDS, Fleet
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 STEPS = 40

@@ -8,7 +8,7 @@ from pathlib import Path
 import quorate
 from quorate.network.identity import provisioning
 from tests.integrations.launch import run_cases
-from tests.loops.federation import test_audits
+from tests.loops.federation import audited
 from tests.loops.federation.machines import Federation, create, make_batch, require_same, take_step
 
 
@@ -20,9 +20,7 @@ def invite(net, name, *options):
 
 def case_the_auditor_excludes_a_cheat_among_pinned_members(folder):
     def train(number, **settings):
-        training = test_audits.agreed(
-            Path(str(number)), test_audits.flip_labels if number == 3 else test_audits.take_step
-        )
+        training = audited.agreed(Path(str(number)), audited.flip_labels if number == 3 else audited.take_step)
         with quorate.distributed(training.model, training.optimizer, "diloco", audited=training, **settings) as loop:
             for loss in loop.train():
                 quorate.log(loss=loss)
@@ -36,7 +34,7 @@ def case_the_auditor_excludes_a_cheat_among_pinned_members(folder):
             (folder / str(number)).mkdir()
             with (folder / "clients.toml").open("a") as file:
                 file.write(f'[[client]]\nnumber = {number}\nkey = "{key}"\ndata = "{number}"\n')
-        words = (folder / "lab.json", f"{test_audits.__file__}:agreed", "--clients", folder / "clients.toml")
+        words = (folder / "lab.json", f"{audited.__file__}:agreed", "--clients", folder / "clients.toml")
         auditor = net.command("federation", "auditor", *words)
         *honest, cheat = (net.join(train, number, **settings) for number in range(4))
         require_same([each.result() for each in honest])
