@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -67,7 +68,15 @@ def _read_settings(program: Any, codec: Any, federation: object, settings: Mappi
     require("federations over a network", "grpc", "cryptography")
     from quorate.loops._federation.setup import Settings
 
-    return Settings.from_arguments(program, codec, settings)
+    common = dict(settings)
+    # Each worker decides these for itself.
+    offload = common.pop("offload", None)
+    run = common.pop("run", None)
+    if offload not in (None, False, True):
+        raise QuorateError(f"`offload` must be True or False, got {offload!r}", "offload=True")
+    if run is not None and not (isinstance(run, str) and re.fullmatch("[^/]{1,255}", run)):
+        raise QuorateError(f"`run` must be the last part of the server's --out, got {run!r}", 'run="run"')
+    return Settings.from_arguments(program, codec, common)
 
 
 def _find_loop_class(federation: object) -> type[Loop]:
@@ -131,6 +140,7 @@ def distributed(
             `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
             the workers average after that step, so the script's last validation and save see the final model.
             With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
+            With `run="NAME"`, a worker joins only a server whose --out has that name.
 
     Yields:
         The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
@@ -150,9 +160,6 @@ def distributed(
         >>> round(model(torch.ones(1)).item(), 2)
         3.0
     """
-    offload = None if federation is None else settings.pop("offload", None)  # each worker decides that for itself
-    if offload not in (None, False, True):
-        raise QuorateError(f"`offload` must be True or False, got {offload!r}", "offload=True")
     if audited is not None:
         if federation is None:
             raise QuorateError("`audited` needs a server that draws the audits", 'federation="invitation.json"')
@@ -181,8 +188,10 @@ def distributed(
             if _count_processes() > 1:
                 synchronous = LoopSettings("synchronous_sgd", None, {})
                 group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
+            offload = settings.get("offload")
+            run = settings.get("run")
             loop = FederatedLoop(
-                model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload, audited
+                model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload, audited, run
             )
             stack.enter_context(loop)
         loop._script.may_repeat_data = True

@@ -302,6 +302,9 @@ class _Committer:
         if kind == "fault":  # a simulated machine has none, so the training has diverged
             raise RunError(f"rank {worker} {text.partition(';')[0]}", "a lower learning rate")
 
+    def note_values(self, values: Mapping[str, float]) -> None:
+        """Do nothing, since programs log no values."""
+
     def note_recovery(self, worker: int) -> None:
         pass
 

@@ -24,6 +24,7 @@ from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
+from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
@@ -45,6 +46,7 @@ from quorate.training._rate_tolerance import Tolerance
 from quorate.training.outer_optimizers import OuterOptimizer
 
 _Positive = Annotated[int, Field(ge=1, lt=1 << 53, strict=True)]
+_Text = Annotated[str, Field(max_length=LONGEST_TEXT)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
@@ -216,6 +218,7 @@ class Setup(BaseModel):
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
         rate_changes: The positions of the parameters at which streamed changes are divided; see `Layout`.
         naming: What else the model's `state_dict` has; it is not compared.
+        optimizers: The result of `describe_optimizers`; a worker with other ones is named, but not refused.
         arithmetic: For audits, what the bits of a step depend on.
     """
 
@@ -233,6 +236,7 @@ class Setup(BaseModel):
     has_fixed_length: bool = False
     rate_changes: tuple[Count, ...] = ()
     naming: Naming = Naming()
+    optimizers: Annotated[dict[_Text, _Text], Field(max_length=MOST_SETTINGS)] = {}
     arithmetic: Annotated[str, Field(max_length=200)] = ""
 
     def make_method(self) -> Method:
@@ -281,6 +285,20 @@ class Setup(BaseModel):
         for part in ("parameters", "statistics"):
             tensors |= self.make_layout(part).views(leaf(model, part))
         return self.naming.complete(tensors, leaf(model, "buffers"))
+
+    @property
+    def lacks_naming(self) -> bool:
+        """Whether it may be of version 0.5; an empty naming is known to be true if the optimizers are described."""
+        return self.naming == Naming() and not self.optimizers
+
+    def complete(self, other: Setup) -> Setup:
+        """Return the run's setup with what an earlier version has not stored, given that of an admitted worker."""
+        changes: dict[str, Any] = {}
+        if self.lacks_naming and not other.lacks_naming:
+            changes["naming"] = other.naming
+        if other.optimizers and not self.optimizers:
+            changes["optimizers"] = other.optimizers
+        return self.model_copy(update=changes) if changes else self
 
     def describe_difference(self, other: Setup) -> str | None:
         """Return how a worker's setup differs from this one, which is the run's; None if it does not."""

@@ -6,16 +6,15 @@ Then a packet is a `Head`, followed by the bytes of its tensors in `Piece`s.
 
 from __future__ import annotations
 
-import asyncio
 import math
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 import torch
-from pydantic import Field, ValidationError
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from torch import Tensor
 
 from quorate.core.settings import FederationSettings
@@ -33,12 +32,44 @@ _FIRST_PIECE, _LARGEST_PIECE = 1 << 16, 1 << 20
 _SLACK = 1 << 20  # bytes that a packet of a tiny model may need for scales and alignment
 
 
+class RunClaim(BaseModel):
+    """The run to which a worker belongs.
+
+    Args:
+        name: The name of its folder.
+        folder: The random id of the folder of the last server that has admitted the worker; "" if none has.
+        is_stopped: Whether an operator has stopped that server.
+    """
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    name: Annotated[str, Field(max_length=1024)]
+    folder: Annotated[str, Field(max_length=64)] = ""
+    is_stopped: bool = False
+
+
+class Position(NamedTuple):
+    """The whole packets that have arrived, and the bytes of the next one; None before its head."""
+
+    packets: Count
+    bytes: Count | None
+
+
 class Joining(MessageHeader):
-    """A worker's description of its training, as a `Setup`, and its state."""
+    """A worker's description of its training, as a `Setup`, and its state.
+
+    Args:
+        number: The client's number with which it trains, if a shared secret has given that.
+        session: The number of its last session, which it can continue at `position`.
+    """
 
     kind = "joining"
     setup: dict[str, Any]
     hello: Hello
+    run: RunClaim | None = None
+    number: Count | None = None
+    session: Count = 0
+    position: Position = Position(0, None)
 
 
 class Enrolment(MessageHeader):
@@ -50,7 +81,7 @@ class Enrolment(MessageHeader):
 
 
 class Enrolled(MessageHeader):
-    """The identity with which that process connects from now on."""
+    """The identity with which that process connects from now on; a member with a new place gets it, too."""
 
     kind = "enrolled"
     number: Count
@@ -58,11 +89,37 @@ class Enrolled(MessageHeader):
     certificate: Annotated[str, Field(max_length=1 << 14)]
 
 
-class Admitted(MessageHeader):
-    """The server's notice that a worker takes part."""
+class AdmittedWithoutSession(MessageHeader):
+    """The form of `Admitted` that the workers of 0.6 read."""
 
     kind = "admitted"
     federation: Annotated[str, Field(max_length=200)]
+
+
+class Admitted(AdmittedWithoutSession):
+    """The server's notice that a worker takes part.
+
+    Args:
+        position: Where its last session continues; None if a new one begins.
+        warning: How it differs from the other workers.
+    """
+
+    run: RunClaim | None = None
+    session: Count = 0
+    position: Position | None = None
+    warning: Annotated[str, Field(max_length=2000)] = ""
+
+
+class Released(MessageHeader):
+    """The answer to a worker's farewell: the server has all of its packets, and the run's model."""
+
+    kind = "released"
+
+
+class Stopping(MessageHeader):
+    """The last message of a server that its operator has stopped."""
+
+    kind = "stopping"
 
 
 class Rejected(MessageHeader):
@@ -75,9 +132,10 @@ class Rejected(MessageHeader):
 
 
 class Alive(MessageHeader):
-    """A heartbeat of a worker that has nothing else to send."""
+    """A heartbeat, with the number of the session's packets that have arrived."""
 
     kind = "alive"
+    packets: Count = 0
 
 
 class Head(MessageHeader):
@@ -94,33 +152,18 @@ class Piece(MessageHeader):
     kind = "bytes"
 
 
-def iterate_frames(packet: Packet) -> Iterator[bytes]:
-    """Yield the frames of a packet; its tensors are copied only piece by piece."""
+def iterate_frames(packet: Packet, start: int | None = None) -> Iterator[bytes]:
+    """Yield the frames of a packet, or those from the byte `start` on; its tensors are copied only piece by piece."""
     blob = Blob(packet.tensors, _LARGEST_PIECE)
-    yield frame(Head(header=dump_header(packet.header), tensors=blob.specs))
-    start = 0
+    if start is None:
+        yield frame(Head(header=dump_header(packet.header), tensors=blob.specs))
+        start = 0
     size = _FIRST_PIECE
     while start < blob.bytes:
         stop = min(blob.bytes, start + size)
         yield frame(Piece(), *blob.pieces(start, stop))
         start = stop
         size = min(2 * size, _LARGEST_PIECE)
-
-
-async def write_packets(
-    queue: asyncio.Queue[Packet], write: Callable[[bytes], Awaitable[None]], heartbeat: float | None = None
-) -> None:
-    """Write the packets of a queue until this is cancelled, and a heartbeat after so many idle seconds."""
-    while True:
-        try:
-            async with asyncio.timeout(heartbeat):
-                packet = await queue.get()
-        except TimeoutError:
-            await write(frame(Alive()))
-            continue
-        for data in iterate_frames(packet):
-            await write(data)
-        del packet  # it may be as large as the model
 
 
 @dataclass
@@ -133,7 +176,7 @@ class _Partial:
 
 
 class PacketReader:
-    """Assembles packets from the frames of one stream.
+    """Assembles packets from the frames of one session.
 
     Args:
         model_bytes: The size of the whole model. A sparse codec with wide indices may send up to three times as much.
@@ -142,6 +185,7 @@ class PacketReader:
     def __init__(self, model_bytes: int) -> None:
         self._most_bytes = 3 * model_bytes + _SLACK
         self._partial: _Partial | None = None
+        self._packets = 0
 
     @property
     def header(self) -> Header | None:
@@ -149,9 +193,19 @@ class PacketReader:
         return None if self._partial is None else self._partial.header
 
     @property
-    def began(self) -> float | None:
-        """When that header has arrived."""
-        return None if self._partial is None else self._partial.began
+    def size(self) -> int:
+        """The bytes of that packet; 0 if there is none."""
+        return 0 if self._partial is None else len(self._partial.content)
+
+    @property
+    def position(self) -> Position:
+        """What has arrived."""
+        return Position(self._packets, None if self._partial is None else self._partial.received)
+
+    def skip_outage(self, seconds: float) -> None:
+        """Leave some seconds out of the packet's time, from which the link's rate is estimated."""
+        if self._partial is not None:
+            self._partial.began = min(time.monotonic(), self._partial.began + seconds)
 
     def add(self, message: MessageHeader, content: memoryview) -> Arrival | None:
         """Take a `Head` or a `Piece`; return the packet if it is complete, or raise `MalformedMessage`."""
@@ -170,6 +224,7 @@ class PacketReader:
         if stop < len(partial.content):
             return None
         self._partial = None
+        self._packets += 1
         return Arrival(Packet(partial.header, deserialize(partial.specs, partial.content)), now, now - partial.began)
 
     def _begin(self, head: Head, now: float) -> _Partial:

@@ -2,6 +2,9 @@
 
 A secret has a limited number of places. If none is left, a newcomer gets that of a member which is away, as among
 volunteers. Revoked members keep their numbers, and take no place.
+
+A member's certificate names its secret. So it can get a place again when its own is given away, or when a new server
+has an older copy of the registry.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from quorate.core.files import write_atomically
 from quorate.network.identity import client_registry, provisioning, x509
 from quorate.network.identity.client_registry import Registry, _SharedSecret, require_name
 from quorate.network.identity.credentials import AccessDenied
+
+_MEMBER = re.compile(r"urn:quorate:member:(?P<secret>[0-9a-f]{64}):(?P<issued>\d+):(?P<name>.+)")
 
 
 class NoPlace(RunError):
@@ -94,14 +99,49 @@ def enrol_member(folder: Path, pem: bytes, request: bytes, host: str, absent: Se
             raise AccessDenied(f"its secret expired on {secret.expires:%Y-%m-%d}")
         number = _find_place(registry, secret, absent)
         name, issued = _make_name(registry, host or secret.name, secret)
-        certificate = x509.issue_for(signer, request, name, provisioning._DAYS)
-        clients = list(registry.clients)
-        predecessors = clients[number].predecessors + 1 if number < len(clients) else 0
-        entry = provisioning._make_registry_entry(name, certificate, predecessors)
-        clients[number : number + 1] = [entry.model_copy(update={"secret": secret.name})]
-        changed = _change_secret(registry, secret, issued=issued)
-        client_registry.write(folder, changed.model_copy(update={"clients": tuple(clients)}))
-    return Enrolled(number, name, certificate)
+        uri = f"urn:quorate:member:{secret.fingerprint}:{issued}:{name}"
+        key = x509._request_public_key(request)
+        certificate = x509._sign_certificate(signer, key, name, "client", provisioning._DAYS, uri=uri)
+        member = Enrolled(number, name, certificate)
+        client_registry.write(folder, _add_member(_change_secret(registry, secret, issued=issued), secret, member))
+    return member
+
+
+def is_unlisted_member(registry: Registry, pem: bytes) -> bool:
+    """Return whether a secret has enrolled a certificate that has no place, not even a revoked one."""
+    if _MEMBER.fullmatch(x509._read_uri(pem)) is None:
+        return False
+    fingerprint = x509.fingerprint(pem)
+    return not any(fingerprint in each.fingerprints for each in registry.clients)
+
+
+def restore_member(folder: Path, pem: bytes, absent: Sequence[int]) -> Enrolled:
+    """Give a place to an unlisted member whose certificate TLS has verified; see `enrol_member`."""
+    claim = _MEMBER.fullmatch(x509._read_uri(pem))
+    with client_registry.locked_registry(folder) as registry:
+        if claim is None or not is_unlisted_member(registry, pem):
+            raise DataError("it has a place already")
+        secret = next((each for each in registry.secrets if each.fingerprint == claim["secret"]), None)
+        if secret is None or secret.state == "revoked":
+            raise AccessDenied("its secret has been withdrawn, or is newer than this server's identity folder")
+        # Members outlast their secret, but one that has lost its place on this server counts as a newcomer.
+        if client_registry.has_expired(secret) and int(claim["issued"]) <= secret.issued:
+            raise AccessDenied(f"its secret expired on {secret.expires:%Y-%m-%d}")
+        name = claim["name"]
+        if name.casefold() in _list_names(registry):
+            name, _ = _make_name(registry, name.rpartition("-")[0], secret)
+        member = Enrolled(_find_place(registry, secret, absent), name, pem)
+        client_registry.write(folder, _add_member(registry, secret, member))
+    return member
+
+
+def _add_member(registry: Registry, secret: _SharedSecret, member: Enrolled) -> Registry:
+    number = member.number
+    clients = list(registry.clients)
+    predecessors = clients[number].predecessors + 1 if number < len(clients) else 0
+    entry = provisioning._make_registry_entry(member.name, member.certificate, predecessors)
+    clients[number : number + 1] = [entry.model_copy(update={"secret": secret.name})]
+    return registry.model_copy(update={"clients": tuple(clients)})
 
 
 def _find_place(registry: Registry, secret: _SharedSecret, absent: Sequence[int]) -> int:

@@ -142,6 +142,7 @@ def _sign_certificate(
     purpose: Literal["server", "client"],
     days: float,
     hosts: Sequence[str] = (),
+    uri: str = "",
 ) -> bytes:
     """Build a certificate for a public key and sign it with the authority's key; see `issue`."""
     issuer = certificate(signer.certificate, "the authority's certificate")
@@ -160,7 +161,19 @@ def _sign_certificate(
     if hosts:
         names = x509.SubjectAlternativeName([_general_name(host) for host in hosts])
         builder = builder.add_extension(names, critical=False)
+    elif uri:
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri)])
+        builder = builder.add_extension(names, critical=False)
     return builder.sign(signing_key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+
+
+def _read_uri(pem: bytes) -> str:
+    """Return the `uri` of `_sign_certificate`; "" if there is none."""
+    try:
+        names = certificate(pem, "the certificate").extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except (DataError, x509.ExtensionNotFound):
+        return ""
+    return "".join(names.value.get_values_for_type(x509.UniformResourceIdentifier))
 
 
 def certificate(pem: bytes, what: str) -> x509.Certificate:

@@ -40,6 +40,7 @@ from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.packer import Packer
 from quorate.programs._rounds.replica import OwnModel
 
+_NO_PACE = 1 << 52  # of an update that only carries a report
 _MOST_RELOADS = 3  # without two good cycles in between
 
 
@@ -55,8 +56,8 @@ class Link(Protocol):
     def send(self, packet: Packet) -> None:
         """Start to send a packet."""
 
-    def note_welcome(self) -> None:
-        """Learn that a `Welcome` is being handled, so that all further packets answer it."""
+    def note_welcome(self) -> int:
+        """Learn that a `Welcome` is being handled, which all further packets answer; return the worker's number."""
 
     async def receive(self, timeout: float | None) -> Arrival | None:
         """Return the next packet; None if none has arrived within `timeout` seconds."""
@@ -111,7 +112,7 @@ class ServerAverager:
         method.load_kernels()
         self._method = method
         self._link = link
-        self._worker = worker
+        self.worker = worker
         self._model = model
         self.common = common
         self._describe = describe
@@ -128,6 +129,8 @@ class ServerAverager:
         """How often this worker has given up its own model, to which its optimizer's state belongs."""
         self.is_replaced = False
         """Whether the server has replaced the model, and the step; whoever counts the steps resets this."""
+        self.stays = False
+        """Whether the connection outlasts the run, until `say_farewell`."""
         self._faults = 0
         self._recent_faults = 0
         self._good_changes = 0  # that rounds have taken since the last fault
@@ -195,6 +198,16 @@ class ServerAverager:
                 self._load_common()
                 return
             await self.handle_next()
+
+    def say_farewell(self, report: Report | None) -> None:
+        """Send the last packets, with what the script has logged since its last update."""
+        if report is not None:
+            self._sequence += 1
+            update = Update(
+                sequence=self._sequence, version=self.state.version, pace=_NO_PACE, step=self.state.step, has_ended=True
+            )
+            self._transmit(update, report)
+        self._link.send(Packet(Farewell()))
 
     async def poll(self, step: int, timeout: float = 0.0) -> None:
         """Handle what has arrived by a step, or within `timeout` seconds; with a fixed overlap, results wait."""
@@ -277,7 +290,7 @@ class ServerAverager:
         self._transmit(update, self._take_report(has_ended))
 
     def _encode(self, fragments: Iterable[int], update: Update) -> dict[int, Change]:
-        context = self._method.make_context(self.state.version, self._worker)
+        context = self._method.make_context(self.state.version, self.worker)
         changes = {}
         for fragment in fragments:
             usual = self._coding.get_fragment(fragment, is_up=True, is_final=update.has_ended)
@@ -406,7 +419,7 @@ class ServerAverager:
         self._replica.merge_extras(copies)
 
     def _handle_welcome(self, welcome: Welcome, tensors: Mapping[str, Message]) -> None:
-        self._link.note_welcome()
+        worker = self._link.note_welcome()
         model = read_model(tensors, self._method.templates) if PARAMETERS in tensors else None
         if not self.training:
             self.welcome = welcome
@@ -432,6 +445,11 @@ class ServerAverager:
         if taken and welcome.taken is None:
             text = f"a new server can't tell whether its model has this worker's last changes of {len(taken)} fragments"
             self._link.log(Problem(f"{text}; they may be lost, since sending them again could apply them twice"))
+        if worker != self.worker:  # codecs and masks depend on the number, so the changes are encoded anew
+            self.worker = worker
+            self._take_back(self._in_transit.keys())
+            self._last_update = None
+            self._has_open_rounds = False
         self._adopt(welcome, tensors)
         if not welcome.is_last:
             self._send_again()
@@ -459,7 +477,10 @@ class ServerAverager:
         if is_same and own.step <= welcome.step + own.pace.cycle:
             return
         what = "an older state of this run" if is_same else "another run"
-        raise OtherRun(f"the server's folder holds {what}, at step {welcome.step}, but this worker has step {own.step}")
+        raise OtherRun(
+            f"the server's folder holds {what}, at step {welcome.step}, but this worker has step {own.step}",
+            "start the server with the run's own folder",
+        )
 
     def _take_back(self, fragments: Collection[int]) -> None:
         """Keep the progress of changes in transit that the server drops."""
@@ -488,7 +509,7 @@ class ServerAverager:
         self._wants_model = False
         if state.is_last:
             self._load_common()
-            self._link.send(Packet(Farewell()))
+            self._link.send(Packet(Farewell(stays=self.stays)))
         elif state.faults > self._faults:
             self._recover(state.faults, "the server has left out an update of this worker, whose numbers are wrong")
 

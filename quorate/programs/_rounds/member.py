@@ -21,6 +21,7 @@ class Member:
         is_welcome: Whether it has got the run's model on its present connection.
         is_behind: Whether it gets no results, since it has not confirmed old ones.
         has_ended: Whether its loop has ended, so that it only answers a change of the pace.
+        is_leaving: Whether it has sent its last packet.
         was_welcome: Whether it has got this server's model on any connection, so that it has no newer one.
         is_replaced: Whether its next welcome replaces its model.
         faults: How often it has had to reload the model.
@@ -40,6 +41,7 @@ class Member:
     has_ended: bool = False
     same_batch: bool | None = None
     has_last_model: bool = False
+    is_leaving: bool = False
     was_welcome: bool = False
     is_replaced: bool = False
     faults: int = 0

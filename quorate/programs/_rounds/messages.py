@@ -250,9 +250,10 @@ class WantsModel(_Header):
 
 
 class Farewell(_Header):
-    """A worker's notice that it has the last model."""
+    """A worker's notice that it has the last model, or leaves; `stays`: its script may log more, so another follows."""
 
     kind: Literal["farewell"] = "farewell"
+    stays: bool = False
 
 
 class State(_Header):

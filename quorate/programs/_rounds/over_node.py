@@ -85,8 +85,9 @@ class NodeLink:
         """Start to send a packet."""
         self._channel.send(packet)
 
-    def note_welcome(self) -> None:
-        """Do nothing, since this connection never breaks."""
+    def note_welcome(self) -> int:
+        """Return the rank, since this connection never breaks."""
+        return self._node.rank
 
     async def receive(self, timeout: float | None) -> Arrival | None:
         """Return the next packet; None if none has arrived within `timeout` seconds."""

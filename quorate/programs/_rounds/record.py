@@ -13,8 +13,8 @@ from quorate.core.trees import Tree
 from quorate.programs._rounds.messages import Pace
 from quorate.programs._rounds.scripts import Scripts
 
-ProblemKind = Literal["fault", "stalled", "lost", "excluded"]
-"""A worker has sent wrong numbers; it makes no steps; it has progress that the run lacks; or it has cheated."""
+ProblemKind = Literal["fault", "stalled", "lost", "excluded", "differs"]
+"""A worker has sent wrong numbers, makes no steps, has steps that the run lacks, cheats, or has another optimizer."""
 
 
 class Record(BaseModel):
@@ -81,6 +81,9 @@ class Observer(Protocol):
 
     def note_recovery(self, worker: int) -> None:
         """Learn that a stalled worker makes steps again."""
+
+    def note_values(self, values: Mapping[str, float]) -> None:
+        """Learn the means of what scripts have logged after the last round, if no report has that."""
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Learn of a new model: after a round, or from a worker. Later rounds change the tensors and the record."""

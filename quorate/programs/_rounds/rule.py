@@ -145,6 +145,12 @@ class RoundRule:
         """Whether enough workers have made the run's last step."""
         return self._end_time is not None
 
+    @property
+    def may_change_pace(self) -> bool:
+        """Whether the workers would send the waiting changes again, which one that is leaving can't."""
+        are_last = (each.update.has_ended for waiting in self._waiting.values() for each in waiting.values())
+        return not self.is_ending and not any(are_last)
+
     def join(self, worker: int, is_punctual: bool) -> None:
         """Expect updates from a worker."""
         self._present[worker] = _Standing(self.step, self.step, is_punctual)

@@ -104,6 +104,7 @@ class Server:
             member = Member(hello, is_fresh=hello.version < 0, made=0 if hello.version < 0 else None)
             self._health.forget(worker)
         member.hello = hello
+        member.is_leaving = False
         member.is_welcome = False
         member.is_sending = False
         self._members[worker] = member
@@ -122,6 +123,10 @@ class Server:
         """Return whether a worker has taken part, and has not confirmed the last model."""
         member = self._members.get(worker)
         return worker in self.record.workers if member is None else not member.has_last_model
+
+    def list_released(self) -> set[int]:
+        """Return the workers whose connections may end after `advance`."""
+        return {worker for worker, each in self._present.items() if each.is_leaving}
 
     def announce(self, worker: int, header: Header) -> None:
         """Note the header of a packet whose tensors are still on their way."""
@@ -145,6 +150,7 @@ class Server:
             return
         elif isinstance(header, Farewell):
             member.has_last_model = self.record.is_over
+            member.is_leaving = not header.stays
         elif isinstance(header, WantsModel):
             self._welcome(worker, member, sends_model=True)
         elif header.sequence > (member.received or 0):
@@ -507,7 +513,7 @@ class Server:
         schedules = {worker: each for worker, each in schedules.items() if worker not in self._trails}
         record.scripts.add_schedules(schedules, self._leaders, round.step, self._rule.count_liars())
         self._rates.measure(round, agreement, counted.values())
-        if self._chooser is not None and not round.is_final and not self._rule.is_ending:
+        if self._chooser is not None and not round.is_final and self._rule.may_change_pace:
             self._choose_pace(self._chooser)
         if not round.is_final:
             self._rates.adapt_pace()

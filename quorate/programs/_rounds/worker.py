@@ -120,6 +120,12 @@ class PacedWorker:
                 self._step_began += self._link.now() - began
                 return
 
+    async def leave(self) -> None:
+        """Send the last steps, and wait until rounds have taken them; the run goes on, however near its end is."""
+        self._is_done = False
+        self._update_speed()
+        await self.averager.finish(self.step, ())
+
     def _follow_replacement(self) -> bool:
         """Continue at the step of a model by which the server has replaced this worker's; return whether it has."""
         if not self.averager.is_replaced:

@@ -16,11 +16,12 @@ from quorate.core.errors import Stopped
 from quorate.core.jsonl import read_lines
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation import wire
+from quorate.loops._federation import session, wire
 from quorate.loops._federation.server import connections, rounds, storage
 from quorate.loops._federation.server.rounds import Rounds
 from quorate.loops._federation.server.server import _create_folder, _describe_status
 from quorate.loops._federation.server.storage import load_run
+from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.network.frames import frame, unframe
@@ -46,30 +47,33 @@ class Stream:
         self.rejected = None
         self.frames = asyncio.Queue()
         self.read = self.frames.get
-        self._packets = asyncio.Queue()
-        self._reader = wire.PacketReader(lab.setup.count_bytes())
+        self._session = Session(0, lab.setup.count_bytes(), None)
         self._sequence = 0
         greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=wire.CONFIGURATION, facts={})
         joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process))
         for each in (greeting, joining):
             self.frames.put_nowait(frame(each))
-        self._writing = asyncio.create_task(wire.write_packets(self._packets, self.frames.put))
+        self._writing = asyncio.create_task(self._session.write(self.frames.put))
         self.served = asyncio.create_task(lab.rounds.connections.serve(None, self))
 
     def auth_context(self):
         return {"x509_pem_cert": [self.number]}
 
     async def write(self, data):
-        message, content = unframe(data, (wire.Admitted, wire.Rejected, wire.Head, wire.Piece))
+        message, content = unframe(
+            data, (wire.Admitted, wire.Rejected, wire.Released, wire.Alive, wire.Head, wire.Piece)
+        )
         if isinstance(message, wire.Rejected):
             self.rejected = message
-        elif not isinstance(message, wire.Admitted) and (arrival := self._reader.add(message, content)):
+        elif not isinstance(message, wire.Admitted | wire.Released) and (
+            arrival := self._session.read(message, content)
+        ):
             self.headers.append(arrival.packet.header)
             if arrival.packet.header.kind == "wants model":
                 self.send(Upload(), as_messages(self.lab.model))
 
     def send(self, header, tensors=None):
-        self._packets.put_nowait(Packet(header, tensors or {}))
+        self._session.put(Packet(header, tensors or {}))
 
     def report(self, step, **fields):
         """Send an update without changes."""
@@ -88,8 +92,10 @@ class Lab:
         self.model = parts.read()
         self.lines = []
         self.clients = [SimpleNamespace(name=f"w{number}", state="active") for number in range(3)]
-        registry = SimpleNamespace(clients=self.clients)
-        identity = SimpleNamespace(federation="test", registry=registry, authenticate_client=lambda pem: (pem, None))
+        registry = SimpleNamespace(clients=self.clients, secrets=())
+        identity = SimpleNamespace(
+            folder=folder, federation="test", registry=registry, authenticate_client=lambda pem: (pem, None)
+        )
         self.rounds = Rounds(folder, store, identity, self.lines.append)
         self.training = asyncio.create_task(self.rounds.train())
         self._processes = 0
@@ -260,10 +266,12 @@ def test_a_slow_upload_and_a_suspended_server_disconnect_nobody(run, monkeypatch
         monkeypatch.setattr(connections, "time", clock)
         await look(lab, suspended=100.0)
         head, piece, *_ = wire.iterate_frames(Packet(Upload(), {"parameters": (torch.zeros(1 << 16),)}))
+        monkeypatch.setattr(session, "time", clock)
         for each in (head, piece):
+            clock.ahead += 50
             worker.frames.put_nowait(each)
-        await until(lambda: lab.list_states()[0] == "sending" and worker.frames.empty())
-        clock.ahead += 350  # the first piece has taken 100 seconds
+            await until(lambda: lab.list_states()[0] == "sending" and worker.frames.empty())
+        clock.ahead += 350
         await look(lab)
         assert not connection.closed.done()
         clock.ahead += 100

@@ -79,7 +79,7 @@ def calls(monkeypatch):
 def connect(timeout=60.0):
     model, optimizer = create_plain()
     setup = ModelParts(model, [optimizer], Settings()).setup
-    identity = SimpleNamespace(name="anna", addresses=["127.0.0.1:1"])
+    identity = SimpleNamespace(name="anna", number=0, addresses=["127.0.0.1:1"])
     return closing(link.GrpcLink(link.Invitation(identity, False), setup, Hello(process=7), timeout, lambda _: None))
 
 

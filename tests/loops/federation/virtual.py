@@ -25,7 +25,7 @@ from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script import _search
 from quorate.privacy.secure_aggregation._vaults import identity
-from quorate.programs._rounds.messages import Arrival, Farewell, Packet, Question, Reply, State, Upload, Welcome
+from quorate.programs._rounds.messages import Arrival, Packet, Question, Reply, State, Upload, Welcome
 
 
 class Killed(BaseException):
@@ -41,7 +41,8 @@ class Machine:
         self.rate = rate
         self.latency = latency
         self.result = self.error = self.hello = self.responder = None
-        self.has_ended = self.is_killed = self.is_waiting = self.is_cut = False
+        self.has_ended = self.is_killed = self.is_waiting = self.is_cut = self.is_released = False
+        self.warning = ""
         self.tamper = lambda packet: packet
         self.lines = []
         self.log = self.lines.append
@@ -159,6 +160,17 @@ class Machine:
 
     def note_welcome(self):
         self._welcomed = self._welcomes.popleft()
+        return to_worker(self.number)
+
+    @property
+    def is_connected(self):
+        return self.connection is not None
+
+    def wait_for_release(self, seconds):
+        deadline = self.world.now + seconds
+        while self.is_connected and self.world.now < deadline:
+            self.sleep(self.latency + 0.01)
+        return self.is_released or self.is_killed
 
     def close(self):
         self.world.after(2 * self.latency + 1, self.disconnect)
@@ -186,6 +198,8 @@ class World:
         self.lines = []
         self.log = self.note_waiting = self.lines.append
         self.problems = []
+        self.last_values = {}
+        self.note_values = self.last_values.update
         self.rounds = []
         self.heard = deque(maxlen=0)  # a test that needs all that the server gets makes this a list
         self._store_every = store_every
@@ -283,8 +297,6 @@ class World:
     def receive(self, machine, arrival):
         self.heard.append((machine.number, arrival.packet))
         self.server.receive(to_worker(machine.number), arrival)
-        if isinstance(arrival.packet.header, Farewell):
-            machine.disconnect()
 
     def _advance(self):
         if self.server is None:
@@ -292,6 +304,9 @@ class World:
         for worker, packet in self.server.advance(self.now):
             machine = self._joined[worker]
             machine.carry("down", packet, lambda _: None, machine.deliver)
+        for worker in self.server.list_released():
+            self._joined[worker].is_released = True
+            self._joined[worker].disconnect()
         wake = self.now + self.server.find_pause(self.now)
         if not self.now < self._wake <= wake:
             self._wake = wake

@@ -52,7 +52,6 @@ from quorate.programs._rounds.coding import (
 )
 from quorate.programs._rounds.messages import (
     STATISTICS,
-    Farewell,
     InvalidMessage,
     Packet,
     Question,
@@ -123,7 +122,6 @@ class Auditor:
             if not isinstance(question, Question):
                 raise InvalidMessage(f"the server has sent an unexpected `{question.kind}`")
             if question.topic == END:
-                link.send(Packet(Farewell()))
                 return
             worker, settings, update = json.loads(read_bytes(tensors, "facts"))
             update = Update.model_validate(update)

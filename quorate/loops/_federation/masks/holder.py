@@ -81,15 +81,29 @@ class Holder:
         most_bytes: The limit of a reply.
     """
 
+    key: bytes
+    """Its signed public key."""
+
     def __init__(self, worker: int, signer: Signer, pinned: frozenset[bytes] | None, most_bytes: int) -> None:
-        self._own = Participant(worker, CLIENTS, 0, FEWEST_SUMMED, MemoryVault(), signer, os.urandom, pinned=pinned)
+        self._worker: int | None = None
+        self._signer = signer
+        self._pinned = pinned
         self._most_bytes = most_bytes
         self._uploads = itertools.count(secrets.randbits(31) << _COUNTER_BITS)
         self._lock = threading.Lock()  # a reply for a broken connection may still be computing
         self._revealed: deque[int] = deque()
         self._forgotten: dict[int, int] = {}  # the last such upload of each process
-        self.key = read_bytes(KeyHolders().reply("keys", {}, (), self._own), "key")
-        """Its signed public key."""
+        self.take_number(worker)
+
+    def take_number(self, worker: int) -> None:
+        """Make a new key, unless this process has that number already; a new server may give it another."""
+        with self._lock:
+            if worker != self._worker:
+                self._worker = worker
+                self._own = Participant(
+                    worker, CLIENTS, 0, FEWEST_SUMMED, MemoryVault(), self._signer, os.urandom, pinned=self._pinned
+                )
+                self.key = read_bytes(KeyHolders().reply("keys", {}, (), self._own), "key")
 
     def begin_upload(self) -> Participant:
         """Return the participant that masks the next upload."""

@@ -23,6 +23,9 @@ from quorate.programs._rounds.messages import (
     InvalidMessage,
 )
 
+LAST_VALUES_SECONDS = 60.0
+"""For which the first script that ends waits for what the others log after the last round."""
+
 
 class Means:
     """Keeps each worker's last upload of each name, until enough others have that name."""
@@ -52,6 +55,10 @@ class Means:
         if worker in uploads:
             self._overdue.add(name)
         uploads[worker] = tuple(each.clone() for each in message[1:])  # a view would keep its packet in memory
+
+    def list_logged(self) -> set[str]:
+        """Return the names of the logged values that wait."""
+        return {name.removeprefix(LOGGED) for name in self._uploads if name.startswith(LOGGED)}
 
     def open(self, is_final: bool) -> Waiting[dict[str, Tensor]]:
         """Return the means that are due. Each waits a while for all workers, since changing subsets tell more."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import secrets
 import time
 from collections import deque
 from collections.abc import Callable
@@ -20,28 +21,35 @@ from quorate.engines.grpc import protocol
 from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
+from quorate.loops._federation.optimizers import compare_optimizers
 from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.guarded import find_role_problem
 from quorate.loops._federation.server.measures import describe_training
+from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
+    CONFIGURATION,
     SERVED,
     TIMEOUTS,
     Admitted,
+    AdmittedWithoutSession,
     Alive,
+    Enrolled,
     Enrolment,
     Head,
     Joining,
-    PacketReader,
     Piece,
+    Position,
     Rejected,
-    write_packets,
+    Released,
+    Stopping,
 )
 from quorate.network.background import describe
 from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
-from quorate.network.identity._shared_secrets import find_secret
+from quorate.network.identity._shared_secrets import find_secret, is_unlisted_member
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Header, Hello, Packet
+from quorate.programs._rounds.messages import Arrival, Header, Hello
 
 _MOST_ENTRIES = 1 << 31  # of a model
 _MOST_EVENTS = 256  # of a connection that wait to be handled; further ones stay in the network
@@ -52,6 +60,7 @@ _SAME_SETUP = (
 )
 _REPLICAS = "for replicas, create a shared secret: quorate federation invite FOLDER NAME --members 20"
 _CONTEST_SECONDS = 300.0
+_RESUME_SECONDS = 30.0  # for which a broken transfer waits for its worker
 _NO_RECIPES = "this server serves scripts that call `quorate.distributed`, and has no recipe"
 
 
@@ -93,25 +102,31 @@ class Traffic:
 
 @dataclass(eq=False)
 class Connection:
-    """One stream of an admitted worker.
+    """The session of an admitted worker. It ends with its stream, unless that breaks within a large transfer.
 
     Args:
+        is_current: Whether the worker is newer than 0.6.
+        difference: How its optimizers differ from the run's.
         events: The number of its events that wait to be handled.
-        closed: Gets the last message for the worker, or None, when the server ends the stream.
+        closed: Gets the last message for the worker, or None, when the server ends the session.
+        stream: Is cancelled to end the present stream, which holds `lock`.
     """
 
     peer: Peer
     setup: Setup
-    reader: PacketReader
+    session: Session
     process: int
-    packets: asyncio.Queue[Packet] = field(default_factory=asyncio.Queue)
+    is_current: bool
+    difference: str
     events: int = 0
-    closed: asyncio.Future[Rejected | None] = field(default_factory=asyncio.Future)
+    closed: asyncio.Future[MessageHeader | None] = field(default_factory=asyncio.Future)
+    stream: asyncio.Future[None] | None = None
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def close(self, rejected: Rejected | None = None) -> None:
-        """End the stream."""
+    def close(self, last: Rejected | Released | Stopping | None = None) -> None:
+        """End the session."""
         if not self.closed.done():
-            self.closed.set_result(rejected)
+            self.closed.set_result(last if self.is_current or isinstance(last, Rejected) else None)
 
 
 class Event(NamedTuple):
@@ -128,7 +143,10 @@ class Connections:
         setup: That of a stored run; None: the first worker's.
     """
 
-    def __init__(self, identity: ServerIdentity, setup: Setup | None, log: Callable[[str], None]) -> None:
+    def __init__(
+        self, identity: ServerIdentity, run: RunIdentity, setup: Setup | None, log: Callable[[str], None]
+    ) -> None:
+        self._run = run
         self._identity = identity
         self._log = log
         self.setup = setup
@@ -136,6 +154,7 @@ class Connections:
         self.events: deque[Event] = deque()
         self.changed = asyncio.Event()
         self.traffic = Traffic()
+        self._streams: set[asyncio.Task[Any]] = set()
         self._enroller = Enroller(identity, self._list_contacts, log)
 
     @property
@@ -145,6 +164,10 @@ class Connections:
 
     async def serve(self, _: object, context: Any) -> None:
         """Serve one stream; gRPC calls this."""
+        task = asyncio.current_task()
+        assert task is not None
+        self._streams.add(task)
+        task.add_done_callback(self._streams.discard)
         with suppress(grpc.RpcError, grpc.aio.BaseError, asyncio.InvalidStateError, TimeoutError):
             last = await self._serve(context)
             if last is not None:
@@ -177,6 +200,19 @@ class Connections:
             if peer.connection is not None and clients[peer.number].state == "revoked":
                 peer.connection.close(Rejected(why=f"client `{peer.name}` ({peer.number}) is revoked", is_final=True))
 
+    def announce_stop(self) -> None:
+        """Tell the workers that their run is stopped, so that they never take it to another server."""
+        for peer in self.peers.values():
+            if peer.connection is not None:
+                peer.connection.close(Stopping())
+
+    async def wait_for_streams(self) -> None:
+        """Give the last messages a moment to leave."""
+        if self._streams and all(
+            each.connection is None or each.connection.closed.done() for each in self.peers.values()
+        ):
+            await asyncio.wait(self._streams, timeout=2)
+
     async def disconnect_silent(self) -> None:
         """End the streams of workers whose process is frozen or cut off, until this is cancelled."""
         while True:
@@ -205,8 +241,8 @@ class Connections:
             return "shut out"
         if peer.connection is not None and peer.is_stalled:
             return "stalled"
-        if peer.connection is not None:
-            return "asked" if peer.connection.reader.header is None else "sending"
+        if peer.connection is not None and peer.connection.stream is not None:
+            return "asked" if peer.connection.session.reader.header is None else "sending"
         if peer.is_refused:
             return "refused"
         return "never seen" if peer.last_seen is None else "away"
@@ -222,10 +258,11 @@ class Connections:
         return self.peers[number]
 
     def _disconnect_if_silent(self, connection: Connection, last_seen: float) -> None:
-        most = 2 * TIMEOUTS.keepalive
-        began = connection.reader.began
-        if began is not None:  # the next piece is as large as all before it
-            most = max(TIMEOUTS.stall, 4 * (last_seen - began))
+        most = connection.session.patience
+        if connection.stream is None:
+            most = _RESUME_SECONDS
+        elif connection.session.has_large_transfer:  # the worker must notice the break, and return
+            most = max(most, TIMEOUTS.stall) + _RESUME_SECONDS
         if time.monotonic() - last_seen > most and not connection.closed.done():
             why = f"nothing has arrived from it for {most:.0f} seconds"
             self._log(Problem(f"client {connection.peer.number} `{connection.peer.name}` is disconnected: {why}"))
@@ -239,6 +276,8 @@ class Connections:
         except AccessDenied as error:
             if find_secret(self._identity.registry, pem) is not None:
                 return await self._enrol(pem, context)
+            if is_unlisted_member(self._identity.registry, pem):
+                return await self._restore(pem, context, error.problem)
             self._log(Problem(f"a connection was rejected: {error.problem}"))
             return await _refuse_stranger(context, error.problem)
         except (QuorateError, OSError) as error:  # the file may be repaired, so the worker tries again
@@ -246,10 +285,16 @@ class Connections:
             return protocol.Refusal(why="it can't read its list of clients", final=False)
         peer = self._find_peer(number)
         try:
-            if (await _read_first(context, protocol.Hello)).configuration not in SERVED:
+            configuration = (await _read_first(context, protocol.Hello)).configuration
+            if configuration not in SERVED:
                 self._note_refusal(peer, _NO_RECIPES)
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             joining = await _read_first(context, Joining)
+            if (rejected := self._run.judge(joining.run, joining.hello.training)) is not None:
+                self._note_refusal(peer, rejected.why)
+                return rejected
+            if joining.number not in (None, number):  # it has missed the news of its place
+                return Enrolled(number=number, name=peer.name, certificate=pem.decode())
             if joining.hello.auditor and self.setup is None:
                 return Rejected(why="the auditor can join after the first worker", is_final=False)
             problem = self._find_problem(peer, joining)
@@ -258,7 +303,7 @@ class Connections:
                 return Rejected(why=problem[:500], hint=_SAME_SETUP, is_final=True)
             if _is_contested(peer, joining.hello):
                 return Rejected(why=f"another process is training with this invitation; {_REPLICAS}", is_final=False)
-            return await self._stay_connected(peer, joining.hello, context)
+            return await self._stay_connected(peer, joining, configuration == CONFIGURATION, context)
         except MalformedMessage as error:
             self.count_violation(peer, error.problem)
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=self._is_excluded(peer))
@@ -270,6 +315,21 @@ class Connections:
             return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
         except MalformedMessage as error:
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
+
+    async def _restore(self, pem: bytes, context: Any, why: str) -> MessageHeader:
+        """Give a place to a running member of this run; `why` is the refusal for one that can't change its number."""
+        try:
+            await _read_first(context, protocol.Hello)
+            joining = await _read_first(context, Joining)
+        except MalformedMessage as error:
+            return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
+        if joining.number is None:
+            return Rejected(why=why[:500], is_final=True)
+        rejected = self._run.judge(joining.run, joining.hello.training)
+        if rejected is None:
+            return await self._enroller.restore(pem)
+        self._enroller.log_refusal(f"a running worker was refused: {rejected.why}")
+        return rejected
 
     def _list_contacts(self) -> dict[int, float]:
         now = time.monotonic()
@@ -303,34 +363,80 @@ class Connections:
         self.setup = setup
         return None
 
-    async def _stay_connected(self, peer: Peer, hello: Hello, context: Any) -> Rejected | None:
-        assert self.setup is not None
+    async def _stay_connected(
+        self, peer: Peer, joining: Joining, is_current: bool, context: Any
+    ) -> MessageHeader | None:
+        """Continue the worker's session on this stream if that is possible, and otherwise begin a new one."""
+        connection = peer.connection
+        if connection is not None and connection.session.number == joining.session:
+            if connection.stream is not None:  # whose break the server has not noticed
+                connection.stream.cancel()
+            async with connection.lock:
+                if not connection.closed.done() and connection.session.resume(joining.position):
+                    return await self._carry(connection, connection.session.reader.position, context)
+        connection = self._open(peer, joining, is_current)
+        async with connection.lock:
+            return await self._carry(connection, None, context)
+
+    def _open(self, peer: Peer, joining: Joining, is_current: bool) -> Connection:
+        hello = joining.hello
         if peer.connection is not None:
             why = "another process has connected with the same certificate"
             if peer.connection.process != hello.process:
                 peer.evicted = time.monotonic()
             peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
-        connection = Connection(peer, self.setup, PacketReader(self.setup.count_packet_bytes()), hello.process)
+        own = Setup.model_validate(joining.setup)
+        self.setup = (self.setup or own).complete(own)
+        heartbeat = TIMEOUTS.keepalive if is_current else None
+        session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), heartbeat)
+        difference = compare_optimizers(self.setup.optimizers, own.optimizers)
+        connection = Connection(peer, self.setup, session, hello.process, is_current, difference)
+        connection.closed.add_done_callback(lambda _: self._note_end(connection))
         peer.connection = connection
-        peer.last_seen = time.monotonic()
         peer.problem = ""
         peer.is_refused = False
         peer.is_stalled = False
         self._add_event(connection, hello)
+        return connection
+
+    def _note_end(self, connection: Connection) -> None:
+        if connection.peer.connection is connection:
+            connection.peer.connection = None
+        self._add_event(connection, None)
+
+    async def _carry(self, connection: Connection, position: Position | None, context: Any) -> MessageHeader | None:
+        """Pass a session's packets over a stream until either ends; return the last message for the worker."""
+        admitted = AdmittedWithoutSession(federation=self._identity.federation)
+        if connection.is_current:
+            admitted = Admitted(
+                federation=admitted.federation,
+                run=self._run.claim,
+                session=connection.session.number,
+                position=position,
+                warning=connection.difference,
+            )
+        stream = asyncio.Future[None]()
+        connection.stream = stream
+        connection.peer.last_seen = time.monotonic()
         writer = _Writer(context, connection, self.traffic)
-        writing = asyncio.create_task(writer.run(Admitted(federation=self._identity.federation)))
+        writing = asyncio.create_task(writer.run(admitted))
         reading = asyncio.create_task(self._read_packets(context, connection))
         try:
-            ends: list[asyncio.Future[Any]] = [reading, writing, connection.closed]
+            ends: list[asyncio.Future[Any]] = [reading, writing, connection.closed, stream]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
                 reading.result()
             return connection.closed.result() if connection.closed.done() else None
+        except MalformedMessage:
+            connection.close()
+            raise
         finally:
             reading.cancel()
-            if peer.connection is connection:
-                peer.connection = None
-            self._add_event(connection, None)
+            connection.stream = None
+            if stream.cancelled() or connection.session.has_large_transfer:
+                connection.peer.last_seen = time.monotonic()
+            else:
+                connection.close()
             await writer.stop(writing)
 
     async def _read_packets(self, context: Any, connection: Connection) -> None:
@@ -340,11 +446,9 @@ class Connections:
             peer.bytes_up += len(data)
             self.traffic.up += len(data)
             message, content = unframe(data, (Head, Piece, Alive))
-            if isinstance(message, Alive):
-                continue
-            arrival = connection.reader.add(message, content)
+            arrival = connection.session.read(message, content)
             if arrival is not None or isinstance(message, Head):
-                self._add_event(connection, arrival or connection.reader.header)
+                self._add_event(connection, arrival or connection.session.reader.header)
             del arrival  # it may be as large as the model
             while connection.events > _MOST_EVENTS:
                 await asyncio.sleep(0.01)
@@ -367,28 +471,32 @@ class _Writer:
 
     async def run(self, first: MessageHeader) -> None:
         await self._write(frame(first))
-        await write_packets(self._connection.packets, self._write)
+        await self._connection.session.write(self._write, self._count)
 
     async def stop(self, task: asyncio.Task[None]) -> None:
         """End `run`. gRPC would continue a cancelled write and refuse the next one, so it gets a moment to finish."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(1):
-                await self._lock.acquire()
-        task.cancel()
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(1):
+                    await self._lock.acquire()
+        finally:
+            task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
     async def _write(self, data: bytes) -> None:
         async with self._lock:
             await self._context.write(data)
-        self._connection.peer.bytes_down += len(data)
-        self._traffic.down += len(data)
+
+    def _count(self, size: int) -> None:
+        self._connection.peer.bytes_down += size
+        self._traffic.down += size
 
 
 def _is_contested(peer: Peer, hello: Hello) -> bool:
     """Return whether replicas take turns in evicting each other. A first eviction may be that of a dead process."""
     if peer.connection is None or peer.connection.process == hello.process or peer.is_stalled:
         return False
-    return time.monotonic() < peer.evicted + _CONTEST_SECONDS
+    return peer.connection.stream is not None and time.monotonic() < peer.evicted + _CONTEST_SECONDS
 
 
 async def _read_first(context: Any, kind: type[Any]) -> Any:

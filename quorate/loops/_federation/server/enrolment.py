@@ -1,16 +1,18 @@
-"""The server's answer to a process that presents a shared secret."""
+"""The server's answer to a process that presents a shared secret, or a certificate that one has given."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.loops._federation.wire import Enrolled, Enrolment, Rejected
 from quorate.network.background import describe
-from quorate.network.identity._shared_secrets import NoPlace, enrol_member
+from quorate.network.identity import _shared_secrets
+from quorate.network.identity._shared_secrets import NoPlace, enrol_member, restore_member
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 
 _AWAY_SECONDS = 30.0  # after which a member's place may be given to a newcomer
@@ -38,10 +40,16 @@ class Enroller:
     async def enrol(self, pem: bytes, enrolment: Enrolment) -> Enrolled | Rejected:
         """Return the answer to a request."""
         request = enrolment.request.encode(errors="replace")
+        return await self._give_place(partial(enrol_member, self._identity.folder, pem, request, enrolment.host))
+
+    async def restore(self, pem: bytes) -> Enrolled | Rejected:
+        """Return the answer to a running member that the registry lacks."""
+        return await self._give_place(partial(restore_member, self._identity.folder, pem))
+
+    async def _give_place(self, add: Callable[[list[int]], _shared_secrets.Enrolled]) -> Enrolled | Rejected:
         async with self._lock:
             try:
-                absent = self._list_absent()
-                new = await asyncio.to_thread(enrol_member, self._identity.folder, pem, request, enrolment.host, absent)
+                new = await asyncio.to_thread(add, self._list_absent())
             except AccessDenied as error:
                 return self._refuse(error.problem, "ask the server's operator for a new secret")
             except NoPlace as error:
@@ -59,8 +67,12 @@ class Enroller:
         latest = time.monotonic() - _AWAY_SECONDS
         return sorted((each for each in numbers if times[each] < latest), key=times.__getitem__)
 
+    def log_refusal(self, text: str) -> None:
+        """Log the same text only once a minute, since workers try again."""
+        if text != self._last_problem[0] or time.monotonic() > self._last_problem[1] + _REMIND_SECONDS:
+            self._last_problem = (text, time.monotonic())
+            self._log(Problem(text))
+
     def _refuse(self, why: str, final_hint: str = "") -> Rejected:
-        if why != self._last_problem[0] or time.monotonic() > self._last_problem[1] + _REMIND_SECONDS:
-            self._last_problem = (why, time.monotonic())
-            self._log(Problem(f"a new worker was refused: {why}"))
+        self.log_refusal(f"a new worker was refused: {why}")
         return Rejected(why=why[:500], hint=final_hint, is_final=bool(final_hint))

@@ -7,10 +7,12 @@ from typing import Any
 
 from torch import Tensor
 
+from quorate.core.log import Problem
+from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree
 from quorate.loops._federation.audits.draws import Audits
 from quorate.loops._federation.audits.periods import CLAIM, END
-from quorate.loops._federation.masks.means import Means
+from quorate.loops._federation.masks.means import LAST_VALUES_SECONDS, Means
 from quorate.loops._federation.masks.sums import Sums
 from quorate.loops._federation.masks.unmasking import Unmasking, find_key_problem
 from quorate.loops._federation.masks.words import (
@@ -59,6 +61,13 @@ def find_role_problem(run: Setup, own: Setup, worker: int, name: str, hello: Hel
     return run.describe_difference(own.model_copy(update={"settings": settings}))
 
 
+def _find_wait(member: Member) -> float:
+    """Return the seconds for which others wait for a worker's last values; one without the last model may hang."""
+    if member.is_leaving:
+        return 0.0
+    return LAST_VALUES_SECONDS if member.has_last_model or member.has_ended else 0.0
+
+
 class GuardedServer(Server):
     """One round at a time passes through its audits, and then has its sums opened."""
 
@@ -74,6 +83,8 @@ class GuardedServer(Server):
         self._sums: Sums | None = None
         self._settling: Waiting[Round] | None = None
         self._has_dismissed_auditor = False
+        self._last_means = self._open_last_means()
+        self._has_last_means = False
         super().__init__(method, observer, now, training, saved)
 
     def _send(self, worker: int, packet: Packet) -> None:
@@ -120,17 +131,46 @@ class GuardedServer(Server):
         elif worker in self._present:
             if isinstance(header, Update):
                 self._unmasking.upload_seconds.append(arrival.seconds)
+                if self._has_ended_with_masks:
+                    for name in sorted(each for each in tensors if each.startswith(LOGGED)):
+                        self._means.add(worker, name, tensors)
             super().receive(worker, arrival)
 
     def advance(self, now: float) -> list[tuple[int, Packet]]:
         """Also tell the auditor of the run's end."""
         self._questions.now = now
+        if self._has_ended_with_masks:
+            next(self._last_means, None)
         packets = super().advance(now)
         auditor = self._audits.auditor
         if self.has_model and self.record.is_over and auditor is not None and not self._has_dismissed_auditor:
             self._has_dismissed_auditor = True
             packets.append((auditor, Packet(Question(number=0, topic=END))))
         return packets
+
+    def list_released(self) -> set[int]:
+        """Keep the key holders until the last logged values are opened."""
+        return set() if self._has_ended_with_masks and not self._has_last_means else super().list_released()
+
+    @property
+    def _has_ended_with_masks(self) -> bool:
+        return bool(self._method.summed) and self.has_model and self.record.is_over
+
+    def _open_last_means(self) -> Waiting[None]:
+        """Wait a while for the scripts that validate the last model, and open what they have logged."""
+        while not super().list_released():
+            yield
+        first = self._questions.now
+        while self._questions.now < first + max(map(_find_wait, self._present.values()), default=0.0):
+            yield
+        unopened = self._means.list_logged()
+        values = self._use_means((yield from self._means.open(is_final=True)))
+        self._observer.note_values(values)
+        for name in sorted(unopened - values.keys()):
+            self._observer.log(
+                Problem(f"the last `{escape_line(name)}` stays masked: too few workers have logged it in time")
+            )
+        self._has_last_means = True
 
     def _begin(self, record: Record, state: Tree) -> None:
         super()._begin(record, state)

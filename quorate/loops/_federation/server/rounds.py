@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -20,18 +20,24 @@ from quorate.exchange.encoding import _cpu_kernels
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.guarded import make_server
+from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.server.storage import STORE, RoundLog, Saved, StateWriter, load_run
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
-from quorate.loops._federation.wire import TIMEOUTS, Rejected
+from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Farewell, Header, Hello, InvalidMessage, Packet, Update
+from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.runs import run_folder
 
 _LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
 _REMIND_SECONDS = 60.0
+_LAST_LOGS_SECONDS = 1800.0  # for which scripts may validate the last model, and log the result
+_FORGOTTEN = (
+    "Its curves, its earlier models and the verdicts of its audits are gone. If the identity folder is an older copy,"
+    " so are later revocations: repeat each `quorate federation revoke`"
+)
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
 _NEEDS_KERNELS = 1 << 23  # parameters
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
@@ -45,8 +51,13 @@ class Rounds:
         self.stopped: Stopped | None = None
         self.saved = load_run(store)
         """The newest state, whether it is on the disk or not."""
-        self.connections = Connections(identity, self.saved and self.saved.setup, log)
+        self.run = RunIdentity(identity.folder, where, store.run, log)
+        self.run.training = 0 if self.saved is None else self.saved.record.training
+        self.connections = Connections(identity, self.run, self.saved and self.saved.setup, log)
         self._invited = sum(each.state != "revoked" for each in identity.registry.clients)
+        # An older copy of the registry lacks the members of its secrets.
+        places = sum(each.members for each in identity.registry.secrets if each.state != "revoked")
+        self._invited = max(self._invited, places)
         self._started = time.monotonic()
         self._clock_start: float | None = None  # at which the run's clock would have begun without any downtime
         self._server: Server | None = None
@@ -76,6 +87,7 @@ class Rounds:
 
     async def deliver_last_model(self) -> None:
         """Send all workers the last model; one that is away, or takes no bytes, is given up after `reconnect_grace`."""
+        assert self._server is not None
         sent = self.connections.traffic.down
         last_sent = time.monotonic()
         while not self.connections.is_empty or self.connections.events or self._expects_worker():
@@ -83,8 +95,9 @@ class Rounds:
             if self.connections.traffic.down != sent:
                 sent = self.connections.traffic.down
                 last_sent = time.monotonic()
-            elif time.monotonic() > last_sent + TIMEOUTS.reconnect_grace and not self._expects_worker():
-                for worker in self._joined:  # its link has the model, which the script takes if it wakes up
+            elif time.monotonic() > last_sent + self._find_patience() and not self._expects_worker():
+                # Its link has the model, which the script takes if it wakes up.
+                for worker in filter(self._server.lacks_last_model, self._joined):
                     self.log(Problem(f"`{self.name(worker)}` has not confirmed the last model; its script may hang"))
                 return
 
@@ -98,6 +111,11 @@ class Rounds:
                 self._writer.store(self.saved)
         finally:
             self._writer.close()
+
+    def _find_patience(self) -> float:
+        assert self._server is not None
+        have_model = [each for each in self._joined.keys() - {self._auditor} if not self._server.lacks_last_model(each)]
+        return _LAST_LOGS_SECONDS if have_model else TIMEOUTS.reconnect_grace
 
     def _expects_worker(self) -> bool:
         assert self._server is not None
@@ -159,7 +177,9 @@ class Rounds:
                 self._handle_event(worker, connection, content)
         if self._server is not None:
             for worker, packet in self._advance(self._server, now):
-                self._actions.append(partial(self._joined[worker].packets.put_nowait, packet))
+                self._actions.append(partial(self._joined[worker].session.put, packet))
+            for worker in self._server.list_released() & self._joined.keys():
+                self._actions.append(partial(self._joined[worker].close, Released()))
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
 
@@ -177,7 +197,7 @@ class Rounds:
 
     def _join(self, worker: int, connection: Connection, hello: Hello) -> None:
         if connection.setup is not self._setup:
-            self._start_server(connection.setup)
+            self._take_setup(connection.setup)
         assert self._server is not None
         if worker in self._joined:
             self._leave(worker)
@@ -186,7 +206,19 @@ class Rounds:
         self._server.join(worker, hello)
         if hello.auditor:
             self._auditor = worker
+            self.log(f"`{connection.peer.name}` is the auditor")
         self._add_event("joined", worker)
+        if connection.difference:
+            self.note_problem(worker, "differs", connection.difference)
+
+    def _take_setup(self, setup: Setup) -> None:
+        """Begin with the setup of a first worker, or keep what a later one has added to the run's."""
+        if self.saved is None and not self._joined:
+            self._start_server(setup)
+        self._setup = setup
+        if self.saved is not None:
+            self.saved = self.saved._replace(setup=setup)
+            self._writer.expect_other_model()
 
     def _leave(self, worker: int) -> None:
         assert self._server is not None
@@ -213,8 +245,6 @@ class Rounds:
                 self._leave(worker)
                 rejected = Rejected(why=f"it has sent {error.problem}"[:500], is_final=False)
                 self._actions.append(partial(connection.close, rejected))
-            if isinstance(content.packet.header, Farewell):
-                self._actions.append(connection.close)
 
     def _note_report(self, peer: Peer, header: Header) -> None:
         if isinstance(header, Update) and header.report is not None:
@@ -248,7 +278,14 @@ class Rounds:
             peer.is_stalled = kind == "stalled"
             if kind == "excluded":
                 peer.has_cheated = True
-                self._actions.append(partial(self._joined[worker].close, Rejected(why=f"it {text}", is_final=True)))
+                self._actions.append(
+                    partial(
+                        self._joined[worker].close,
+                        Rejected(
+                            why=f"it {text}", hint="ask the auditor, whose log says what has differed", is_final=True
+                        ),
+                    )
+                )
 
     def note_recovery(self, worker: int) -> None:
         """Log that a worker is no longer stalled."""
@@ -257,12 +294,19 @@ class Rounds:
         peer.is_stalled = False
         self._add_event("recovered", worker)
 
+    def note_values(self, values: Mapping[str, float]) -> None:
+        """Record the means of what scripts with masks have logged after the last round."""
+        self.measures.add_means(values)
+
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""
         assert self._setup is not None
         if self._clock_start is None:
             self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
+        self.run.training = record.training
         if self.saved is None:
+            if record.step:
+                self.log(Problem(f"the lost run `{self.run.claim.name}` continues at step {record.step}. {_FORGOTTEN}"))
             self.log(f"its settings: {self._setup.settings.describe()}")
             for line in describe_protections(self._setup.settings):
                 self.log(line)

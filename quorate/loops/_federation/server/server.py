@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import datetime
 import math
+import signal
 import sqlite3
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 from quorate.core.errors import RunError, Stopped
@@ -118,17 +121,42 @@ async def _serve(store: ServerStore, identity: ServerIdentity, where: Path, port
         listening_log(identity, address, log)(port)
         timeouts = start_task(connections.disconnect_silent(), "client timeouts", log)
         try:
-            with show(query):
+            with show(query), _on_ctrl_c(stop):
                 await _train(rounds, where, log)
         finally:
             timeouts.cancel()
+            if rounds.stopped is not None:
+                connections.announce_stop()
             await rounds.close()
+            if rounds.stopped is not None:
+                rounds.run.end()
+            await connections.wait_for_streams()
+
+
+@contextmanager
+def _on_ctrl_c(action: Callable[[], None]) -> Iterator[None]:
+    """Take Ctrl-C for an operator's stop. SIGTERM is none, since a machine also gets that when it is taken back."""
+    previous = signal.getsignal(signal.SIGINT)
+    if not callable(previous) or threading.current_thread() is not threading.main_thread():
+        yield
+        return
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        action()
+        previous(number, frame)
+
+    signal.signal(signal.SIGINT, handle)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, previous)
 
 
 async def _train(rounds: Rounds, where: Path, log: Log) -> None:
     await rounds.train()
     assert rounds.saved is not None
     await asyncio.to_thread(_write_result, rounds.saved, where)
+    rounds.run.end()
     log(f"the training has ended; absent workers have {TIMEOUTS.reconnect_grace:g} seconds to get the model")
     await rounds.deliver_last_model()
 

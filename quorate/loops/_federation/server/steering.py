@@ -30,6 +30,11 @@ def export_model(where: Path, step: int | None, out: Path) -> list[str]:
     notes = [f"this is the model of step {record.step}"]
     if others := [str(each) for each in earlier.list_steps() if each != record.step]:
         notes[0] += f"; --step takes {', '.join(others)}"
+    if saved.setup.lacks_naming:
+        notes.append(
+            "an earlier version has stored this run, so tied weights and constant buffers may be missing until a"
+            " worker has joined it: load it with `strict=False`"
+        )
     if left_out := saved.setup.naming.left_out:
         notes.append(
             f"it lacks {left_out} entries that the workers never send, such as frozen weights: load it with"

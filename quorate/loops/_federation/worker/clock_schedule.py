@@ -31,7 +31,7 @@ class ClockSchedule:
     ) -> None:
         self._clock = clock
         self._optimizers = optimizers
-        self._worker = worker
+        self.worker = worker
         self._warn = warn
         self._first_step = step
         self._step = step
@@ -62,7 +62,7 @@ class ClockSchedule:
         common = state.schedule
         if common is None or len(common.rates) != len(own):
             return None
-        is_settled = self._constant > max(_FEWEST_CONSTANT, 2 * state.pace.cycle) and self._worker not in common.sources
+        is_settled = self._constant > max(_FEWEST_CONSTANT, 2 * state.pace.cycle) and self.worker not in common.sources
         if self._clock.is_behind:
             self._rates = common.rates
         elif is_settled and not are_near(own, common.rates):
@@ -80,7 +80,7 @@ class ClockSchedule:
         clock.credit += gain * max(0, step - self._step - 1)  # which the others have made without this worker
         common = state.schedule
         clock.due = 0.0
-        if common is not None and common.clock and (self._worker not in common.sources or clock.time < common.clock):
+        if common is not None and common.clock and (self.worker not in common.sources or clock.time < common.clock):
             clock.due = common.clock + gain * max(0, step - common.step)
             clock.credit = min(clock.credit, max(0.0, clock.due + gain - clock.time))
         clock.is_behind = clock.due - clock.time > _BEHIND * gain

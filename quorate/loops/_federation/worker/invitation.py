@@ -16,10 +16,15 @@ _VARIABLE = "env:"
 
 
 class Invitation(NamedTuple):
-    """What a worker connects with; if it `is_shared`, it only serves to get an identity of its own."""
+    """What a worker connects with; if it `is_shared`, it only serves to get an identity of its own.
+
+    Args:
+        run: The name of the only run that it may join; None for any.
+    """
 
     identity: ClientIdentity
     is_shared: bool
+    run: str | None = None
 
 
 def read_invitation(given: str | os.PathLike[str], log: Callable[[str], None]) -> Invitation:

@@ -9,7 +9,8 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol
+from math import inf
+from typing import Any, NamedTuple, Protocol
 
 import grpc
 
@@ -19,19 +20,22 @@ from quorate.core.terminal import escape_line
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
+from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
     CONFIGURATION,
     TIMEOUTS,
     Admitted,
+    Alive,
     Enrolled,
     Enrolment,
     Head,
     Joining,
-    PacketReader,
     Piece,
     Rejected,
-    write_packets,
+    Released,
+    RunClaim,
+    Stopping,
 )
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.network._relayed_stream import open_relayed_stream
@@ -42,8 +46,9 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, Question, State, Upload, Welcome
 
 _POLL = 0.05  # seconds between two checks whether the loop has ended
-_IDLE = 5.0  # seconds between two calls of `on_idle`
-_FAREWELL = 10.0  # seconds for the server to learn that this worker has the last model
+_IDLE = 0.5  # seconds between two calls of `on_idle`
+_CLOSING = 10.0  # seconds for the thread to end
+_TICK = 0.5  # seconds between two checks for a silent server
 
 
 class Responder(Protocol):
@@ -54,6 +59,13 @@ class Responder(Protocol):
 
     def answer(self, question: Question, request: Mapping[str, Message]) -> Packet:
         """Return a reply."""
+
+
+class _Line(NamedTuple):
+    """A session, with this worker's number in it."""
+
+    session: Session
+    worker: int
 
 
 class GrpcLink(ReconnectingClient[None]):
@@ -76,7 +88,17 @@ class GrpcLink(ReconnectingClient[None]):
         responder: Responder | None = None,
     ) -> None:
         super().__init__(invitation.identity, TIMEOUTS, log)
+        self._is_shared = invitation.is_shared
         self._needs_identity = invitation.is_shared
+        self._claim = None if invitation.run is None else RunClaim(name=invitation.run)
+        self.warning = ""
+        """How this worker differs from the others."""
+        self.is_connected = False
+        self.interrupt: Callable[[], None] = lambda: None
+        """Called before and during each wait of the training thread, which it may end by an exception."""
+        self._line: _Line | None = None
+        self._silence = 0.0  # the seconds since the server's last frame
+        self._is_released = False
         self._on_idle = on_idle
         self._responder = responder
         self._idle_seconds = min(_IDLE, timeout / 4)
@@ -84,13 +106,13 @@ class GrpcLink(ReconnectingClient[None]):
         self._setup = setup
         self._hello = hello  # as of the last packet that has arrived
         self._changed = threading.Condition()
-        self._arrivals: deque[tuple[Arrival, asyncio.Queue[Packet]]] = deque()  # each with its connection's queue
-        self._newest: asyncio.Queue[Packet] | None = None
-        self._welcomed: asyncio.Queue[Packet] | None = None
-        self._welcomes: deque[asyncio.Queue[Packet]] = deque()
+        self._arrivals: deque[tuple[Arrival, _Line]] = deque()
+        self._newest: _Line | None = None
+        self._welcomed: _Line | None = None
+        self._welcomes: deque[_Line] = deque()
         self._error: BaseException | None = None
         self._was_admitted = False
-        self._has_last_model = False
+        self._is_leaving = False
         self._is_closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run(timeout)), name="link", daemon=True)
@@ -112,6 +134,7 @@ class GrpcLink(ReconnectingClient[None]):
     def _wait(self, condition: Callable[[], object]) -> None:
         """Block until a condition holds, or the connection has ended."""
         while True:
+            self.interrupt()
             with self._changed:
                 if self._changed.wait_for(lambda: condition() or self._error, self._idle_seconds):
                     return
@@ -119,11 +142,11 @@ class GrpcLink(ReconnectingClient[None]):
 
     def send(self, packet: Packet) -> None:
         """Start to send a packet, on the connection whose `Welcome` the training thread has handled last."""
-        self._has_last_model |= isinstance(packet.header, Farewell)
-        queue = self._newest if isinstance(packet.header, Upload) or self._hello.auditor else self._welcomed
-        if queue is not None and self._loop is not None:
+        self._is_leaving |= isinstance(packet.header, Farewell)
+        line = self._newest if isinstance(packet.header, Upload) or self._hello.auditor else self._welcomed
+        if line is not None and self._loop is not None:
             with suppress(RuntimeError):  # the link has failed, which the next `receive` reports
-                self._loop.call_soon_threadsafe(queue.put_nowait, packet)
+                self._loop.call_soon_threadsafe(line.session.put, packet)
 
     async def receive(self, timeout: float | None) -> Arrival | None:
         """Block for the next packet, or `timeout` seconds; raise the error that has ended the connection."""
@@ -140,16 +163,21 @@ class GrpcLink(ReconnectingClient[None]):
             self._welcomes.append(self._newest)
         return arrival
 
-    def note_welcome(self) -> None:
-        """Send on the connection of the oldest `Welcome` that has not been noted yet."""
+    def note_welcome(self) -> int:
+        """Send on the connection of the oldest `Welcome` that has not been noted yet; return the worker's number."""
         self._welcomed = self._welcomes.popleft()
+        return self._welcomed.worker
+
+    def wait_for_release(self, seconds: float) -> bool:
+        """Return whether the server has answered this worker's farewell in time."""
+        if self.is_connected and self._welcomed is self._line:
+            self._thread.join(seconds)
+        return self._is_released
 
     def close(self) -> None:
         """Disconnect."""
-        if self._has_last_model:
-            self._thread.join(_FAREWELL)
         self._is_closed = True
-        self._thread.join(_FAREWELL)
+        self._thread.join(_CLOSING)
 
     # On the event loop.
 
@@ -175,7 +203,25 @@ class GrpcLink(ReconnectingClient[None]):
         with open_relayed_stream(self._identity, address, options, f"/{protocol.SERVICE}/{protocol.METHOD}") as call:
             await call.write(frame(protocol.Hello(protocol=protocol.PROTOCOL, configuration=CONFIGURATION, facts={})))
             await call.write(frame(request))
-            yield call
+            self._silence = 0.0
+            async with asyncio.timeout(None) as limit:
+                watching = asyncio.create_task(self._watch(limit))
+                try:
+                    yield call
+                finally:
+                    watching.cancel()
+
+    async def _watch(self, limit: asyncio.Timeout) -> None:
+        """End a stream on which nothing arrives. Ticks are counted, so a pause of this process is no silence."""
+        while self._silence < self._find_patience():
+            await asyncio.sleep(_TICK)
+            self._silence += _TICK
+        limit.reschedule(0)
+
+    def _find_patience(self) -> float:
+        if self._line is None or not self.is_connected:
+            return 2 * self._settings.stall  # which covers the start of a process on a busy machine
+        return self._line.session.patience + self._settings.keepalive
 
     async def _enrol(self, address: str) -> None:
         """Exchange the shared secret for an identity, whose key never leaves this process."""
@@ -184,10 +230,13 @@ class GrpcLink(ReconnectingClient[None]):
         async with self._open_stream(address, request) as call:
             own, _ = await self._read(call, (Enrolled,))
         assert isinstance(own, Enrolled)
+        self._take_identity(pair.key, own)
+
+    def _take_identity(self, key: bytes, own: Enrolled) -> None:
         secret = self._identity
         with self._changed:
             self._identity = ClientIdentity(
-                pair.key, own.certificate.encode(), secret.ca, own.name, own.number, secret.addresses, secret.federation
+                key, own.certificate.encode(), secret.ca, own.name, own.number, secret.addresses, secret.federation
             )
             self._needs_identity = False
             self._changed.notify_all()
@@ -195,47 +244,89 @@ class GrpcLink(ReconnectingClient[None]):
     async def _connect(self, address: str) -> None:
         if self._needs_identity:
             await self._enrol(address)
+        for _attempt in range(2):
+            async with self._open_stream(address, self._make_joining()) as call:
+                answer, _ = await self._read(call, (Admitted, Enrolled) if self._is_shared else (Admitted,))
+                if isinstance(answer, Admitted):
+                    await self._take_part(call, self._open_line(answer))
+                    return
+            assert isinstance(answer, Enrolled)
+            self._take_identity(self._identity.key, answer)
+        raise ServerUnreachable("it has not kept this worker's place")
+
+    def _make_joining(self) -> Joining:
         hello = self._hello
         if self._responder is not None:
             hello = self._responder.introduce(hello, to_worker(self._identity.number))
-        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=hello)
-        async with self._open_stream(address, joining) as call:
-            admitted, _ = await self._read(call, (Admitted,))
-            assert isinstance(admitted, Admitted)
-            self._was_admitted = True
-            self._log(f"connected to federation `{admitted.federation}` as `{self._identity.name}`")
-            queue: asyncio.Queue[Packet] = asyncio.Queue()
-            writing = asyncio.create_task(write_packets(queue, call.write, self._settings.keepalive))
-            try:
-                await self._read_packets(call, queue)
-            except (ServerUnreachable, grpc.RpcError):
-                if not self._has_last_model:
-                    raise
-            finally:
-                self._last_contact = time.monotonic()
-                writing.cancel()
-                await asyncio.gather(writing, return_exceptions=True)
+        number = self._identity.number if self._is_shared else None
+        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=hello, run=self._claim, number=number)
+        if self._line is None:
+            return joining
+        session = self._line.session
+        return joining.model_copy(update={"session": session.number, "position": session.reader.position})
 
-    async def _read_packets(self, call: Any, queue: asyncio.Queue[Packet]) -> None:
-        reader = PacketReader(self._setup.count_packet_bytes())
+    def _open_line(self, admitted: Admitted) -> _Line:
+        """Continue the last session if the server does, and otherwise begin a new one."""
+        self._was_admitted = True
+        self._claim = admitted.run
+        self.warning = escape_line(admitted.warning)
+        text = f"connected to federation `{admitted.federation}` as `{self._identity.name}`"
+        if admitted.position is None:
+            session = Session(admitted.session, self._setup.count_packet_bytes(), self._settings.keepalive)
+            self._line = _Line(session, to_worker(self._identity.number))
+            if admitted.run is not None:
+                text += f", for the run `{escape_line(admitted.run.name)}`"
+        elif self._line is None or not self._line.session.resume(admitted.position):
+            self._line = None
+            raise ServerUnreachable("its last session can't be continued")
+        elif done := self._line.session.reader.position.bytes or admitted.position.bytes:
+            text += f"; a transfer continues after {done / 1e6:.1f} MB"
+        self._log(text)
+        return self._line
+
+    async def _take_part(self, call: Any, line: _Line) -> None:
+        self.is_connected = True
+        writing = asyncio.create_task(line.session.write(call.write))
+        try:
+            await self._read_packets(call, line)
+        except (ServerUnreachable, grpc.RpcError):
+            if not self._is_leaving:
+                raise
+        finally:
+            self.is_connected = False
+            self._last_contact = time.monotonic()
+            writing.cancel()
+            await asyncio.gather(writing, return_exceptions=True)
+
+    async def _read_packets(self, call: Any, line: _Line) -> None:
         while True:
-            arrival = reader.add(*await self._read(call, (Head, Piece)))
+            message, content = await self._read(call, (Head, Piece, Alive, Released))
+            if isinstance(message, Released):
+                self._is_released = True
+                return
+            arrival = line.session.read(message, content)
             if arrival is None:
                 continue
             header = arrival.packet.header
             if isinstance(header, Question) and self._responder is not None:
-                queue.put_nowait(await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors))
+                self._silence = -inf  # nothing is read meanwhile
+                line.session.put(await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors))
+                self._silence = 0.0
                 continue
             if isinstance(header, State):
                 self._hello = self._hello.advance(header)
             with self._changed:
-                self._arrivals.append((arrival, queue))
+                self._arrivals.append((arrival, line))
                 self._changed.notify_all()
             del arrival  # it may be as large as the model
 
     async def _read(self, call: Any, expected: tuple[type[MessageHeader], ...]) -> tuple[MessageHeader, memoryview]:
         """Return the server's next message, or raise if it ends the stream."""
-        message, content = await read_message(call, (*expected, Rejected, protocol.Refusal))
+        message, content = await read_message(call, (*expected, Rejected, Stopping, protocol.Refusal))
+        self._silence = 0.0
+        if isinstance(message, Stopping):
+            self._claim = self._claim and self._claim.model_copy(update={"is_stopped": True})
+            raise ServerUnreachable("an operator has stopped it")
         if isinstance(message, Rejected) and message.is_final:
             why = escape_line(message.why)
             raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)

@@ -26,6 +26,7 @@ class FederatedLoop(Loop):
     Args:
         group: The loop that keeps this worker's processes equal, if it has several. The first one talks to the server.
         timeout: The seconds without a server after which to give up.
+        run: The name of the only run that it may join.
         offload: See `WorkerGpu`.
     """
 
@@ -42,11 +43,14 @@ class FederatedLoop(Loop):
         objects: ScriptObjects,
         offload: bool | None = None,
         audited: Any = None,
+        run: str | None = None,
     ) -> None:
         script = WatchedScript(model, optimizer, sends_gradients=False)
         self._is_audited = audited is not None
         self._team = Team(group)
-        self._server = ServerTransport(script, settings, invitation, self._team, timeout, objects, offload, audited)
+        self._server = ServerTransport(
+            script, settings, invitation, self._team, timeout, objects, offload, audited, run
+        )
         self._open(script, self._server, objects.list_scalers())
 
     @property
@@ -142,6 +146,7 @@ class FederatedLoop(Loop):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Unless an error occurred, finish the run; then disconnect."""
+        self._server.begin_exit(error)
         has_ended = self._server.has_ended_loop(kind)
         super().__exit__(None if has_ended else kind, error, trace)
         return has_ended

@@ -12,6 +12,7 @@ from quorate.core.arithmetic import arithmetic_class
 from quorate.core.errors import QuorateError
 from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.loops._federation.naming import describe_naming
+from quorate.loops._federation.optimizers import describe_optimizers
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops.group._outside_state import Slot, is_statistic
 from quorate.loops.group.program_adapter import _is_adaptive
@@ -59,6 +60,7 @@ class ModelParts:
             has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),
             rate_changes=tuple(find_rate_changes(self.trained.values(), optimizers)) if settings.streams else (),
             naming=describe_naming(model, self.trained | statistics, buffers),
+            optimizers=describe_optimizers(optimizers),
             arithmetic=_describe_arithmetic(next(iter(self.trained.values())).device) if settings.audits else "",
         )
         self._templates = self.setup.make_templates()

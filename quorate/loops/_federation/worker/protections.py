@@ -147,7 +147,9 @@ class Protections:
         if self.has_noise or self._trainee is not None:  # a checksum would let the server test a guess of a seed
             changes |= {"generators": (), "samplers": 0}
         if self._settings.secure_aggregation:
-            changes["holder"] = self._get_holder(worker).key.hex()
+            holder = self._get_holder(worker)
+            holder.take_number(worker)
+            changes["holder"] = holder.key.hex()
             if self._has_own_weights and hello.version < 0:
                 changes |= {"checksum": 0, "crc": 0}
         return hello.model_copy(update=changes)

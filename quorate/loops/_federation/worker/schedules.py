@@ -55,7 +55,7 @@ class Schedules:
     ) -> None:
         self._optimizers = optimizers
         self._list_schedulers = list_schedulers
-        self._worker = worker
+        self.worker = worker
         self._processes = processes
         self._warn = warn
         self._has_loaded = bool(optimizers[0].state)
@@ -176,7 +176,7 @@ class Schedules:
             is_elsewhere &= _differ(self.own.first_numbers, common.numbers)
         is_elsewhere |= any(common.calls) and not is_same_step
         # A replacement has the number of the source that it replaces.
-        is_source = self._worker in common.sources and not (is_first and self.own.last.step) and not has_gone_back
+        is_source = self.worker in common.sources and not (is_first and self.own.last.step) and not has_gone_back
         self._compared = None
         if self._uses_runs_step and not self._is_by_hand:
             self._contradictions = self._contradictions + 1 if self._contradicts(common) else 0
@@ -208,7 +208,7 @@ class Schedules:
 
     def _warn_of_new_epochs(self, common: Schedule) -> None:
         """Say that a latecomer has become the source of a schedule of epochs."""
-        is_source = self._worker in common.sources and common.step > self._first_step + _OBSERVED
+        is_source = self.worker in common.sources and common.step > self._first_step + _OBSERVED
         counts_epochs = self.own.has_schedulers and not (self.own.has_counted or self._is_by_hand)
         if is_source and self._first_step and counts_epochs:
             self._warn(

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from quorate.loops.group.training_loop import DistributedLoop
 
-_NUMBERS = 3
+_NUMBERS = 5
 _WAITING = -1
 
 
@@ -35,7 +35,7 @@ class Team:
         return numbers if self.loop is None else self.loop._model.everyone.gather_numbers(numbers)[0]
 
     def wait_for_numbers(self, numbers: list[int]) -> list[int]:
-        """Like `follow_numbers`, for up to three that are not negative, however long the first process waits."""
+        """Like `follow_numbers`, for up to five that are not negative, however long the first process waits."""
         while True:
             found = self.follow_numbers((numbers + [0] * _NUMBERS)[:_NUMBERS])
             if found[0] != _WAITING:

@@ -8,7 +8,6 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -17,15 +16,16 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
-from quorate.core.tensor_files import write_tensors
 from quorate.engines.processes.coroutines import drive
 from quorate.loops._federation.setup import Settings, to_worker
 from quorate.loops._federation.worker import draws
 from quorate.loops._federation.worker.clock_schedule import ClockSchedule
+from quorate.loops._federation.worker.departure import Departure
 from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
 from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops._federation.worker.preemption import STATUS, Preempted, Preemption
 from quorate.loops._federation.worker.protections import Protections
 from quorate.loops._federation.worker.reports import Reports
 from quorate.loops._federation.worker.schedules import Schedules
@@ -77,6 +77,7 @@ class ServerTransport:
         objects: ScriptObjects,
         offload: bool | None,
         audited: Any = None,
+        run: str | None = None,
     ) -> None:
         self._script = script
         self._model = script.model
@@ -84,7 +85,13 @@ class ServerTransport:
         self._settings = settings
         self.extrapolates = settings.program == "diloco"
         self._invitation = invitation
+        self._run_name = run
         self._timeout = timeout
+        self._preemption = Preemption(self._end_script)
+        self._is_preempted = False  # on the first process
+        self._is_exchanging = False
+        self._is_closing = False
+        self._is_alone = False
         self.workers = settings.workers
         self._by_clock: ClockSchedule | None = None
         self._team = team
@@ -126,7 +133,8 @@ class ServerTransport:
 
     def start(self, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
-        invitation = read_invitation(self._invitation, print_event)
+        invitation = read_invitation(self._invitation, print_event)._replace(run=self._run_name)
+        self._preemption.watch(stack)
         identity = invitation.identity
         if len(set(self._team.gather(identity.name))) > 1:
             raise QuorateError(
@@ -145,7 +153,7 @@ class ServerTransport:
                 _make_hello(model, seeds),
                 self._timeout,
                 print_event,
-                self._team.keep_waiting,
+                self._keep_team_waiting,
                 self._protections,
             )
             stack.callback(link.close)
@@ -193,7 +201,12 @@ class ServerTransport:
         self._worker = PacedWorker(
             self._method, link, worker, self._parts, model, self._describe, self._reports.take, packer
         )
+        self._link = link
+        self._departure = Departure(self._worker, link, self._parts.setup, self._reports, self._preemption, self.warn)
+        stack.callback(self._departure.close)
         self._run(self._worker.begin())
+        if link.warning:
+            self.warn(f"this worker {link.warning}; it trains all the same, but at the run's learning rates")
         self._reports.begin()
         welcome = self._worker.averager.welcome
         if self._protections.has_noise:  # no server may choose its seeds
@@ -207,17 +220,46 @@ class ServerTransport:
         return welcome.same_generator, welcome.same_samplers
 
     def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """Run a call of the worker; if the server has an older or another run, save the model that it would replace."""
-        assert self._worker is not None
+        """Run a call of the worker; if the server is lost, refuses it, or has another run, save the model."""
+        self._is_exchanging = True  # which stays so after an error, since a merge may be incomplete
         try:
             with torch.no_grad():
                 drive(coroutine)
-        except OtherRun as error:
-            averager = self._worker.averager
-            path = Path(f"quorate-{averager.training:x}-step-{averager.state.step}.safetensors").resolve()
-            write_tensors(path, self._parts.setup.make_state_dict(averager.common))
-            hint = "start the server with the run's own folder; if that is lost, begin a new run from the weights in"
-            raise RunError(error.problem, f"{hint} {path}") from None
+        except RunError as error:
+            if isinstance(error, OtherRun) or not self._link.is_connected:
+                raise self._departure.add_rescue(error) from None
+            raise
+        except Preempted:
+            self._script.was_interrupted = True
+            raise
+        self._is_exchanging = False
+
+    def _keep_team_waiting(self) -> None:
+        if not self._is_alone:
+            self._team.keep_waiting()
+
+    def _end_script(self) -> None:
+        """End the script after SIGTERM, unless a step or an exchange is changing the model."""
+        if not (self._is_in_step or self._is_exchanging or self._is_replayable or self._is_closing):
+            self._is_closing = True
+            self._script.was_interrupted = True
+            raise Preempted
+
+    def begin_exit(self, error: BaseException | None) -> None:
+        """Hand in the steps of a script that an exception ends after SIGTERM; its other processes may be gone."""
+        self._is_closing = True
+        if error is None or self._preemption.seconds is None:
+            return
+        if isinstance(error, SystemExit) and not error.code:  # Lightning's; nobody would replace such a worker
+            error.code = STATUS
+        if self._worker is None or self.is_over or self._has_left or self._is_in_step or self._is_exchanging:
+            return
+        self._is_alone = True
+        try:
+            self._require_no_load()
+            self._run(self._departure.hand_in())
+        except QuorateError as failure:
+            self.log(f"this worker can't hand in its last steps: {failure}")
 
     def _describe(self) -> Mapping[str, Any]:
         schedule = (self._by_clock or self._schedules).describe()
@@ -248,6 +290,7 @@ class ServerTransport:
         before = getattr(self, "_state", None)
         news = self._news
         reloads = self._reloads
+        worker = 0
         places: list[slice] = []
         if self._worker is not None:
             averager = self._worker.averager
@@ -257,7 +300,11 @@ class ServerTransport:
             self._state = averager.state
             self.is_over = self._worker.is_over
             reloads = averager.reloads
-        self.step, news, reloads = self._team.wait_for_numbers([self.step, news, reloads])
+            worker = averager.worker
+        numbers = [self.step, news, reloads, worker, int(self._preemption.is_fatal)]
+        self.step, news, reloads, worker, is_preempted = self._team.wait_for_numbers(numbers)
+        self._is_preempted = bool(is_preempted)
+        (self._by_clock or self._schedules).worker = worker
         if reloads != self._reloads:
             self._reloads = reloads
             self._parts.reset_optimizers()
@@ -457,6 +504,9 @@ class ServerTransport:
             self._tell_weight()
         self._follow_worker()
         self._follow_clock()
+        if self._is_preempted and not self.is_over:
+            self._send_last_steps(has_stepped=True)
+            self._end_script()
 
     def _is_step_computed(self) -> bool:
         self._reports.note_computing()
@@ -555,10 +605,14 @@ class ServerTransport:
         self._has_left = True
         if not self.is_over and not has_stepped:
             self._check_last_weights()
+        clock = self._script.clock.time if self._by_clock else 0
+        has_notice = self._preemption.seconds is not None and clock != self._settings.steps
         if self._worker is not None:
-            self._run(self._worker.finish(self._script.clock.time if self._by_clock else 0))
+            self._run(self._departure.hand_in() if has_notice and not self.is_over else self._worker.finish(clock))
+        self._is_exchanging = True  # the other processes wait here
         self._follow_worker()
-        if not self.is_over:
+        self._is_exchanging = False
+        if not self.is_over and not has_notice:
             self.warn(
                 f"this worker has left at step {self.step} of {self._settings.steps}, with the model of that step;"
                 " the run continues without it"
