@@ -225,6 +225,7 @@ class Epochs:
         taken = 0
         if first:
             self._clock.passes = max(0, self._clock.passes - 1)  # the interrupted pass keeps its order
+        if first and (passes.place.share is None or not passes.place.share.cursor.taken):  # or else the server knows
             taken = self._resumed_taken or ceil(first / passes.place.size)
         self.current = Epoch(self._work.loop, passes, self._counters, loader, first, taken)
         return self.current

@@ -132,8 +132,8 @@ def distributed(
             `timeout` also limits the wait for a server.
         scheduler: The loop's learning rate scheduler, or a list of them, which `split_work` and a federation keep at
             the run's place. None searches for those of `torch.optim.lr_scheduler`.
-        sampler: The loop's sampler, loader or `torch.Generator`, or a list of them, which get new seeds if another
-            worker in a federation has the same. None searches for samplers.
+        sampler: The loop's sampler, loader, or generator of torch, NumPy or `random`, or a list of them, which get new
+            seeds if another worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
         audited: For a federation with `audits`, the `quorate.proofs.Loop` whose steps `loop.train()` makes.
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,

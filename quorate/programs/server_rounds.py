@@ -11,6 +11,7 @@ NeurIPS 2020.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from math import nan
 from typing import Annotated, Any, Literal

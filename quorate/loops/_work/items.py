@@ -9,7 +9,9 @@ from __future__ import annotations
 import copy
 import itertools
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -20,10 +22,16 @@ from torch.utils.data import DataLoader, IterableDataset
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.prng import Rand
 from quorate.loops.script._clock import Place
+from quorate.loops.script._script_objects import _list_nested_samplers
+from quorate.loops.script._seeds import list_seeds, use_seed
+from quorate.programs._rounds.messages import Cursor
 
 _LISTED = 1 << 24  # samples up to which the order of a whole lap is kept in memory
 _ASSUMED_WORKERS = 8  # of a federation that has not said how many it has
 _NOTHING = object()
+
+_Marks = deque[Cursor]
+"""The cursors after the items that were dealt, but have not trained yet, since a loader reads ahead."""
 
 
 class PassItems(Protocol):
@@ -54,13 +62,19 @@ def has_indices(iterable: Any) -> bool:
     return isinstance(iterable, DataLoader) and not isinstance(iterable.dataset, IterableDataset)
 
 
-def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: int) -> Iterator[Any]:
+def _read_lap(source: Iterable[Any], place: Place, seed: int) -> list[Any]:
+    """Return the entries of a sampler or a range, in the order that a seed gives them on any process."""
+    own_seeds = () if place.share is None else list_seeds(_list_nested_samplers(source))  # which differ between workers
+    with seed_all_temporarily(seed), use_seed(own_seeds, seed):
+        return list(source)
+
+
+def _deal_listed(source: Iterable[Any], place: Place, number: int, first_lap: int = 0) -> Iterator[Any]:
     """Yield this process's entries of the pass with a number, without end."""
     offset = (place.number + number) % place.size
-    for lap in itertools.count():
+    for lap in itertools.count(first_lap):
         seed = Rand(place.seed).fold("lap", number, lap, -1 if place.is_known else place.number).seed % (1 << 32)
-        with seed_all_temporarily(seed):
-            entries = list(read_lap())
+        entries = _read_lap(source, place, seed)
         if not entries:
             return
         # A lap that is not finished must not always lack the same entries.
@@ -70,6 +84,33 @@ def _deal_listed(read_lap: Callable[[], Iterable[Any]], place: Place, number: in
         if not lap:
             yield from _take_over(entries, place, number)
         offset = (offset - len(entries)) % place.size
+
+
+def _deal_share(source: Iterable[Any], place: Place, number: int, marks: _Marks) -> Iterator[Any]:
+    """Yield the rest of this process's share, which may change at any time, and otherwise entries of later laps."""
+    share = place.share
+    assert share is not None
+    seed = Rand(place.seed).fold("lap", number, 0, -1).seed % (1 << 32)
+    entries = _read_lap(source, place, seed)
+    if place.size == 1:  # further workers end the pass before the share
+        random.Random(seed).shuffle(entries)
+    later = _deal_listed(source, place, number, first_lap=1)
+    dealt = None
+    while entries:
+        if dealt != share.cursor.share:
+            dealt = share.cursor.share
+            start = share.find_start(number)
+            turn, taken = start or (0, 0)
+            own = [] if start is None else entries[turn % place.size :: place.size]
+        taken += 1
+        marks.append(Cursor(dealt, number, min(taken, len(own)), taken >= len(own)))
+        yield own[taken - 1] if taken <= len(own) else next(later)
+
+
+def _deal(source: Iterable[Any], place: Place, number: int, marks: _Marks) -> Iterator[Any]:
+    if place.share is None:
+        return _deal_listed(source, place, number)
+    return _deal_share(source, place, number, marks)
 
 
 def _take_over(entries: list[Any], place: Place, number: int) -> list[Any]:
@@ -89,11 +130,14 @@ def _take_over(entries: list[Any], place: Place, number: int) -> list[Any]:
 class _Stream:
     """Reads an item for each process, and keeps this one's; the iterable begins again at its end."""
 
-    def __init__(self, iterable: Iterable[Any], place: Place, number: int) -> None:
+    def __init__(self, iterable: Iterable[Any], place: Place, number: int, marks: _Marks) -> None:
+        self._place = place
+        self._number = number
+        self._marks = marks
+        self._began = 0 if place.share is None else place.share.clock.time
         self._iterable = iterable
         self._iterator = iter(iterable)
-        self._size = place.size if place.is_known else max(place.size, _ASSUMED_WORKERS)
-        self._turn = place.number + number
+        self._shift = 0
         self.count = 0
         self.length: int | None = None
 
@@ -101,19 +145,36 @@ class _Stream:
         return self
 
     def __next__(self) -> Any:
-        own = self._turn % self._size
+        place = self._place
+        start = None if place.share is None else place.share.find_start(self._number)
+        turn, taken = start or (place.number + self._number, 0)
+        is_known = place.is_known or (start is not None and place.size > 1)
+        size = place.size if is_known else max(place.size, _ASSUMED_WORKERS)
+        while self.count < taken * size or self.count % size:  # which a lost worker has had
+            self._read()
+        own = (turn + self._shift) % size
         kept = None
-        for turn in range(self._size):
+        for each in range(size):
             item = self._read()
-            if turn == own:
+            if each == own:
                 kept = item
+        if place.share is not None:
+            self._marks.append(Cursor(place.share.cursor.share, self._number, self.count // size))
         return kept
+
+    def catch_up(self) -> None:
+        """Read on to the run's place, or to the end, so that a latecomer can skip there."""
+        share = self._place.share
+        if share is not None and share.clock.is_behind:
+            with suppress(StopIteration):
+                while self.length is None and self.count < share.clock.due - self._began:
+                    self._read()
 
     def _read(self) -> Any:
         item = next(self._iterator, _NOTHING)
         if item is _NOTHING:
             self.length = self.length or self.count
-            self._turn += 1 + self.length  # so that it gets the neighbours of its last lap's items
+            self._shift += 1 + self.length  # so that it gets the neighbours of its last lap's items
             self._iterator = iter(self._iterable)
             item = next(self._iterator)
         self.count += 1
@@ -136,7 +197,7 @@ class _Order:
 _COPIES: WeakKeyDictionary[DataLoader[Any], tuple[DataLoader[Any], _Order]] = WeakKeyDictionary()
 
 
-def _load_own_batches(loader: DataLoader[Any], length: int, place: Place, number: int) -> Iterator[Any]:
+def _load_own_batches(loader: DataLoader[Any], length: int, place: Place, number: int, marks: _Marks) -> Iterator[Any]:
     """Return an iterator of a loader's copy that loads only this process's batches."""
     name = "sampler" if loader.batch_sampler is None else "batch_sampler"
     sampler = getattr(loader, name)
@@ -146,9 +207,9 @@ def _load_own_batches(loader: DataLoader[Any], length: int, place: Place, number
     own, order = _COPIES[loader]
     order.length = length
     if length * (loader.batch_size or 1) <= _LISTED:
-        order.entries = _deal_listed(lambda: sampler, place, number)
+        order.entries = _deal(sampler, place, number, marks)
     else:
-        order.entries = _Stream(sampler, place, number)
+        order.entries = _Stream(sampler, place, number, marks)
     return iter(own)
 
 
@@ -163,14 +224,15 @@ class Items:
         self._length = find_length(iterable)
         self._place = place
         self._taken = 0
+        self._marks: _Marks = deque()
         self._stream: _Stream | None = None
         self._iterator: Iterator[Any]
         if has_indices(iterable) and self._length is not None:
-            self._iterator = _load_own_batches(iterable, self._length, place, number)
+            self._iterator = _load_own_batches(iterable, self._length, place, number, self._marks)
         elif isinstance(iterable, Sequence | Tensor | np.ndarray):
-            self._iterator = map(iterable.__getitem__, _deal_listed(lambda: range(len(iterable)), place, number))
+            self._iterator = map(iterable.__getitem__, _deal(range(len(iterable)), place, number, self._marks))
         else:
-            self._stream = _Stream(iterable, place, number)
+            self._stream = _Stream(iterable, place, number, self._marks)
             self._iterator = self._stream
 
     @property
@@ -196,6 +258,10 @@ class Items:
             raise StopIteration
         item = next(self._iterator)
         self._taken += 1
+        if self._place.share is not None and self._marks:
+            self._place.share.advance(self._marks.popleft())
+        if self._stream is not None and self.length is None:
+            self._stream.catch_up()
         if position == self.length:  # which has just become known
             raise StopIteration
         return item

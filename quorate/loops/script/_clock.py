@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 
 from torch.optim import Adam, AdamW, Optimizer
 
+from quorate.programs._rounds.messages import Cursor
+
 _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes", "surplus")
 _PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
@@ -34,6 +36,34 @@ def find_gain(boost: float, workers: float) -> float:
     return max(1.0, boost * (1 - _RESERVE * (1 - noise)))
 
 
+class Share:
+    """The part of each pass that a federation has given to this worker, which its processes divide.
+
+    Args:
+        count: The number of shares.
+        rank: That of this process among the worker's `processes`.
+    """
+
+    def __init__(self, cursor: Cursor, count: int, rank: int, processes: int, clock: Clock) -> None:
+        self.cursor = cursor
+        self.clock = clock
+        self._count = count
+        self._rank = rank
+        self._processes = processes
+
+    def find_start(self, passes: int) -> tuple[int, int] | None:
+        """Return this process's turn in a pass, and its items that are done; None if it has no part in that."""
+        cursor = self.cursor
+        if cursor.share >= self._count or cursor.passes > passes:
+            return None
+        return cursor.share * self._processes + self._rank + passes, cursor.taken if cursor.passes == passes else 0
+
+    def advance(self, cursor: Cursor) -> None:
+        """Note that an item has trained, unless it is of a share that this worker no longer has."""
+        if cursor.share == self.cursor.share:
+            self.cursor = max(cursor, self.cursor)
+
+
 class Place(NamedTuple):
     """A process among those that share the data.
 
@@ -41,6 +71,7 @@ class Place(NamedTuple):
         seed: One that is equal on all of them.
         is_fixed: Whether there are no others, and all pass each step.
         get_speeds: Returns the share of the steps that each process makes, for those that the others don't wait for.
+        share: In a federation, its part of the first lap over the data.
     """
 
     number: int
@@ -48,6 +79,7 @@ class Place(NamedTuple):
     seed: int
     is_fixed: bool = True
     get_speeds: Callable[[], Mapping[int, float]] = dict
+    share: Share | None = None
 
     @property
     def is_known(self) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-import torch
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
 from quorate.loops.script import _search
+from quorate.loops.script._seeds import OwnGenerator
 
 _INNER_SAMPLERS = ("base_dataloader", "batch_sampler", "sampler")  # the first is Accelerate's
 
@@ -45,7 +45,7 @@ class ScriptObjects:
 
     def __init__(self, scheduler: Any = None, sampler: Any = None, scaler: Any = None) -> None:
         self._schedulers = _to_list("scheduler", scheduler, ("step", "state_dict"))
-        self._samplers = _to_list("sampler", sampler, ("__iter__", "manual_seed"))
+        self._samplers = _to_list("sampler", sampler, ("__iter__", "manual_seed", "shuffle"))
         self._scalers = _to_list("scaler", scaler, ("unscale_",))
 
     def list_schedulers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
@@ -55,11 +55,11 @@ class ScriptObjects:
         return [getattr(each, "scheduler", each) for each in self._schedulers]
 
     def list_samplers(self) -> list[Any]:
-        """Return the samplers, and any given `torch.Generator`."""
+        """Return the samplers, and any given generator."""
         if self._samplers is None:
             return _search.find_samplers()
         nested = {id(part): part for each in self._samplers for part in _list_nested_samplers(each)}
-        return [each for each in nested.values() if isinstance(each, torch.Generator) or hasattr(each, "__dict__")]
+        return [each for each in nested.values() if isinstance(each, OwnGenerator) or hasattr(each, "__dict__")]
 
     def list_scalers(self) -> list[Any]:
         """Return the gradient scalers that are enabled."""

@@ -25,6 +25,9 @@ _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matri
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
 _MEASUREMENTS = 24  # whose mean counts
+_MATURE = 2000  # steps after which Adam has forgotten its start
+_SIMILAR_AGE = 0.75
+_OF_AGES = 0.5  # the skew that optimizers of different ages may show; 0.25 is usual
 
 
 def find_piece(entries: int, pace: Pace, step: int) -> slice:
@@ -46,7 +49,19 @@ class SkewWatch:
         self.skew = pace.skew
         """The mean result of `find_skew`, if it is clear; otherwise 0."""
         self._measured = deque([pace.skew] * _MEASUREMENTS if pace.skew else (), maxlen=_MEASUREMENTS)
+        self._origins: dict[int, tuple[int, int]] = {}  # each worker's first step, and that of its last update
+        self._ages_differ = False
         self._begin(pace)
+
+    def note_ages(self, round: Round) -> None:
+        """Allow for a young Adam, whose own scales give it another direction on the same data."""
+        for contributions in round.contributions.values():
+            for worker, each in contributions.items():
+                if each.update.schedule is not None:
+                    self._origins[worker] = (each.update.schedule.origin, round.step)
+        recent = round.step - _KEPT * self._length
+        ages = [min(_MATURE, round.step - first) for first, last in self._origins.values() if last >= recent]
+        self._ages_differ = bool(ages) and min(ages) < _SIMILAR_AGE * max(ages)
 
     def _begin(self, pace: Pace) -> None:
         self.pace = pace
@@ -107,6 +122,8 @@ class SkewWatch:
 
     def add_measurement(self, skew: float, workers: int, independence: float) -> None:
         """Take a result of `find_skew`, and the share of such results that count as independent."""
+        if self._ages_differ and not self.skew and skew < _OF_AGES:
+            skew = min(skew, 0.0)
         self._measured.append(skew)
         skew = mean(self._measured)
         self.skew = skew if is_clear(skew, workers, inf if self.skew else independence * len(self._measured)) else 0.0

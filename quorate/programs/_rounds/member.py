@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from quorate.programs._rounds.messages import Hello, Update
+from quorate.programs._rounds.messages import Cursor, Hello, Update
 from quorate.programs._rounds.rule import Contribution
 
 
@@ -28,6 +28,7 @@ class Member:
         heard: The time since which it owes an update.
         reached: The step of its last update; likewise its speed, the seconds of its steps, and its last delay.
         is_sending: Whether an update has begun to arrive.
+        share: Its share of the data, if that is known; `offer` is set until it has taken that.
     """
 
     hello: Hello
@@ -52,6 +53,9 @@ class Member:
     delay: float = 0.0
     is_sending: bool = False
     is_stalled: bool = False
+    share: int | None = None
+    offer: Cursor | None = None
+    scale: float | None = None
 
     def note_update(self, update: Update, now: float) -> None:
         """Remember what a complete update says of the process."""
@@ -60,12 +64,13 @@ class Member:
         self.heard = now
         self.reached = update.step
         self.speed = update.speed
+        self.scale = update.scale
         self.step_seconds = update.step_seconds
         self.delay = update.delay or self.delay
 
     def describe_own_state(self) -> dict[str, object]:
         """Return the fields of a `State` that are for this process alone."""
-        return {"same_batch": bool(self.same_batch), "faults": self.faults}
+        return {"same_batch": bool(self.same_batch), "faults": self.faults, "cursor": self.offer}
 
     def count_new_steps(self, contribution: Contribution, period: int) -> int:
         """Return the steps that a contribution adds to those in earlier rounds, and remember them."""

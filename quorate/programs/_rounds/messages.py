@@ -35,6 +35,8 @@ Seconds = Annotated[float, Field(ge=0, le=1e9)]
 Version = Annotated[int, Field(ge=-1, lt=1 << 53)]
 """The number of rounds that a model includes; -1 for no model of the run."""
 Fragments = Annotated[tuple[Count, ...], Field(max_length=MOST_FRAGMENTS)]
+Scale = Annotated[float, Field(ge=-200, le=200)]
+"""The mean logarithm of Adam's mean squares."""
 Name = Annotated[str, Field(max_length=LONGEST_NAME)]
 Hexadecimal = Annotated[str, Field(max_length=512, pattern="^([0-9a-f]{2})*$")]
 
@@ -134,6 +136,21 @@ class Report(_Header):
     values: Annotated[dict[Name, float], Field(max_length=MOST_VALUES)] = {}
 
 
+class Cursor(NamedTuple):
+    """How far one of the shares is into which `split_work` divides each pass over the data, one for each of `workers`.
+
+    Args:
+        share: Its number; one from `workers` on stands for none.
+        passes: The number of the pass.
+        taken: The items of the share that have trained in it; `is_done`: they are all.
+    """
+
+    share: Count
+    passes: Count = 0
+    taken: Count = 0
+    is_done: bool = False
+
+
 class Progress(NamedTuple):
     """How far a model has come; of two models, that with the greater tuple is the newer one."""
 
@@ -158,6 +175,7 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
+        inherits: Whether it reads `cursor` and `scale` in a welcome, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
     """
@@ -173,6 +191,7 @@ class Hello(_Header):
     crc: Count = 0
     generators: Annotated[tuple[Count, ...], Field(max_length=8)] = ()
     samplers: Count = 0
+    inherits: bool = False
     holder: Hexadecimal = ""
     auditor: Hexadecimal = ""
 
@@ -230,6 +249,8 @@ class Update(_Header):
     faults: Count = 0
     report: Report | None = None
     momentum: Annotated[float, Field(ge=0, le=1)] = 1.0
+    cursor: Cursor | None = None
+    scale: Scale | None = None
 
 
 class Upload(_Header):
@@ -267,6 +288,7 @@ class State(_Header):
         generation: How often an operator has taken the run back to an earlier model.
         faults: How often this worker has had to reload the model; it does so if this is more than it has.
         lag: For a follower, the steps between two results, each of which it answers with all fragments; otherwise 0.
+        cursor: Where this worker is to continue in the data, until its updates show that it does.
     """
 
     version: Count
@@ -280,6 +302,7 @@ class State(_Header):
     faults: Count = 0
     schedule: Schedule | None = None
     lag: Count = 0
+    cursor: Cursor | None = None
 
 
 class Welcome(State):
@@ -298,6 +321,7 @@ class Welcome(State):
     same_generator: bool = False
     same_samplers: bool = False
     replaces: bool = False
+    scale: Scale | None = None
 
 
 class Result(State):

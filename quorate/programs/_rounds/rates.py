@@ -81,6 +81,8 @@ class Rates:
             are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
             self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
         if self._method.pace is None and not round.is_final:
+            if self._method.is_adaptive and record.scripts.clock:  # whose workers should have the same data
+                self.watch.note_ages(round)
             if not self._method.summed:  # otherwise each worker measures its own part
                 self.watch.add(round, record.pace, self._control.fidelity)
             self._follow_skew(_shorten(self.watch.skew))

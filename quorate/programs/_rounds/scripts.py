@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from pydantic import BaseModel
 
-from quorate.programs._rounds.messages import Schedule
+from quorate.programs._rounds.messages import Cursor, Schedule
 
 _Number = TypeVar("_Number", int, float, int | float)
 
@@ -16,16 +16,20 @@ _LOYALTY = 1.1  # each change of the source may lose or repeat a call of a sched
 
 
 class Scripts(BaseModel):
-    """The run's schedule of learning rates, and how each process has begun.
+    """What a newcomer needs to continue the run, and how each process has begun.
 
     Args:
         sources: The last schedule of each worker that the run follows; 2 f + 1 of them, where f may lie.
         checksums: Those of generators, samplers and first batches, each with the first process that had it.
+        cursors: Those of the shares of the data.
+        scale: The median `Scale` of the workers' optimizers.
     """
 
     schedule: Schedule | None = None
     sources: dict[int, Schedule] = {}
     checksums: dict[str, int] = {}
+    cursors: dict[int, Cursor] = {}
+    scale: float | None = None
 
     @property
     def clock(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping
 from math import inf
+from statistics import median_low
 
 from quorate.core.log import Problem
 from quorate.core.messages import Message
@@ -44,6 +45,7 @@ from quorate.programs._rounds.rates import Rates
 from quorate.programs._rounds.record import Observer, Record, Summary
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
+from quorate.programs._rounds.shares import Shares
 from quorate.programs._rounds.trails import Trail
 from quorate.training.outer_optimizers.sgd import Sgd
 
@@ -201,6 +203,7 @@ class Server:
         self._coding = Coding(self._method, record.pace)
         self._rates = Rates(self._method, record, self._observer)
         self._rates.adapt_pace()
+        self._shares = Shares(self._method.workers, record.scripts.cursors, self._present)
         self._trails = {}
         self._history = History(sum(each.nbytes for each in self.model.tensors.values()))
         self.has_model = True
@@ -282,6 +285,9 @@ class Server:
         else:
             self._observer.log(f"the run begins with the model of {names}")
             pace = self._method.pace or Chooser(self._method).choose_first()
+            last = self._members[recovered.workers[0]].hello.pace
+            if last is not None and not self._method.is_robust:  # the rate took many steps to rise
+                pace = last.model_copy(update={"number": last.number + 1})
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
         if step:
@@ -361,6 +367,7 @@ class Server:
         hello = member.hello
         scripts = self.record.scripts
         repeated = [scripts.is_repeated("generator", each, hello.process) for each in hello.generators]
+        self._shares.welcome(member)
         welcome = Welcome(
             **dict(self._describe_state()) | member.describe_own_state(),
             training=self.record.training,
@@ -368,6 +375,7 @@ class Server:
             same_generator=any(repeated),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
             replaces=member.is_replaced,
+            scale=scripts.scale if hello.inherits else None,
         )
         tensors: Mapping[str, Message] = {}
         if sends_model:
@@ -428,6 +436,8 @@ class Server:
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.note_update(update, arrival.time)
+        if update.cursor is not None and not self._method.is_robust:  # a liar could make others skip their data
+            self._shares.follow(member, update.cursor)
         # A worker whose loop has ended reads all results, but confirms none.
         member.version = max(member.version, self.record.version if update.has_ended else update.version)
         if member.same_batch is None and update.first_batch:
@@ -512,6 +522,9 @@ class Server:
         schedules = {worker: each.update.schedule for worker, each in counted.items() if each.update.schedule}
         schedules = {worker: each for worker, each in schedules.items() if worker not in self._trails}
         record.scripts.add_schedules(schedules, self._leaders, round.step, self._rule.count_liars())
+        scales = [each.scale for each in self._present.values() if each.scale is not None]
+        if len(scales) > 2 * self._rule.count_liars():
+            record.scripts.scale = median_low(scales)
         self._rates.measure(round, agreement, counted.values())
         if self._chooser is not None and not round.is_final and self._rule.may_change_pace:
             self._choose_pace(self._chooser)

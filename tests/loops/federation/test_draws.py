@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, DistributedSampler, RandomSampler
 from quorate.core.prng import Rand
 from quorate.loops._federation.worker import draws
 from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops.script._seeds import list_seeds
 from tests.loops.federation.scripts import count_up
 
 DATA = range(100)
@@ -30,7 +31,7 @@ def test_all_global_generators_follow_the_new_seed_and_the_scripts():
 def test_samplers_get_other_orders_and_still_divide_their_data():
     samplers = [DistributedSampler(DATA, 2, rank) for rank in range(2)]
     samplers.append(RandomSampler(DATA, generator=torch.Generator().manual_seed(0)))
-    seeds = draws.list_seeds(samplers)
+    seeds = list_seeds(samplers)
     before = [list(each) for each in samplers]
     checksum = draws.describe_samplers(seeds)
     samplers[2].generator.manual_seed(0)
@@ -45,7 +46,7 @@ def test_a_given_loader_or_generator_gets_a_new_seed():
     generator = torch.Generator().manual_seed(0)
     loader = DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 1, 0))
     before = torch.cat(list(loader))
-    draws.reseed_samplers(draws.list_seeds(ScriptObjects(sampler=[loader, generator]).list_samplers()), Rand(0))
+    draws.reseed_samplers(list_seeds(ScriptObjects(sampler=[loader, generator]).list_samplers()), Rand(0))
     assert generator.initial_seed() != 0
     assert not torch.equal(torch.cat(list(loader)), before)
 

@@ -5,33 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-import torch
+from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from quorate.core.prng import Rand
+from quorate.loops._work.items import find_length
+from quorate.loops.script import _search
 from quorate.loops.script._generators import GENERATORS
+from quorate.loops.script._script_objects import _list_nested_samplers
+from quorate.loops.script._seeds import Seed, read_seed, write_seed
 from quorate.programs._rounds.messages import compute_crc
 
-_SEEDS = ("seed", "initial_seed")  # of `DistributedSampler`, and of Accelerate's `SeedableRandomSampler`
-
-Seed = torch.Generator | tuple[Any, str]
-"""A generator, or a sampler with the name of its seed."""
-
-
-def list_seeds(samplers: Iterable[Any]) -> list[Seed]:
-    """Return the seeds of those samplers and loaders that don't use the global generator."""
-    seeds: list[Seed] = []
-    generators = {}
-    for sampler in samplers:
-        attributes = getattr(sampler, "__dict__", {})
-        seeds += [(sampler, name) for name in _SEEDS if type(attributes.get(name)) is int]
-        generator = attributes.get("generator", sampler)
-        if isinstance(generator, torch.Generator):
-            generators[id(generator)] = generator
-    return [*seeds, *generators.values()]
-
-
-def _get_value(seed: Seed) -> int:
-    return int(seed.initial_seed() if isinstance(seed, torch.Generator) else getattr(*seed))
+_SHUFFLING = (RandomSampler, SubsetRandomSampler, WeightedRandomSampler)
 
 
 def describe_generators() -> tuple[int, ...]:
@@ -41,7 +25,7 @@ def describe_generators() -> tuple[int, ...]:
 
 def describe_samplers(seeds: Iterable[Seed]) -> int:
     """Return a checksum of the samplers' seeds and ranks; 0 if there are none."""
-    texts = {str((_get_value(each), getattr(each[0], "rank", 0) if isinstance(each, tuple) else 0)) for each in seeds}
+    texts = {str((read_seed(each), getattr(each[0], "rank", 0) if isinstance(each, tuple) else 0)) for each in seeds}
     return Rand(0).fold(*sorted(texts)).seed % (1 << 32) if texts else 0
 
 
@@ -54,8 +38,19 @@ def reseed_generators(rand: Rand) -> None:
 def reseed_samplers(seeds: Iterable[Seed], rand: Rand) -> None:
     """Change the samplers' seeds; equal ones stay equal, so the processes of a worker still divide their data."""
     for seed in seeds:
-        value = rand.fold(str(_get_value(seed))).seed % (1 << 31)
-        if isinstance(seed, torch.Generator):
-            seed.manual_seed(value)
-        else:
-            setattr(*seed, value)
+        write_seed(seed, rand.fold(str(read_seed(seed))).seed % (1 << 31))
+
+
+def may_repeat_samples(step: int) -> bool:
+    """Return whether a script that joins at a step, and has begun its data, may repeat more of them than by chance."""
+    loaders = _search.find_loaders()
+    return not loaders or not all(_shuffles(each) and len(each) <= step for each in loaders)
+
+
+def _shuffles(loader: DataLoader[Any]) -> bool:
+    if find_length(loader) is None:
+        return False
+    return any(
+        isinstance(each, _SHUFFLING) or getattr(each, "shuffle", False) is True
+        for each in _list_nested_samplers(loader)
+    )

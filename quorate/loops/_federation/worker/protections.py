@@ -182,7 +182,7 @@ class Protections:
         if self.has_noise or self._trainee is not None:
             del fields["samples"]
         if self.hides_data or self._trainee is not None:
-            del fields["first_batch"]
+            del fields["first_batch"], fields["scale"]
             schedule: Schedule = fields["schedule"]
             # A scheduler may keep a loss, as `ReduceLROnPlateau` does.
             counters = {name: each for name, each in schedule.numbers.items() if isinstance(each, int)}

@@ -21,6 +21,7 @@ from quorate.loops._federation.setup import Settings, to_worker
 from quorate.loops._federation.worker import draws
 from quorate.loops._federation.worker.clock_schedule import ClockSchedule
 from quorate.loops._federation.worker.departure import Departure
+from quorate.loops._federation.worker.fresh_optimizers import FreshOptimizers
 from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
@@ -33,14 +34,16 @@ from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, des
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place, find_gain
+from quorate.loops.script._clock import NO_GAIN, Place, Share, find_gain
 from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops.script._seeds import Seed, list_seeds
 from quorate.loops.script._watched import WatchedScript
+from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.programs._local_steps.planner import describe_rare_averages
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
-from quorate.programs._rounds.messages import PARAMETERS, Hello, State
+from quorate.programs._rounds.messages import PARAMETERS, Cursor, Hello, State
 from quorate.programs._rounds.rates import describe_skew
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.training._rate_tolerance import find_memory
@@ -50,13 +53,14 @@ _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's
 
 
-def _make_hello(model: Mapping[str, Tensor], seeds: list[draws.Seed]) -> Hello:
+def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed]) -> Hello:
     return Hello(
         process=secrets.randbits(52),
         checksum=messages.compute_checksum(model[PARAMETERS]),
         crc=messages.compute_crc(model),
         generators=draws.describe_generators(),
         samplers=draws.describe_samplers(seeds),
+        inherits=True,
     )
 
 
@@ -94,6 +98,8 @@ class ServerTransport:
         self._is_alone = False
         self.workers = settings.workers
         self._by_clock: ClockSchedule | None = None
+        self._share: Share | None = None
+        self._fresh = FreshOptimizers(self._optimizers)
         self._team = team
         self._parts = ModelParts(self._model, self._optimizers, settings)
         self._parts.is_replicated = team.size > 1
@@ -142,7 +148,7 @@ class ServerTransport:
                 "start each worker by itself, with `python` or `torchrun --standalone`",
             )
         samplers = self._objects.list_samplers()
-        seeds = draws.list_seeds(samplers)
+        seeds = list_seeds(samplers)
         if self._team.is_first:
             for line in self._protections.start(invitation, samplers, stack):
                 print_event(line)
@@ -168,7 +174,11 @@ class ServerTransport:
         self._began = 0.0 if self._now is None else self._now()
         self._end = ScriptEnd(self._team, self._now, stack)
         self._follow_worker()
-        same_generator, same_samplers = self._team.gather(repeats)[0]
+        self._first_step = self.step
+        scale = None if self._worker is None else self._worker.averager.welcome.scale
+        (same_generator, same_samplers), scale = self._team.gather([repeats, scale])[0]
+        if self.step and not _count_optimizer_steps(self._optimizers[0]):
+            self._fresh.begin(self.step, scale)
         rand = Rand(self._settings.seed).fold("worker", number, self.step)
         self.has_new_seeds = bool(same_generator or same_samplers)
         if same_generator:
@@ -267,12 +277,20 @@ class ServerTransport:
         fields = {
             "first_batch": self._first_batch_checksum,
             "samples": self.samples,
-            "rate": rate,
+            "rate": rate * self._fresh.warm_up,
+            "scale": self._fresh.scale,
+            "cursor": self._describe_cursor(),
             "momentum": max(find_memory(each).momentum for each in self._optimizers),
             "schedule": schedule,
             "entry_seconds": self._gpu.entry_seconds,
         }
         return self._protections.withhold(fields)
+
+    def _describe_cursor(self) -> Cursor | None:
+        """Return how far this worker's share is; None while no item has trained, as in a loop over a range."""
+        if self._share is None or self._share.cursor == Cursor(self._share.cursor.share):
+            return None
+        return self._share.cursor
 
     def train(self) -> Iterator[Any]:
         """Make the steps of `audited` until the run ends, and yield the result of each."""
@@ -308,6 +326,7 @@ class ServerTransport:
         if reloads != self._reloads:
             self._reloads = reloads
             self._parts.reset_optimizers()
+            self._fresh.begin(self.step, None)
         if news != self._news and self._team.loop is not None:
             self._share_news(places)
         self._news = news
@@ -363,14 +382,17 @@ class ServerTransport:
         self._require_no_load()
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
-        return RateFactors(self._state.pace.boost, self._state.pace.stretch, rates, self._gain)
+        boost = self._state.pace.boost
+        if not self._is_replayable:
+            boost *= self._fresh.get_factor(self._optimizers[optimizer])
+        return RateFactors(boost, self._state.pace.stretch, rates, self._gain)
 
     @property
     def _gain(self) -> float:
         return find_gain(self._state.pace.boost, self._state.pace.worth or self.workers)
 
     def begin_clock(self) -> Place:
-        """Follow the run's clock. Which workers there are is unknown, so only the first `workers` share one order."""
+        """Follow the run's clock. The data have a share for each of the first `workers`, which others may take over."""
         if self._protections.has_noise:
             raise QuorateError(
                 "`quorate.split_work` draws other batches than Opacus counts, and lets other workers train on the"
@@ -382,16 +404,23 @@ class ServerTransport:
         self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
-        self._follow_clock()
         team = self._team
-        number = self._number * team.size + team.rank
-        return Place(number, self.workers * team.size, self._settings.seed, is_fixed=False)
+        number = self._number
+        if self._first_step:  # an earlier process may have had this number, and so its order
+            number += self.workers + self._first_step
+        self._share = Share(Cursor(min(number, self.workers)), self.workers, team.rank, team.size, clock)
+        self._follow_clock()
+        size = self.workers * team.size
+        return Place(number * team.size + team.rank, size, self._settings.seed, is_fixed=False, share=self._share)
 
     def _follow_clock(self) -> None:
         """End the run at its last step; after the end, the script only stops where it validates and saves."""
         clock = self._script.clock
-        if self._by_clock is None:
+        if self._by_clock is None or self._share is None:
             return
+        offer = self._state.cursor
+        if offer is not None and offer.share != self._share.cursor.share:
+            self._share.cursor = offer
         if not self.is_over and clock.time == self._settings.steps:
             clock.is_behind = False
             self._send_last_steps(has_stepped=True)
@@ -483,6 +512,7 @@ class ServerTransport:
         if self._is_replayable:
             return
         if not self._made:
+            self._warn_of_repeated_samples()
             if not self._protections.hides_data and self._script.describe_data():
                 self._script.tell_of_repeated_data("if the other workers read the same data")
             self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
@@ -493,6 +523,7 @@ class ServerTransport:
         self._end.count_step()
         if self.is_over:
             return
+        self._fresh.end_step(self._script.clock.gain)
         if self._worker is not None:
             if self._made == 1:
                 has_stepped = all(each.state for each in self._optimizers)
@@ -507,6 +538,19 @@ class ServerTransport:
         if self._is_preempted and not self.is_over:
             self._send_last_steps(has_stepped=True)
             self._end_script()
+
+    def _warn_of_repeated_samples(self) -> None:
+        """Tell a latecomer that begins its data anew. Augmentations would hide that from a comparison of batches."""
+        step = self._first_step
+        knows_place = self._by_clock or self.script_reads_steps or self._schedules.loaded_steps
+        draws_own_batches = self._settings.audits or self._protections.has_noise
+        if step and not (self.is_over or knows_place or draws_own_batches) and draws.may_repeat_samples(step):
+            self.warn(
+                f"this worker joins at step {step}, but begins its data anew, so it may repeat the samples of a worker"
+                " that it replaces, and leave others out. Iterate over `quorate.split_work(loader)`, or begin at"
+                " `loop.steps`; batches that are drawn at random by a global generator, or by one that is given as"
+                " `sampler=`, need neither"
+            )
 
     def _is_step_computed(self) -> bool:
         self._reports.note_computing()
