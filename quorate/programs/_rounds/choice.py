@@ -8,10 +8,10 @@ follow; see `trails`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from math import ceil, inf
-from statistics import median
+from math import ceil, inf, log
+from statistics import median, median_low
 from typing import NamedTuple
 
 from quorate.exchange.exchange import Exchange
@@ -35,6 +35,8 @@ _FEWEST = 3  # measurements of a link before a choice, and rounds between two ch
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
 _WORTH_FOLLOWING = 1.08  # the same for other followers, each of which needs the whole model at last
+_STEPS_PER_NOISE = 200.0  # with 1 % of noise in the measurements, the second choice must have saved two steps
+_MOST_STEPS = 16.0  # the limit of that, so that a noisy link is followed, too
 _RECOVERED = 1.5  # times the time of a usual leader's link, below which a follower leads again
 _THINNER = 2.5  # times the time of another link, from which on a worker may follow
 _CODING_SECONDS = 8e-9  # of a worker for each entry of a round: encoding, encryption and the merge
@@ -75,6 +77,45 @@ class _Times(NamedTuple):
     coding: Mapping[bool, float]
 
 
+class _ChangeDetector:
+    """Tells a lasting advantage of another pace from noise, by a cumulative sum (CUSUM) of the steps that it saves.
+
+    On a busy machine, nearly every measurement favours another pace. The threshold grows with the noise, so steady
+    measurements are followed at once, and a large advantage sooner than a small one. It also grows with the changes so
+    far: the first choice is free, and its correction is cheap.
+    """
+
+    def __init__(self) -> None:
+        self._saved: dict[tuple[int, int, bool], float] = {}  # by fragments, interval and `is_coarse`
+        self._noise: deque[float] = deque(maxlen=4 * _KEPT)
+        self._changes = 0
+        self._last: tuple[Sequence[Link], Workers] | None = None
+
+    def update(self, current: Forecast, best: Forecast, links: Sequence[Link], workers: Workers) -> bool:
+        """Add a measurement, and return whether the best pace has saved enough to replace the current one."""
+        if self._last is not None:
+            ratio = _count_round_steps(current, links, workers) / _count_round_steps(current, *self._last)
+            self._noise.append(abs(log(ratio)))
+        self._last = (links, workers)
+
+        candidate = (best.rounds.fragments, best.rounds.interval, best.link.is_coarse)
+        self._saved.setdefault(candidate, 0.0)
+        steps = _FEWEST * current.rounds.interval
+        for (fragments, interval, is_coarse), saved in self._saved.items():
+            other = forecast_rounds(fragments, interval, links[is_coarse], workers, WITH_SERVER)
+            gain = current.cost / other.cost - _WORTH
+            self._saved[fragments, interval, is_coarse] = max(0.0, saved + steps * gain)
+
+        noise = median_low(self._noise or [0.0])  # a lasting change is a single jump, which a median ignores
+        threshold = min(_MOST_STEPS, _STEPS_PER_NOISE * noise * self._changes**2)
+        return _WORTH * best.cost < current.cost and self._saved[candidate] > threshold
+
+    def note_change(self) -> None:
+        """Begin the comparison with a new pace."""
+        self._changes += 1
+        self._saved.clear()
+
+
 class Chooser:
     """Collects measurements, and proposes the pace."""
 
@@ -92,6 +133,7 @@ class Chooser:
         self._work: deque[float] = deque(maxlen=_KEPT)
         self._hold = 0  # the step before which no shorter cycle is tried
         self._has_sped_up = False
+        self._detector = _ChangeDetector()
         self._rounds = 0
         self._members: set[int] = set()
         self.followers: frozenset[int] = frozenset()
@@ -120,7 +162,7 @@ class Chooser:
         self._work.append(seconds * pace.fragments / (_COARSE_WORK if pace.is_coarse else 1.0))
 
     def choose(self, pace: Pace, step: int, present: Iterable[int], liars: int, has_clock: bool = False) -> Pace:
-        """Return the pace after a round; it is the given one unless another is clearly better."""
+        """Return the pace after a round; it is the given one unless another is lastingly better."""
         members = set(present)
         if members != self._members:
             self._members = members
@@ -149,15 +191,16 @@ class Chooser:
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         limits = WITH_SERVER
+        allowed = links
         if pace.corrects_drift:
             limits = limits.tighten_for_skew(method.is_adaptive)
             workers = workers._replace(has_clock=False)
-            links = links[:1]
-        is_too_long = pace.cycle > limits.longest_cycle or current.link not in links
+            allowed = links[:1]
+        is_too_long = pace.cycle > limits.longest_cycle or current.link not in allowed
         if step < self._hold and not is_too_long:
             limits = limits._replace(most_load=current.link.find_load(pace.cycle))
-        best = plan_rounds(links, workers, limits)
-        if best is not None and (is_too_long or _WORTH * best.cost < current.cost):
+        best = plan_rounds(allowed, workers, limits)
+        if best is not None and (is_too_long or self._detector.update(current, best, links, workers)):
             return self._change(pace, step, times, current, best)
         return pace.model_copy(update={"overlap": _find_overlap(current, times)})
 
@@ -205,6 +248,7 @@ class Chooser:
             # A shared link looks faster than it is while it has room. So a failed trial is not repeated soon.
             self._hold = step + max(step // 2, 8 * rounds.cycle)
         self._has_sped_up |= load > before
+        self._detector.note_change()
         for link in self._links.values():
             link.delays.clear()
             for rates in (link.uploads, link.downloads):  # messages of the new size soon outvote these
@@ -263,6 +307,12 @@ class Chooser:
             is_coarse=is_coarse,
             serial=0.5 if self._method.summed else 0.0,
         )
+
+
+def _count_round_steps(forecast: Forecast, links: Sequence[Link], workers: Workers) -> float:
+    """Return the steps from the start of a step to its round's result, at a forecast's pace with the given times."""
+    link = links[forecast.link.is_coarse]
+    return 1 + (link.find_delay(forecast.rounds.fragments) + link.waiting) / workers.step_seconds
 
 
 def _find_overlap(forecast: Forecast, times: _Times) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 import torch
 from torch import nn
@@ -235,3 +237,50 @@ def test_an_outage_of_the_server_is_not_taken_for_a_slow_link(world):
     world.at(0.35, lambda: world.crash(8.0))
     world.run()
     assert {each.pace.period for each in world.rounds} == {1}
+
+
+def start_busy(world, number, model_steps, **settings):
+    """Start a worker whose steps and latency vary by themselves, and with a load that changes every second."""
+    generator = random.Random(number)
+    loads = [generator.lognormvariate(0, 0.4) for _ in range(1000)]
+    arrivals = {"up": 0.0, "down": 0.0}
+
+    def draw_seconds(_=None):
+        return STEP * loads[int(world.now)] * generator.lognormvariate(0, 0.3)
+
+    def carry_in_order(way, *args):
+        sent = max(world.now, machine._free[way])
+        machine.latency = max(draw_seconds() / 2, arrivals[way] - sent + 1e-9)
+        carry(way, *args)
+        arrivals[way] = machine._free[way] + machine.latency
+
+    machine = start(world, number, model_steps, seconds=draw_seconds, **settings)
+    carry = machine.carry
+    machine.carry = carry_in_order
+    return machine
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("model_steps", [0.3, 3])
+@pytest.mark.parametrize("replaced", [0, 5])
+def test_noise_and_replaced_workers_rarely_change_the_pace(world, model_steps, replaced):
+    for number in range(3):
+        start_busy(world, number, model_steps, steps=500, codec=None)
+    for number in range(replaced):
+        world.at(7 * number + 7, world.machines[number].kill)
+        start_busy(world, number + 3, model_steps, steps=500, codec=None, at=7 * number + 8)
+    world.run()
+    assert next(each.step for each in world.rounds if each.pace.number) <= 12
+    assert world.rounds[-2].pace.number <= 3
+
+
+def test_a_lasting_change_of_a_noisy_link_is_followed_in_both_directions(world):
+    machines = [start_busy(world, number, 0.3, steps=400) for number in range(2)]
+    world.at(5.0, lambda: setattr(machines[1], "rate", BYTES / STEP / 12))
+    world.at(17.0, lambda: setattr(machines[1], "rate", BYTES / STEP / 0.3))
+    world.run()
+    before = next(each for each in world.rounds if each.time > 5)
+    slowed = next(each for each in world.rounds if each.time > 5 and each.pace.cycle >= 12)
+    assert before.pace.cycle <= 4
+    assert slowed.step - before.step <= 60  # the medians of the measurements alone take over 40
+    assert world.rounds[-2].pace.cycle <= 6
