@@ -24,9 +24,9 @@ from quorate.engines.grpc.relay.protocol import FROM_CLIENT, Acknowledgement, Ad
 from quorate.engines.grpc.relay.server import RelayServer
 from quorate.engines.grpc.sessions import SessionRules
 from quorate.engines.grpc.stream import ClientStream, StreamClosed
-from quorate.network.background import start_task
+from quorate.network.background import describe, start_task
 from quorate.network.frames import MalformedMessage, unframe
-from quorate.network.identity.credentials import ServerIdentity
+from quorate.network.identity.credentials import AccessDenied, ServerIdentity
 
 
 class RelayServicer:
@@ -74,9 +74,13 @@ class RelayServicer:
         try:
             (pem,) = context.auth_context().get("x509_pem_cert", [b""])
             number, name = self._identity.authenticate_client(pem)
-        except QuorateError as error:
+        except AccessDenied as error:
             self._rules.log(Problem(f"a connection was rejected: {error.problem}"))
             stream.close(Refusal(why=error.problem, final=True))
+            return None
+        except (QuorateError, OSError) as error:  # the file may be repaired, so the client tries again
+            self._rules.log(Problem(f"a connection can't be accepted now: {describe(error)}"))
+            stream.close(Refusal(why="it can't read its list of clients", final=False))
             return None
         hello = await stream.expect(Hello, self._rules.settings.stall)
         if not isinstance(hello, Hello) or self._reject_if_problem(
