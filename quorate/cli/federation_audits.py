@@ -9,6 +9,7 @@ import typer
 
 from quorate.cli.federation_identity import require_installed, write_output
 from quorate.cli.options import INTERRUPTED, Proxy, Seed, err_console
+from quorate.core.errors import RecipeError
 from quorate.core.log import format_log_line
 
 Bundle = Annotated[Path, typer.Argument(help="The bundle created by `quorate federation invite`.", show_default=False)]
@@ -78,9 +79,13 @@ def audit(
     from quorate.runs.federation.home import private_home
     from quorate.tasks.data import readable
 
+    is_script = recipe.name.partition(":")[0].endswith(".py")
+    if is_script and seed is not None:
+        raise RecipeError(
+            f"`--seed {seed}` overrides a recipe's seed, but `{recipe}` is a script", "leave out `--seed`"
+        )
     use_proxy(proxy)
     identity = ClientIdentity.load(bundle)
-    is_script = recipe.name.partition(":")[0].endswith(".py")
     chosen = None if is_script else runs.load_recipe(recipe, seed, None)
     listed = read_clients(clients)
     folder = _choose_home(bundle, home)

@@ -195,3 +195,10 @@ def test_a_client_that_ends_does_not_wait_for_an_update_that_nobody_needs(monkey
         assert call(monkeypatch, "federation", "join", tmp_path / "no.json", write_recipe(tmp_path)) == 1
         done.set()
     assert statuses == [1]
+
+
+def test_the_auditor_of_a_script_refuses_a_seed(monkeypatch, capsys, folder):
+    words = [folder / "invitations" / "one.json", "train.py:training", "--clients", "clients.toml", "--seed", 0]
+    message = refusal(monkeypatch, capsys, "federation", "auditor", *words)
+    assert "`--seed 0` overrides a recipe's seed" in message
+    assert "leave out `--seed`" in message
