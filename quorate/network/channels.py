@@ -17,6 +17,7 @@ from quorate.network.proxy import proxy_options
 
 _JITTER = random.SystemRandom()  # the global generator belongs to the user's script
 _MIN_PING_MS = 50  # half of the shortest `keepalive` that settings allow
+_TCP_TIMEOUT_MS = 20_000  # gRPC's default; TCP's retransmissions bridge a short outage within it
 FIXED_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 23))
 """gRPC options that fix the receive window of a stream at 8 MiB, twice Linux's default TCP send buffer.
 
@@ -40,9 +41,12 @@ def channel_options(settings: FederationSettings, direct: bool = False) -> list[
     """Return the gRPC options for a connection between client and server, for either side.
 
     The limits that a side accepts do not depend on its own settings, because the other side's may differ. The names are
-    those of gRPC's `include/grpc/impl/channel_arg_names.h`. `keepalive_timeout_ms` has no effect in gRPC 1.85, which
-    waits a minute for the answer to a ping. A shorter timeout would disconnect clients on slow links, where the answer
-    queues behind an upload. So the server detects a lost client by its missing heartbeats, `ALIVE` or `KEEPALIVE`.
+    those of gRPC's `include/grpc/impl/channel_arg_names.h`.
+
+    On Linux, `keepalive_timeout_ms` becomes the socket's `TCP_USER_TIMEOUT` (gRFC A18): the kernel ends a connection
+    whose data stay unacknowledged for that long. For the answer to a ping, which may queue behind an upload, gRPC 1.85
+    waits a minute regardless. The server also detects a lost client by its missing heartbeats, `ALIVE` or `KEEPALIVE`,
+    after twice `keepalive`.
 
     Args:
         direct: whether to bypass the configured HTTP proxy.
@@ -52,7 +56,7 @@ def channel_options(settings: FederationSettings, direct: bool = False) -> list[
         ("grpc.max_receive_message_length", MAX_CHUNK + HEADER_BYTES + (1 << 16)),
         ("grpc.max_send_message_length", -1),
         ("grpc.keepalive_time_ms", interval),
-        ("grpc.keepalive_timeout_ms", interval),
+        ("grpc.keepalive_timeout_ms", max(interval, _TCP_TIMEOUT_MS)),
         ("grpc.keepalive_permit_without_calls", 1),
         ("grpc.http2.max_pings_without_data", 0),
         ("grpc.http2.min_ping_interval_without_data_ms", _MIN_PING_MS),  # of pings that arrive

@@ -2,7 +2,7 @@
 
 gRPC does the tunnelling itself, and encrypts end to end: the proxy learns only the server's address and the amount of
 data. The setting is kept in an environment variable, so that it applies to all connections, including those of
-processes that a client starts.
+processes that a client starts. A script with `federation=` has no `--proxy`, so its user sets that variable.
 """
 
 from __future__ import annotations
@@ -20,10 +20,11 @@ _USUAL = (
     "https_proxy",
     "http_proxy",
 )  # see gRPC's doc/environment_variables.md; it also reads `no_proxy`
-_EXAMPLE = "--proxy http://proxy.example:3128"
+_EXAMPLE = f"--proxy http://proxy.example:3128; for a script, set the environment variable {VARIABLE} to that"
 _REFUSED = re.compile(r"HTTP proxy returned response code (\d+)")  # gRPC's words
 _REASONS = {
-    "407": "it requires a user and a password: --proxy http://USER:PASSWORD@HOST:PORT",
+    "407": f"it requires a user and a password: set {VARIABLE}, or a command's --proxy, to"
+    f" http://USER:PASSWORD@HOST:PORT",
     "403": "its operator has to allow CONNECT to the server's port",
 }
 

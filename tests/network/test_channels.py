@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import importlib.util
+import socket
+import sys
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import grpc
+import psutil
 import pytest
 
 from quorate.core.errors import RunError
@@ -44,6 +47,27 @@ def test_a_side_may_ping_more_often_than_the_other_one(server, client):
             assert not call.done()
             call.cancel()
         await listener.stop(0)
+
+    run(main)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_USER_TIMEOUT")
+@pytest.mark.parametrize(("keepalive", "milliseconds"), [(0.1, 20_000), (5, 20_000), (60, 60_000)])
+def test_tcp_waits_out_a_short_outage_on_both_ends(keepalive, milliseconds):
+    async def main():
+        options = channel_options(FederationSettings(keepalive=keepalive))
+        listener = grpc.aio.server(options=options)
+        port = listener.add_insecure_port("127.0.0.1:0")
+        await listener.start()
+        timeouts = []
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", options) as channel:
+            await channel.channel_ready()
+            for each in psutil.Process().net_connections("tcp"):
+                if each.raddr and port in (each.laddr.port, each.raddr.port):
+                    with socket.fromfd(each.fd, each.family, each.type) as end:
+                        timeouts.append(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT))
+        await listener.stop(0)
+        assert timeouts == [milliseconds] * 2
 
     run(main)
 

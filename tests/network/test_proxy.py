@@ -101,7 +101,7 @@ def test_a_proxy_gets_user_and_password(folder):
     ("status", "credentials", "how"),
     [
         (403, "", "status 403: its operator has to allow CONNECT to the server's port"),
-        (200, "me:secret", "status 407: it requires a user and a password: --proxy http://USER:PASSWORD@HOST:PORT"),
+        (200, "me:secret", "status 407: it requires a user and a password: set QUORATE_PROXY, or a command's --proxy"),
         (502, "", "status 502: ask its operator for the reason"),
     ],
 )
@@ -145,6 +145,7 @@ def test_an_address_that_grpc_would_ignore_is_refused_without_its_password(wrong
     with pytest.raises(RecipeError, match="is not the address of an HTTP proxy, with its port") as refused:
         proxy.use_proxy(wrong)
     assert "secret" not in str(refused.value)
+    assert "QUORATE_PROXY" in str(refused.value)  # a script has no --proxy
 
 
 def test_clients_connect_to_each_other_without_the_proxy():
