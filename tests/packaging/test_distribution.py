@@ -10,7 +10,10 @@ import pytest
 
 from tests.packaging.lowest import ROOT, copy_sources
 
-CONTAINERFILE = (ROOT / "examples/federation/Containerfile").read_text()
+
+@pytest.fixture(params=["Containerfile", "worker.Containerfile"])
+def containerfile(request):
+    return (ROOT / "examples/federation" / request.param).read_text()
 
 
 def build_wheel(source):
@@ -32,12 +35,12 @@ def test_the_wheel_has_every_file_of_the_package(tmp_path):
     assert files | {"quorate/bundled/recipes/first_run.toml"} <= build_wheel(tmp_path)
 
 
-def copied_into_the_container():
-    return [name for line in re.findall(r"^(?:COPY|ADD) (.+) \S+$", CONTAINERFILE, re.M) for name in line.split()]
+def copied_into_the_container(containerfile):
+    return [name for line in re.findall(r"^(?:COPY|ADD) (.+) \S+$", containerfile, re.M) for name in line.split()]
 
 
-def test_the_container_gets_no_folder_in_which_a_site_keeps_keys_or_data():
-    assert {name for name in copied_into_the_container() if not (ROOT / name).is_file()} == {
+def test_the_container_gets_no_folder_in_which_a_site_keeps_keys_or_data(containerfile):
+    assert {name for name in copied_into_the_container(containerfile) if not (ROOT / name).is_file()} == {
         "quorate",
         "recipes",
         "clusters",
@@ -46,13 +49,13 @@ def test_the_container_gets_no_folder_in_which_a_site_keeps_keys_or_data():
 
 @pytest.mark.processes
 @pytest.mark.integration
-def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path):
-    for name in copied_into_the_container():
+def test_the_files_of_the_container_are_enough_to_build_the_package(tmp_path, containerfile):
+    for name in copied_into_the_container(containerfile):
         if (ROOT / name).is_dir():
             shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copy(ROOT / name, tmp_path)
-    for name in re.findall(r"mkdir /source/(\w+)", CONTAINERFILE):
+    for name in re.findall(r"mkdir /source/(\w+)", containerfile):
         (tmp_path / name).mkdir()
     assert "quorate/sites/site/site.py" in build_wheel(tmp_path)
 
