@@ -24,7 +24,7 @@ _EXAMPLE = f"--proxy http://proxy.example:3128; for a script, set the environmen
 _REFUSED = re.compile(r"HTTP proxy returned response code (\d+)")  # gRPC's words
 _REASONS = {
     "407": f"it requires a user and a password: set {VARIABLE}, or a command's --proxy, to"
-    f" http://USER:PASSWORD@HOST:PORT",
+    " http://USER:PASSWORD@HOST:PORT",
     "403": "its operator has to allow CONNECT to the server's port",
 }
 

@@ -278,6 +278,7 @@ def test_a_lasting_change_of_a_noisy_link_is_followed_in_both_directions(world):
     machines = [start_busy(world, number, 0.3, steps=400) for number in range(2)]
     world.at(5.0, lambda: setattr(machines[1], "rate", BYTES / STEP / 12))
     world.at(17.0, lambda: setattr(machines[1], "rate", BYTES / STEP / 0.3))
+    world.at(17.0, lambda: machines[1].cut(0.1))  # a virtual transfer of the model would keep its old rate
     world.run()
     before = next(each for each in world.rounds if each.time > 5)
     slowed = next(each for each in world.rounds if each.time > 5 and each.pace.cycle >= 12)
