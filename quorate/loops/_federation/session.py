@@ -73,10 +73,10 @@ class Session:
         if isinstance(message, Alive):
             self._confirm(message.packets)
             return None
-        self._owed += len(content)
+        size = self.reader.size
         arrival = self.reader.add(message, content)
         if arrival is not None:
-            self._owed += _HEADER_BYTES
+            self._owed += size + _HEADER_BYTES
             if self._owed >= _CONFIRMED_BYTES:
                 self._changed.set()
         return arrival
@@ -96,14 +96,11 @@ class Session:
 
     async def write(self, send: Callable[[bytes], Awaitable[None]], count: Callable[[int], object] = int) -> None:
         """Send frames until this is cancelled; `count` gets the size of each one that is a part of a packet."""
-        told = self.reader.position.packets
         while True:
             is_idle = not await self._wait()
-            arrived = self.reader.position.packets
-            if self._heartbeat is not None and (is_idle or (arrived > told and self._owed >= _CONFIRMED_BYTES)):
-                told = arrived
+            if self._heartbeat is not None and (is_idle or self._owed >= _CONFIRMED_BYTES):
                 self._owed = 0
-                await send(frame(Alive(packets=arrived)))
+                await send(frame(Alive(packets=self.reader.position.packets)))
             if self._unsent:
                 await self._write_packet(send, count)
 

@@ -24,8 +24,7 @@ class Shares:
     def welcome(self, member: Member) -> None:
         """Offer a new process the vacant share that is furthest behind."""
         if member.share is None and member.hello.inherits and member.hello.version < 0:
-            vacant = self._list_vacant(member)
-            self._offer(member, [self._cursors[each] for each in vacant if each in self._cursors])
+            self._offer(member, self._list_vacant(member))
 
     def follow(self, member: Member, cursor: Cursor) -> None:
         """Take a worker's cursor, and offer it a vacant share if it has none, or has finished its own."""
@@ -38,28 +37,27 @@ class Shares:
                 self._offer(member, [Cursor(self._count)])
                 return
             self._cursors[cursor.share] = max(cursor, self._cursors.get(cursor.share, cursor))
-            if not cursor.is_done:
-                return
-        # The workers of an earlier server must first say which shares they have.
-        if any(
-            each.share is None and each.hello.version >= 0 and not each.is_stalled for each in self._present.values()
-        ):
-            return
-        vacant = [self._guess_cursor(each) for each in self._list_vacant(member) if each != cursor.share]
-        self._offer(member, [each for each in vacant if each.passes < cursor.passes or not each.is_done])
+        if len(self._cursors) < self._count:
+            self._guess_missing()
+        if cursor.is_done or cursor.share >= self._count:
+            vacant = [each for each in self._list_vacant(member) if each.share != cursor.share]
+            self._offer(member, [each for each in vacant if each.passes < cursor.passes or not each.is_done])
 
-    def _guess_cursor(self, share: int) -> Cursor:
-        """Return a share's cursor; one that was lost with a server is taken to be as far as the slowest other one."""
-        if share in self._cursors:
-            return self._cursors[share]
-        return min(self._cursors.values(), key=_get_progress, default=Cursor(0))._replace(share=share)
+    def _guess_missing(self) -> None:
+        """Add the shares that no worker has reported. One that was lost with a server is as far as the slowest."""
+        if all(each.share is not None or each.is_stalled for each in self._present.values()):
+            is_continued = not all(each.is_fresh for each in self._present.values())
+            known = self._cursors.values() if is_continued else ()
+            slowest = min(known, key=_get_progress, default=Cursor(0))
+            for share in range(self._count):
+                self._cursors.setdefault(share, slowest._replace(share=share))
 
     def _is_held(self, share: int, asking: Member) -> bool:
         return any(each.share == share for each in self._list_others(asking))
 
-    def _list_vacant(self, asking: Member) -> list[int]:
+    def _list_vacant(self, asking: Member) -> list[Cursor]:
         held = {each.share for each in self._list_others(asking)}
-        return [each for each in range(self._count) if each not in held]
+        return [each for share, each in sorted(self._cursors.items()) if share not in held]
 
     def _list_others(self, asking: Member) -> list[Member]:
         return [

@@ -1,13 +1,23 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from types import SimpleNamespace
+
+import pytest
 
 from quorate.loops._federation.server import enrolment
 from quorate.loops._federation.wire import Enrolled, Enrolment
-from quorate.network.identity import provisioning, x509
-from quorate.network.identity._shared_secrets import create_secret
-from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
+from quorate.network.identity import client_registry, provisioning, x509
+from quorate.network.identity._shared_secrets import (
+    NoPlace,
+    create_secret,
+    enrol_member,
+    is_unlisted_member,
+    restore_member,
+    withdraw_secret,
+)
+from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 
 def test_a_place_is_given_away_half_a_minute_after_its_enrolment_and_its_last_contact(tmp_path, monkeypatch):
@@ -26,3 +36,38 @@ def test_a_place_is_given_away_half_a_minute_after_its_enrolment_and_its_last_co
     assert [gets_in(time) for time in (100, 129, 131)] == [True, False, True]
     contacts[0] = 200
     assert [gets_in(time) for time in (229, 231)] == [False, True]
+
+
+@pytest.fixture
+def enrol(tmp_path):
+    """Return a function that enrols a member of two at the server `net`, or at its older `copy`."""
+    provisioning.init(tmp_path / "net", "test", ["127.0.0.1"])
+    secret = ClientIdentity.load(create_secret(tmp_path / "net", "fleet", None, 2, 1), "secret")
+    shutil.copytree(tmp_path / "net", tmp_path / "copy")
+    return lambda name, absent=(): enrol_member(tmp_path / name, secret.cert, x509.request().certificate, "gpu", absent)
+
+
+def test_a_new_server_gives_running_members_free_places_and_can_revoke_them(enrol, tmp_path):
+    first, second = (enrol("net").certificate for _ in range(2))
+    newcomer = enrol("copy")
+    restored = restore_member(tmp_path / "copy", first, [])
+    assert (newcomer[:2], restored[:2]) == ((0, "gpu-1"), (1, "gpu-2"))
+    assert ServerIdentity.load(tmp_path / "copy").authenticate_client(first) == restored[:2]
+    with pytest.raises(NoPlace):
+        restore_member(tmp_path / "copy", second, [])
+    provisioning.revoke(tmp_path / "copy", restored.name)
+    provisioning.invite(tmp_path / "net", "anna", tmp_path / "anna.json")
+    certificates = (first, second, ClientIdentity.load(tmp_path / "anna.json").cert, b"")
+    registry = ServerIdentity.load(tmp_path / "copy").registry
+    assert [is_unlisted_member(registry, each) for each in certificates] == [False, True, False, False]
+    withdraw_secret(tmp_path / "copy", "fleet")
+    with pytest.raises(AccessDenied, match="withdrawn"):
+        restore_member(tmp_path / "copy", second, [])
+
+
+def test_after_its_secret_has_expired_a_member_returns_only_to_a_new_server(enrol, tmp_path, monkeypatch):
+    displaced, *_ = (enrol("net", [0]) for _ in range(3))
+    monkeypatch.setattr(client_registry, "has_expired", lambda _: True)
+    with pytest.raises(AccessDenied, match="expired"):
+        restore_member(tmp_path / "net", displaced.certificate, [1])
+    assert restore_member(tmp_path / "copy", displaced.certificate, []) == displaced

@@ -37,12 +37,13 @@ class Machine:
 
     def __init__(self, world, number, function, kwargs, rate, latency):
         self.world = world
-        self.number = number
+        self.number = self.next_number = number
         self.rate = rate
         self.latency = latency
-        self.result = self.error = self.hello = self.responder = None
+        self.result = self.error = self.hello = self.responder = self.claim = self.refusal = None
         self.has_ended = self.is_killed = self.is_waiting = self.is_cut = self.is_released = False
         self.warning = ""
+        self.interrupt = lambda: None
         self.tamper = lambda packet: packet
         self.lines = []
         self.log = self.lines.append
@@ -100,9 +101,21 @@ class Machine:
         if self.hello and not (
             self.is_cut or self.is_killed or self.has_ended or self.connection or self.world.is_down
         ):
-            self.connection = object()
+            rejected = self.world.judge(self)
+            if rejected is not None:
+                self._take_refusal(rejected)
+                return
+            self.number = self.next_number
+            self.connection = SimpleNamespace(worker=to_worker(self.number))
             self._free = dict.fromkeys(self._free, 0.0)
             self.world.join(self)
+
+    def _take_refusal(self, rejected):
+        if not rejected.is_final:
+            self.world.after(2.0, self.connect)
+            return
+        self.refusal = RunError(rejected.why, rejected.hint)
+        self.world.after(0, lambda: self.is_waiting and self.resume())
 
     def disconnect(self):
         if self.connection is not None:
@@ -145,13 +158,17 @@ class Machine:
             self.carry("up", self.tamper(packet), announce, lambda arrival: self.world.receive(self, arrival))
 
     async def receive(self, timeout):
-        if timeout != 0 and not self._arrivals:
+        if timeout is None:
+            self.interrupt()
+        if timeout != 0 and not self._arrivals and self.refusal is None:
             wait = self.is_waiting = object()
             if timeout is not None:
                 self.world.after(timeout, lambda: self.is_waiting is wait and self.resume())
             self._pause()
             self.is_waiting = False
         if not self._arrivals:
+            if self.refusal is not None:
+                raise self.refusal
             return None
         arrival, connection = self._arrivals.popleft()
         if isinstance(arrival.packet.header, Welcome):
@@ -160,7 +177,7 @@ class Machine:
 
     def note_welcome(self):
         self._welcomed = self._welcomes.popleft()
-        return to_worker(self.number)
+        return self._welcomed.worker
 
     @property
     def is_connected(self):
@@ -193,6 +210,7 @@ class World:
         self.turn = threading.Semaphore(0)
         self.server = self.setup = self.stored = self.current = None
         self.is_down = False
+        self.judge = lambda machine: None  # returns the refusal of a worker of another run
         self.machines = []
         self.schedulers = []
         self.lines = []

@@ -18,8 +18,8 @@ from quorate.core._host_copies import copy_to_host, mark_copies
 from quorate.loops.group.program_adapter import _is_adaptive
 from quorate.training._rate_tolerance import find_memory
 
-_WARM_UP = 20  # steps
-_MEASURED_EVERY = 16  # steps after those
+_WARM_UP = 10  # steps
+_MEASURED_EVERY = 16  # steps; a newcomer also measures each of its first ones
 _TENSORS = 8  # whose mean squares are measured
 _LEAST_FACTOR = 0.05
 _SMALLEST, _LARGEST = 1e-60, 1e60  # mean squares that count
@@ -65,7 +65,9 @@ class FreshOptimizers:
     def end_step(self, gain: float) -> None:
         """Count a step, in which the mean squares have decayed as in `gain` steps."""
         self._made += 1
-        is_due = self._made % _MEASURED_EVERY == 0 or (self._missed and self._made < _WARM_UP)
+        if self._made == 1 and self._missed > _WARM_UP and self._adam is not None:
+            _add_prior(self._adam)
+        is_due = self._made % _MEASURED_EVERY == 0 or (self._missed and self._made < _MEASURED_EVERY)
         if self._adam is None or not (is_due or self._read_scale):
             return
         beta = (find_memory(self._adam).squares or 0.0) ** gain
@@ -80,6 +82,17 @@ class FreshOptimizers:
             scale = log(kept * exp(self._inherited) + (1 - kept) * exp(own))
         self._memory_factor = max(_LEAST_FACTOR, min(1.0, round(exp((own - scale) / 2), 2)))
         self.scale = round(scale, 2)
+
+
+@torch.no_grad()
+def _add_prior(adam: Optimizer) -> None:
+    """Add the mean of each tensor's first squares to all of them.
+
+    A weight whose gradient is large only rarely, as for a rare token, would otherwise move at the full rate until then.
+    """
+    for state in adam.state.values():
+        if "exp_avg_sq" in state:
+            state["exp_avg_sq"] += state["exp_avg_sq"].mean()
 
 
 @torch.no_grad()

@@ -99,7 +99,7 @@ class ServerTransport:
         self.workers = settings.workers
         self._by_clock: ClockSchedule | None = None
         self._share: Share | None = None
-        self._fresh = FreshOptimizers(self._optimizers)
+        self._fresh = FreshOptimizers(() if settings.audits else self._optimizers)  # whose steps must be the script's
         self._team = team
         self._parts = ModelParts(self._model, self._optimizers, settings)
         self._parts.is_replicated = team.size > 1
@@ -382,9 +382,7 @@ class ServerTransport:
         self._require_no_load()
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
-        boost = self._state.pace.boost
-        if not self._is_replayable:
-            boost *= self._fresh.get_factor(self._optimizers[optimizer])
+        boost = self._state.pace.boost * self._fresh.get_factor(self._optimizers[optimizer])
         return RateFactors(boost, self._state.pace.stretch, rates, self._gain)
 
     @property
