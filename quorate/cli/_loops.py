@@ -38,7 +38,9 @@ def show_run(
     log: Callable[[str], None],
     query: Callable[[], Status],
 ) -> Iterator[None]:
-    """Serve the live page and the metrics, each if it has an address."""
+    """Serve the live page and the metrics, each if it has an address, and note those for `quorate resume`."""
+    from quorate.runs import run_folder
+
     with ExitStack() as served:
         if page is not None:
             from quorate.sites.pages import _loops, server
@@ -49,6 +51,7 @@ def show_run(
             from quorate.sites import _loops_monitoring, monitoring
 
             served.enter_context(monitoring.serve_monitoring(metrics, _loops_monitoring.watch_loops(query), log, hosts))
+        run_folder.update(where, {"shown": {"page": page, "metrics": metrics, "hosts": list(hosts)}})
         yield
 
 

@@ -53,7 +53,7 @@ from quorate.cli.options import (
     print_result,
 )
 from quorate.core.devices import describe_unused_gpu
-from quorate.core.errors import QuorateError, RecipeError
+from quorate.core.errors import QuorateError, RecipeError, RunError
 from quorate.core.extras import require
 from quorate.core.files import to_json
 from quorate.core.log import format_log_line
@@ -293,7 +293,7 @@ def status(
     """Show the progress of a run and the state of its clients."""
     require_installed()
     from quorate.engines.grpc import control_plane
-    from quorate.loops._federation.server.recorded import read_last_status
+    from quorate.loops._federation.server.recorded import read_killed_status, read_last_status
     from quorate.runs.federation import live_table
 
     if watch and as_json:
@@ -303,7 +303,13 @@ def status(
     def query() -> Status:
         """Return the recorded status if the run has ended, or else ask the server."""
         recorded = None if run is None else read_last_status(run)
-        return control_plane.status(identity, address) if recorded is None else recorded
+        try:
+            return recorded or control_plane.status(identity, address)
+        except RunError:
+            recorded = None if run is None else read_killed_status(run)
+            if recorded is None:
+                raise
+            return recorded
 
     if watch:
         live_table.watch(query, out_console)

@@ -14,9 +14,12 @@ from typing import Annotated, ParamSpec
 
 import typer
 
+from quorate.cli import _loops
 from quorate.cli.declarations import Command
 from quorate.cli.devices import TrainingDevice, TrainingThreads
+from quorate.cli.federation_queue import MetricsAddress, PageAddress, check_allowed_hosts
 from quorate.cli.options import (
+    AllowHost,
     Data,
     Json,
     Machines,
@@ -252,9 +255,17 @@ def resume(
     device: TrainingDevice = None,
     threads: TrainingThreads = None,
     details: _Details = False,
+    page: PageAddress = None,
+    metrics: MetricsAddress = None,
+    allow_host: AllowHost = None,
 ) -> None:
     """Resume a stopped run from its last checkpoint. The result is the same as without the interruption."""
-    _resume(run, data, workers, as_json, hosts, track, device, threads, details)
+    if (page or metrics or allow_host) and not _loops.is_run_of_loops(run):
+        raise RecipeError(
+            f"--page, --metrics and --allow-host are for the server of own loops, but `{run}` is not the run of one",
+            "leave them out",
+        )
+    _resume(run, data, workers, as_json, hosts, track, device, threads, details, page, metrics, allow_host)
 
 
 def _resume(
@@ -267,6 +278,9 @@ def _resume(
     device: str | None,
     threads: int | None,
     details: bool,
+    page: PageAddress = None,
+    metrics: MetricsAddress = None,
+    allow_host: AllowHost = None,
 ) -> None:
     from quorate.runs import engines, run_folder, workloads
     from quorate.runs import run as runs
@@ -288,8 +302,15 @@ def _resume(
         from quorate.cli.federation import _serve_loops
 
         if workers or device or threads:
-            raise RecipeError("this run's workers have their own scripts", "leave out all but --json and --track")
-        _serve_loops(Path(facts["identity"]), run, as_json=as_json, **facts["ports"])
+            raise RecipeError(
+                "this run's workers have their own scripts", "leave out --workers, --device and --threads"
+            )
+        shown = facts.get("shown", {})
+        page = page or shown.get("page")
+        metrics = metrics or shown.get("metrics")
+        allowed = check_allowed_hosts(allow_host or shown.get("hosts"), page, metrics)
+        identity = Path(facts["identity"])
+        _serve_loops(identity, run, as_json=as_json, page=page, metrics=metrics, hosts=allowed, **facts["ports"])
         return
     engine = engines.create_engine(facts["engine"])
     if run_folder.is_over(run):

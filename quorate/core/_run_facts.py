@@ -78,6 +78,7 @@ class RunFacts(TypedDict, total=False):
     id: str
     identity: str
     control: str
+    shown: dict[str, Any]
     ports: dict[str, Any]
     readers: list[Any]
     encryption_library: str

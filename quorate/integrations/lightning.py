@@ -295,6 +295,15 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 class _EarlyHooks(Callback):  # type: ignore[misc]
     """The trainer's first callback. Lightning calls a strategy's hooks last, too late for the user's hooks."""
 
+    def __init__(self) -> None:
+        self._reported: dict[str, Any] = {}
+
+    def _take_new_metrics(self, trainer: Trainer) -> dict[str, Any]:
+        """Return what the module has logged since the last call; Lightning also keeps the older values."""
+        earlier = self._reported
+        self._reported = dict(trainer.callback_metrics)
+        return {name: each for name, each in self._reported.items() if each is not earlier.get(name)}
+
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
         """Call the strategy's `on_validation_start` before the user's hooks run."""
         trainer.strategy.on_validation_start()
@@ -303,7 +312,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         """Report to a federation, and stop with its run, which may end before the trainer has made all its steps."""
         loop = trainer.strategy.loop
         if loop is not None and loop._has_server:
-            log_numbers(_read_metrics(trainer, pl_module, outputs))
+            log_numbers(self._take_new_metrics(trainer) | _read_loss(trainer, pl_module, outputs))
         if loop is not None and must_stop(loop, trainer.strategy._steps):
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
             trainer.should_stop = True  # which makes it validate, and so save, once more
@@ -312,15 +321,16 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
         """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""
         loop = trainer.strategy.loop
         if loop is not None and loop._has_server:
+            log_numbers(self._take_new_metrics(trainer))
             trainer.strategy.on_train_end()
         elif loop is not None:
             loop._group.synchronize(is_last=True)
             _average_copies(loop, trainer)
 
 
-def _read_metrics(trainer: Trainer, module: Any, outputs: Any) -> dict[str, Any]:
-    """Return what the module has logged, and the loss of its last batch."""
-    metrics = dict(trainer.callback_metrics)
+def _read_loss(trainer: Trainer, module: Any, outputs: Any) -> dict[str, Any]:
+    """Return the loss of the module's last batch by name, if it has one."""
+    metrics = {}
     loss = outputs.get("loss") if isinstance(outputs, dict) else None
     if loss is not None:  # Lightning has divided it for the accumulation
         metrics["loss"] = loss * (trainer.accumulate_grad_batches if module.automatic_optimization else 1)

@@ -6,21 +6,22 @@ from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.runs.federation.live_table import _BUSY
+from quorate.runs.federation.live_table import _BUSY, _explain_halt
 from quorate.sites.monitoring import Metric, Watched
 
 _MEASURES = {
     "steps": ("training.step", "The steps that are done"),
     "loss": ("training.loss", "The latest loss that a script has logged"),
-    "steps_per_second": ("training.steps_per_second", "The latest steps in a second"),
+    "steps_per_second": ("training.steps_per_second", "The present steps in a second"),
     "waiting_share": ("training.waiting_share", "The latest share of the time that is spent on the exchange"),
+    "age_seconds": ("training.age", "The time since the last round or report"),
     "bytes_up": ("bytes_up", "The bytes that the server has received"),
     "bytes_down": ("bytes_down", "The bytes that the server has sent"),
 }
 
 
 def watch_loops(query: Callable[[], Status]) -> Watched:
-    """Return the metrics of a running server, which is unhealthy while all its connected workers hang."""
+    """Return the metrics of a running server, which is unhealthy while a run that has begun makes no steps."""
 
     def list_metrics() -> Iterator[Metric]:
         status = query()
@@ -32,12 +33,11 @@ def watch_loops(query: Callable[[], Status]) -> Watched:
         yield Metric("logged", "The latest means of what the scripts have logged.", "name", status.training.values)
         training = {name: float(each.state in _BUSY) for name, each in workers.items()}
         yield Metric("worker_training", "Whether a worker is connected and makes steps.", "worker", training)
+        yield Metric("workers", "The workers that are connected and make steps.", "", {"": sum(training.values())})
+        yield Metric("logged_step", "The step of each logged value.", "name", status.training.value_steps)
+        yield Metric("seconds_left", "The time until the end, at the present speed.", "", _read({"": status}, "eta"))
 
-    def find_problem() -> str:
-        states = {each.state for each in query().clients}
-        return "no connected worker makes steps" if "stalled" in states and states.isdisjoint(_BUSY) else ""
-
-    return Watched(list_metrics, find_problem)
+    return Watched(list_metrics, lambda: _explain_halt(query()))
 
 
 def _read(statuses: Mapping[str, Status | ClientStatus], path: str) -> dict[str, float]:

@@ -62,6 +62,20 @@ def _format_metrics(values: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:.4f}" for name, value in values.items()) or "-"
 
 
+def _explain_halt(status: Status) -> str:
+    """Return why a run of own loops that has begun makes no steps; "" if it does, or has ended."""
+    if status.state != "running" or status.training is None or status.training.steps_per_second != 0:
+        return ""
+    states = {each.state for each in status.clients}
+    if "stalled" in states and states.isdisjoint(_BUSY):
+        return "no connected worker makes steps"
+    if not status.round and not status.seconds:
+        return ""
+    if states.isdisjoint(_BUSY):
+        return "no worker is connected"
+    return "no round ends: the workers are too few, or they pause"
+
+
 def run_table(status: Status) -> Table:
     """Build a table of a run's status, with one property per row."""
     table = Table(show_header=False, box=None, pad_edge=False)
@@ -75,7 +89,8 @@ def run_table(status: Status) -> Table:
     if training is None:
         table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
     else:
-        table.add_row("steps", f"{training.step} of {training.steps or '?'} done, in {status.round} rounds")
+        last = "" if training.age is None else f", the last one {format_duration(training.age)} ago"
+        table.add_row("steps", f"{training.step} of {training.steps or '?'} done, in {status.round} rounds{last}")
     if states and training is not None:
         table.add_row("workers", f"{busy} training, {len(states)} in total")
     elif states:
@@ -86,13 +101,23 @@ def run_table(status: Status) -> Table:
         table.add_row("accuracy", "-" if status.accuracy is None else f"{status.accuracy:.4f}")
     else:
         _, speed, waiting = training.format_columns()
-        values = ", ".join(f"{name} {value:.4g}" for name, value in training.values.items())
+        values = ", ".join(f"{name} {training.format_value(name)}" for name in training.values)
         table.add_row("logged", _sanitize_text(values or "nothing; call `quorate.log(loss=loss)` in the loop"))
-        table.add_row("speed", f"{speed} steps a second, {waiting} of the time waiting")
+        speed += " steps a second"
+        if status.state in _ENDED and training.steps_per_second:
+            speed += " on average"
+        if training.waiting_share is not None:
+            speed += f", {waiting} of the time waiting"
+        table.add_row("speed", speed)
+        if halt := _explain_halt(status):
+            table.add_row("problem", halt)
     if states:
         exchanged = f", {size(status.bytes_from_peers)} between clients" if status.bytes_from_peers else ""
-        table.add_row("traffic", f"{size(status.bytes_up)} up, {size(status.bytes_down)} down{exchanged}")
+        since = " since the server's start" if training is not None and status.state not in _ENDED else ""
+        table.add_row("traffic", f"{size(status.bytes_up)} up, {size(status.bytes_down)} down{exchanged}{since}")
     left = "" if status.state in _ENDED else f", {format_duration(status.eta)} left"
+    if training is not None and status.eta is None:
+        left = ""
     table.add_row("time", f"{format_duration(status.seconds)}{left}")
     return table
 
@@ -128,13 +153,14 @@ def _label_worker(client: ClientStatus) -> str:
 def _build_workers_table(status: Status) -> Table:
     """Build a table of the workers that run their own loops."""
     table = Table(box=None, pad_edge=False)
-    for name in ("worker", "state", "steps", "loss", "steps/s", "waiting", "up", "down"):
+    for name in ("worker", "state", "steps", "loss", "steps/s", "waiting", "age", "up", "down"):
         table.add_column(name, justify="left" if name in ("worker", "state") else "right", overflow="fold")
     for client in _sort_workers(status.clients)[:_CLIENTS]:
         training = client.training
         measured = ("-",) * 4 if training is None else (str(training.step), *training.format_columns())
         texts = map(_sanitize_text, (client.name, _label_worker(client)))
-        table.add_row(*texts, *measured, size(client.bytes_up), size(client.bytes_down))
+        age = format_duration(None if training is None else training.age)
+        table.add_row(*texts, *measured, age, size(client.bytes_up), size(client.bytes_down))
     if len(status.clients) > _CLIENTS:
         table.add_row(f"and {len(status.clients) - _CLIENTS} more")
     return table

@@ -18,7 +18,7 @@ from typing import Any
 
 from quorate.core.errors import QuorateWarning
 from quorate.core.files import parse_toml, quote_path
-from quorate.core.jsonl import read_lines, read_tail
+from quorate.core.jsonl import parse_lines, read_lines, read_tail
 from quorate.core.registry import short
 from quorate.runs.trackers import Status, TrackedRun, Tracker
 from quorate.runs.trackers.parameters import flatten_settings, hide_in_urls
@@ -79,6 +79,7 @@ class Follower:
         self._metrics = self._folder / "metrics.jsonl"
         self._handled: dict[str, Any] | None = None  # the last line that need not be read again
         self._engine: str | None = None
+        self._is_of_loops = False
         self._status: Status | None = None
         self._thread: threading.Thread | None = None
         self._has_tried, self._has_ended = threading.Event(), threading.Event()
@@ -151,7 +152,10 @@ class Follower:
             self._send_new_lines(tracker)
             return
         try:
-            self._send(tracker, read_lines(self._metrics, warn=False), is_final=status == "finished")
+            if self._is_of_loops:
+                self._send_appended_lines(tracker)
+            else:
+                self._send(tracker, read_lines(self._metrics, warn=False), is_final=status == "finished")
         finally:
             if not self._is_abandoned:
                 tracker.finish(status)
@@ -175,12 +179,18 @@ class Follower:
         found = tracker.start(TrackedRun(self._folder.name, self._folder, parameters, self._group, self._sent.id))
         self._engine, self._answered = facts["engine"], time.monotonic()
         found = None if found is None else str(found)
-        self._sent = Sent(tracker=self._name, id=found, last=self._sent.last if found == self._sent.id else {})
+        self._is_of_loops = facts["recipe"] is None
+        if found != self._sent.id:
+            self._sent = Sent(tracker=self._name, id=found)
+        self._sent.status = None
         self._sent.save(self._record)
         return True
 
     def _send_new_lines(self, tracker: Tracker) -> None:
         """Send the lines that were added to `metrics.jsonl`, holding back a last line that may still change."""
+        if self._is_of_loops:
+            self._send_appended_lines(tracker)
+            return
         lines = [] if self._handled is None else read_tail(self._metrics, self._handled["step"])
         if self._handled is not None and self._handled in lines:
             lines = lines[lines.index(self._handled) + 1 :]
@@ -192,6 +202,38 @@ class Follower:
         self._send(tracker, lines if is_settled else lines[:-1])
         if len(lines) > 1:  # the last line is read again, as it may grow
             self._handled = lines[-2]
+
+    def _send_appended_lines(self, tracker: Tracker) -> None:
+        """Send each new line of a server of own loops, which never changes one, but may repeat a step or go back."""
+        if not self._metrics.exists():
+            return
+        offset = self._sent.offset
+        known = 0 if offset else max((step for step, _ in self._sent.last.values()), default=0)  # sent by version 0.6
+        metrics: dict[int, dict[str, float]] = {}
+        with self._metrics.open("rb") as file:
+            file.seek(offset)
+            for text in file:
+                if not text.endswith(b"\n"):
+                    break
+                for line in parse_lines(text.decode(errors="replace")):
+                    step = int(line["step"])
+                    if len(metrics) == _STEPS_PER_CALL or step <= max(metrics, default=-1):
+                        self._send_up_to(tracker, metrics, offset)
+                        metrics = {}
+                    if step > known or "written_at" in line:
+                        metrics[step] = self._values(line, is_final=False)
+                offset += len(text)
+        if metrics:
+            self._send_up_to(tracker, metrics, offset)
+
+    def _send_up_to(self, tracker: Tracker, metrics: Mapping[int, Mapping[str, float]], offset: int) -> None:
+        """Send the metrics of the lines that end at an offset of the file."""
+        if self._is_abandoned:
+            raise TimeoutError
+        tracker.log(metrics)
+        self._answered = time.monotonic()
+        self._sent.offset = offset
+        self._sent.save(self._record)
 
     def _send(self, tracker: Tracker, lines: Sequence[Mapping[str, Any]], *, is_final: bool = False) -> None:
         """Send the values of lines that the tracker lacks.

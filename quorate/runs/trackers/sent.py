@@ -4,6 +4,7 @@ Keys:
     tracker: the tracker's name.
     id: the ID of the run in the tracker.
     last: the last step and value that were sent, for each metric.
+    offset: the bytes of `metrics.jsonl` that were sent; only for a server of own loops.
     status: the status with which the tracker's run was ended; null while it is open.
 """
 
@@ -26,6 +27,7 @@ class Sent(BaseModel):
     tracker: str
     id: str | None = None
     last: dict[str, tuple[int, float]] = {}
+    offset: int = 0
     status: str | None = None
 
     def save(self, path: Path | None) -> None:

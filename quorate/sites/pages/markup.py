@@ -21,7 +21,7 @@ from quorate.runs.report.markup import environment, render
 _FOLDER = Path(__file__).with_name("templates")
 _CODE = re.compile("`([^`]+)`")
 _LONGEST = 600  # letters of a text from elsewhere
-_WIDTH, _HEIGHT, _LEFT, _BELOW = 600, 190, 52, 24  # of a chart, and of the room for its numbers
+_WIDTH, _HEIGHT, _LEFT, _BELOW = 600, 190, 72, 24  # of a chart, and of the room for its numbers
 _STYLE, _SCRIPT = (Markup((_FOLDER / name).read_text(encoding="utf-8")) for name in ("page.css", "page.js"))
 
 
@@ -95,7 +95,8 @@ def chart(points: Sequence[tuple[float, float]], name: str, unit: str = "round")
     """
     values, last = [value for _, value in points], points[-1][0]
     low, high = min(values), max(values)
-    if name == "accuracy":  # in steps of 10 %, so that noise looks small
+    is_share = name == "accuracy" and 0 <= low <= high <= 1  # a script may log percent
+    if is_share:  # in steps of 10 %, so that noise looks small
         low, high = math.floor(10 * low) / 10, math.ceil(10 * high) / 10
     span, top, height = high - low, 10, _HEIGHT - _BELOW - 20
 
@@ -103,7 +104,7 @@ def chart(points: Sequence[tuple[float, float]], name: str, unit: str = "round")
         return top + (high - value) / span * height if span else top + height / 2
 
     def format_value(value: float) -> str:
-        return f"{value:.1%}" if name == "accuracy" else f"{value:.3g}"
+        return f"{value:.1%}" if is_share else f"{value:.3g}"
 
     return render_template(
         "chart.html",

@@ -74,7 +74,7 @@ def case_replicas_share_a_secret_and_are_seen_everywhere(folder):
         await_training(workers)
         net.start(train, federation=secret, **settings)
         until(lambda: "all 3 places of the secret `fleet` are taken" in net.server.log, 30)
-        until(lambda: any("loss" in each for each in net.rounds()), 30)
+        until(lambda: any(each.keys() >= {"loss", "steps_per_second"} for each in net.rounds()), 30)
         status = net.status()
         names = [each["name"] for each in status["clients"]]
         assert len(set(names)) == 3
@@ -128,6 +128,7 @@ def case_a_finished_run_goes_on_and_goes_back(folder):
             verdicts = {"suspects": [6], "excluded": [7], "version": saved.record.version + 1}
             storage.commit(store, saved._replace(record=saved.record.model_copy(update=verdicts)))
         assert "back at step 20" in net.command("federation", "rewind", net.run, "--step", 20).wait()
+        assert net.status()["training"]["step"] == 20
         rewound = storage.read_run(net.run / storage.STORE).record
         assert (rewound.step, rewound.suspects, rewound.excluded) == (20, [6], [7])
         net.server = net.command("resume", net.run)

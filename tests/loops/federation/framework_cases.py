@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, SequentialSampler
 from transformers import Trainer, TrainingArguments
 
 import quorate
+from quorate.core.jsonl import read_lines
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests import emulated_gpu
@@ -93,6 +94,25 @@ def case_both_equal_diloco_by_hand(folder):
             # Lightning learns the loss of a step after its round has begun.
             expected = fmean(losses[: 3 + worker])
             assert net.rounds()[0][f"worker/w{worker}/loss"] == pytest.approx(expected, rel=1e-5)
+
+
+def case_each_validation_of_lightning_arrives_once(folder):
+    class Validating(Module):
+        def val_dataloader(self):
+            return DataLoader(make_batch(0, 0), 16)
+
+        def validation_step(self, x, _):
+            self.log("Acc@1", float(self.global_step))
+
+    def fit(number, **settings):
+        strategy = QuorateStrategy("local_sgd", period=2, **settings)
+        trainer = lightning.Trainer(max_epochs=2, devices=1, strategy=strategy, logger=False)
+        trainer.fit(Validating(12, None), DataLoader(torch.cat([make_batch(number, step) for step in range(6)]), 16))
+
+    with Federation(folder) as net:
+        net.join(fit, 0).result()
+        net.server.wait()
+        assert [each["Acc@1"] for each in read_lines(net.run / "metrics.jsonl") if "Acc@1" in each] == [6, 12]
 
 
 def case_both_do_so_under_masks(folder):

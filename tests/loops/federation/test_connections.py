@@ -18,16 +18,21 @@ from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation import session, wire
 from quorate.loops._federation.server import connections, rounds, storage
+from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.rounds import Rounds
 from quorate.loops._federation.server.server import _create_folder, _describe_status
+from quorate.loops._federation.server.steering import rewind
 from quorate.loops._federation.server.storage import load_run
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.network.frames import frame, unframe
 from quorate.programs._rounds.coding import as_messages
-from quorate.programs._rounds.messages import Farewell, Hello, Packet, Update, Upload
+from quorate.programs._rounds.messages import Farewell, Hello, Packet, Report, Update, Upload
 from quorate.programs._rounds.outer_model import OuterModel
+from quorate.runs.federation.live_table import run_table
+from quorate.sites._loops_monitoring import watch_loops
+from quorate.sites.pages._loops import make_page
 from tests.loops.federation.scripts import create_plain
 
 
@@ -340,3 +345,50 @@ def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
 
     run(end)
     run(wait)
+
+
+def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path):
+    values = {"Acc@1": 1.0, "Acc_1": 2.0, "<b>[red]损失": 3.0}
+
+    async def test(lab):
+        def query():
+            return _describe_status(lab.rounds, "run")
+
+        watched = watch_loops(query)
+        assert not watched.problem()
+        worker = await lab.join(0)
+        worker.report(1, report=Report(steps=1, seconds=1, waited=0, values=values))
+        await until(lambda: worker.has(kind="result"))
+        assert not watched.problem()
+        lab.rounds.note_problem(1, "stalled", "hangs")
+        assert watched.problem() == "no connected worker makes steps"
+        lab.rounds.note_recovery(1)
+        assert not watched.problem()
+        worker.frames.put_nowait(grpc.aio.EOF)
+        await until(lambda: watched.problem() == "no worker is connected")
+        metrics = {each.name: each.values for each in watched.metrics()}
+        assert metrics["steps_per_second"] == metrics["workers"] == {"": 0}
+        assert metrics["worker_steps_per_second"] == {"w0": 0}
+        assert metrics["seconds_left"] == metrics["waiting_share"] == {}
+        assert (metrics["logged"], metrics["logged_step"]) == (values, dict.fromkeys(values, 1))
+        _, page = make_page(tmp_path, query).show()
+        assert all(each in page for each in ("no worker is connected", "&lt;b&gt;[red]损失", "3 (step 1)"))
+        assert any("<b>[red]损失 3 (step 1)" in str(each) for each in run_table(query()).columns[1].cells)
+
+    run(test)
+    rewind(tmp_path, 0)
+    assert read_recorded(tmp_path).step == 0
+
+
+def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypatch):
+    monkeypatch.setattr(connections, "compare_optimizers", lambda run, own: "has Adam")
+
+    async def test(lab):
+        worker = await lab.join(0)
+        lab.rounds.note_problem(1, "stalled", "hangs")
+        lab.rounds.note_recovery(1)
+        assert lab.rounds.connections.describe()[0].problem == "it has Adam"
+        worker.frames.put_nowait(grpc.aio.EOF)
+        await until(lambda: not lab.rounds.connections.describe()[0].problem)
+
+    run(test)

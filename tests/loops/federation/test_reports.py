@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
 import quorate
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.loops import _log
 from quorate.loops._federation.server.measures import Measures, split_line
 from quorate.loops._federation.server.recorded import Recorded
 from quorate.loops._federation.worker.reports import Reports
@@ -63,12 +65,15 @@ def test_log_refuses_what_a_server_could_not_show_also_without_one(values):
 
 def test_the_runs_values_count_each_step_once_and_cannot_replace_the_servers():
     measures = Measures()
-    measures.begin(10, 5.0)
-    measures.add("a", Report(steps=3, seconds=2.0, waited=1.0, values={"loss": 1.0, "step": 7.0}), (10, 20))
-    measures.add("b", Report(steps=1, seconds=2.0, waited=0.0, values={"loss": 5.0}), (1, 2))
-    run, workers = split_line(measures.take_columns(13, 7.0, (11, 22), False))
-    measured = {"waiting_share": 0.25, "steps_per_second": 1.5, "bytes_up": 11, "bytes_down": 22}
-    assert run == {"loss": 2.0, "script/step": 7.0} | measured
+    measures.add(
+        "a",
+        Report(steps=3, seconds=2.0, waited=1.0, values={"loss": 1.0, "step": 7.0, "script/step": 8.0}),
+        13,
+        (10, 20),
+    )
+    measures.add("b", Report(steps=1, seconds=2.0, waited=0.0, values={"loss": 5.0}), 13, (1, 2))
+    run, workers = split_line(measures.take_columns(13, 7.0, False))
+    assert run == {"loss": 2.0, "script/step": 7.0, "script/script/step": 8.0, "waiting_share": 0.25}
     assert workers["b"] == {"loss": 5.0, "waiting_share": 0.0, "steps_per_second": 0.5, "bytes_up": 1, "bytes_down": 2}
 
 
@@ -82,12 +87,64 @@ def test_a_curve_is_limited_keeps_its_ends_and_follows_a_return():
     assert max(recorded.curves["loss"]) == (100, 9.0)
 
 
-def test_the_time_left_follows_this_servers_speed_and_a_report_has_the_mean_one(tmp_path):
-    measures = Measures()
-    measures.begin(10, 500.0)
-    assert [measures.forecast_seconds(step, 505.0, 100) for step in (10, 20)] == [None, 40.0]
+def test_a_report_has_the_mean_speed(tmp_path):
     recorded = Recorded()
     for step, seconds, speed in ((90, 9.0, 10.0), (91, 10.0, 1.0)):
         recorded.add({"step": step, "clock_seconds": seconds, "steps_per_second": speed})
     status = recorded.describe(tmp_path, {"status": "stopped", "result": None, "error": None})
     assert status.training.steps_per_second == 9.1
+
+
+def test_a_validation_replaces_the_earlier_one_and_the_last_batch_does_not_replace_the_mean():
+    reports = Reports(lambda: 0.0, None, print)
+    for step in range(1, 9):
+        reports.begin_exchange()
+        if step == 8:
+            assert reports.take(True).values == {"loss": 4.0, "val": 7.5}
+        reports.add({"loss": step})
+        if step in (3, 7, 8):
+            for batch in range(2):
+                reports.add({"val": step + batch})
+    assert reports.take(True).values == {"val": 8.5}
+
+
+def test_a_rare_value_leaves_with_the_next_update():
+    reports = Reports(lambda: 0.0, 300, print)
+    sent = []
+    for step in range(1, 7):
+        reports.add({"val": 1.0} if step == 4 else {"loss": 1.0})
+        reports.begin_exchange()
+        if reports.take(False):
+            sent.append(step)
+    assert sent[:2] == [3, 4]
+
+
+def test_only_the_first_log_after_a_federations_end_gets_a_warning(world):
+    ended = []
+
+    def script(machine, **settings):
+        model, optimizer = create()
+        with quorate.distributed(model, optimizer, "local_sgd", period=2, steps=2, **settings):
+            for step in range(2):
+                take_step(model, optimizer, make_batch(0, step))
+            quorate.log(val=1.0)
+        with pytest.warns(QuorateWarning, match="does not show `test`") as caught:
+            [quorate.log(test=each) for each in range(2)]
+        ended.append(len(caught))
+
+    world.start(script, 0)
+    world.run()
+    assert ended == [1]
+
+
+def test_a_frameworks_value_arrives_or_gets_one_warning(monkeypatch):
+    received = {}
+    monkeypatch.setattr(_log, "RECEIVERS", [received.update])
+    monkeypatch.setattr(_log, "_DROPPED", set())
+    usual = {"Acc@1": np.array([0.5]), "mAP@0.5:0.95": np.float32(2), "top-5 (%)": np.True_, "损失": 3}
+    values = usual | {"by class": [1, 2], "x" * 65: 1, "absent": None}
+    with pytest.warns(QuorateWarning, match="does not show") as caught:
+        _log.log_numbers(values)
+    _log.log_numbers(values)
+    assert len(caught) == 2
+    assert list(map(float, received.values())) == [0.5, 2, 1, 3]

@@ -11,13 +11,12 @@ from safetensors.torch import load_file
 
 import tests.released
 from quorate.core.errors import RunError
-from quorate.core.jsonl import read_lines
 from quorate.core.trees import flatten, map_tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation.server import storage
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.steering import export_model
-from quorate.loops._federation.server.storage import RoundLog, StateWriter, load_run
+from quorate.loops._federation.server.storage import StateWriter, load_run
 
 RELEASED = Path(tests.released.__file__).with_name("v0_5")
 
@@ -83,24 +82,6 @@ def test_frequent_rounds_are_stored_by_time(store, clock, streams, interval):
         assert versions == [4, 4, 6, 6]
         writer.store(advance(saved, 4))
     assert load_run(store).record.version == 7
-
-
-def test_the_rounds_of_a_stream_share_lines_and_no_step_is_missing(store, clock, tmp_path):
-    saved = load_run(store)
-    lines = []
-    log = RoundLog(tmp_path, lines.append)
-    for rounds in range(1, 7):
-        clock.now += 0.9
-        last = advance(saved, rounds)
-        last.record.is_over = rounds == 6
-        log.add(last, {"anna": 1}, ["ben"] if rounds == 2 else [], streams=True)
-    written = read_lines(tmp_path / "metrics.jsonl")
-    assert [(each["round"], each["worker_steps"]) for each in written] == [
-        (4, {"anna": 1}),
-        (7, {"anna": 3}),
-        (9, {"anna": 2}),
-    ]
-    assert lines[1] == "round 7, step 28: 3 steps of `anna`, `ben` is late"
 
 
 def test_writing_takes_at_most_a_twentieth_of_the_time(store, clock, monkeypatch):

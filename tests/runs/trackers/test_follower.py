@@ -103,3 +103,14 @@ def test_a_tracker_that_hangs_is_left_behind_and_not_used_for_the_rest_of_a_swee
     until(lambda: all(thread.name != "tracker" for thread in threading.enumerate()))
     assert capsys.readouterr().err.count("warning:") == 1  # printed, as warnings are errors here
     assert len(tracker.runs) == 1
+
+
+def test_each_line_of_a_server_of_loops_is_sent_once_also_at_the_same_or_an_earlier_step(tmp_path):
+    tracker = Memory()
+    points = [(8, 20), (8, 0), (4, 0), (6, 10)]
+    lines = [{"step": step, "speed": speed} for step, speed in points]
+    for count in (2, 4):
+        write(tmp_path, *lines[:count], recipe=None, settings={})
+        with use_trackers(tracker), track_run(tmp_path):
+            until(lambda count=count: len(tracker.values) == count)
+    assert tracker.values == [("speed", *each) for each in points]

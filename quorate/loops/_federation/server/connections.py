@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import grpc
@@ -24,7 +24,6 @@ from quorate.engines.grpc.sessions import sleep_and_measure_stall
 from quorate.loops._federation.optimizers import compare_optimizers
 from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.guarded import find_role_problem
-from quorate.loops._federation.server.measures import describe_training
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
@@ -69,7 +68,6 @@ class Peer:
     """What the server knows of an invitation, whichever process uses it; see `ClientStatus`.
 
     Args:
-        columns: The latest of its measurements; see `Measures`.
         problem_round: Its rounds at its last fault.
         evicted: When one of its processes was last disconnected for another one.
     """
@@ -86,8 +84,6 @@ class Peer:
     is_refused: bool = False
     is_stalled: bool = False
     has_cheated: bool = False
-    steps: int = 0
-    columns: dict[str, float] = field(default_factory=dict)
     problem_round: int = 0
     evicted: float = -math.inf
 
@@ -223,17 +219,18 @@ class Connections:
                     self._disconnect_if_silent(peer.connection, peer.last_seen)
 
     def describe(self) -> tuple[ClientStatus, ...]:
-        """Return the status of all invited workers."""
+        """Return the status of all invited workers, without their measurements."""
         now = time.monotonic()
         found = []
         for number in range(len(self._identity.registry.clients)):
             peer = self._find_peer(number)
             seen = None if peer.last_seen is None else now - peer.last_seen
             traffic = (peer.rounds, peer.bytes_up, peer.bytes_down, peer.violations)
-            status = ClientStatus(number, peer.name, self._describe_state(peer), seen, *traffic, peer.problem)
-            if seen is not None:
-                status = replace(status, training=describe_training(peer.columns, peer.steps))
-            found.append(status)
+            problems = [peer.problem]
+            if peer.connection is not None and peer.connection.difference:
+                problems.append(f"it {peer.connection.difference}"[:500])
+            problem = "; ".join(filter(None, problems))
+            found.append(ClientStatus(number, peer.name, self._describe_state(peer), seen, *traffic, problem))
         return tuple(found)
 
     def _describe_state(self, peer: Peer) -> str:

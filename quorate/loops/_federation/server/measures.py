@@ -1,118 +1,136 @@
 """The workers' reports as columns of `metrics.jsonl`, and back.
 
-A line has the run's numbers since the last one: what scripts have logged, `steps_per_second`, `waiting_share`, and the
-totals `bytes_up` and `bytes_down`. A worker's are named `worker/NAME/...`; a long run has them in fewer lines.
+A line has what scripts have logged since the last one, `waiting_share`, the present `steps_per_second` and `workers`,
+and the totals `bytes_up` and `bytes_down`. A worker's are named `worker/NAME/...`; a long run has them in fewer lines.
+`value_steps` has the steps of values that were reported before the line's step. A line without a round has empty
+`worker_steps`; that of a rewind has `worker_totals`, the steps of each worker up to that model.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+import re
 from collections.abc import Mapping
 from math import isfinite
-from typing import Any
+from typing import Any, NamedTuple
 
-from quorate.engines.grpc._training_status import TrainingStatus
-from quorate.loops._log import NAME
+from quorate.loops._log import is_name
 from quorate.programs._rounds.messages import MOST_VALUES, Report
 
 WORKER = "worker/"
 _OF_SERVER = ("round", "step", "clock_seconds", "worker_steps", "period", "rate_factor", "workers", "total_steps")
 _MEASURED = ("steps_per_second", "waiting_share", "bytes_up", "bytes_down")
+_RESERVED = {*_OF_SERVER, *_MEASURED, "value_steps", "worker_totals", "written_at"}
 _DETAILED_SHARE = 0.01  # of the run's time between two lines with the numbers of each worker
 
 
-class _Sums:
-    """Reports, whose values count by their steps."""
+class _Value(NamedTuple):
+    value: float
+    weight: int
+    step: int
+
+
+class _Times:
+    """The sums of reports' steps and seconds."""
 
     def __init__(self) -> None:
-        self.steps = 0
-        self.seconds = 0.0
+        self._steps = 0
+        self._seconds = 0.0
         self._waited = 0.0
-        self._values: dict[str, float] = {}
-        self._counts: Counter[str] = Counter()
 
-    def add(self, report: Report, values: Mapping[str, float]) -> None:
-        self.steps += report.steps
-        self.seconds += report.seconds
-        self._waited += min(report.waited, report.seconds)
-        for name, value in values.items():
-            self._counts[name] += max(1, report.steps)
-            share = max(1, report.steps) / self._counts[name]
-            self._values[name] = (1 - share) * self._values.get(name, 0.0) + share * value
+    def add(self, report: Report) -> None:
+        if report.steps:  # otherwise its time has passed after the loop
+            self._steps += report.steps
+            self._seconds += report.seconds
+            self._waited += min(report.waited, report.seconds)
 
     def describe(self) -> dict[str, float]:
-        if not self.seconds:
-            return dict(self._values)
-        return {**self._values, "waiting_share": round(self._waited / self.seconds, 4)}
+        return {"waiting_share": round(self._waited / self._seconds, 4)} if self._seconds else {}
 
     def describe_worker(self) -> dict[str, float]:
-        speed = {"steps_per_second": round(self.steps / self.seconds, 4)} if self.steps and self.seconds else {}
+        speed = {"steps_per_second": round(self._steps / self._seconds, 4)} if self._seconds else {}
         return self.describe() | speed
 
 
 class Measures:
-    """Collects reports until a line is written."""
+    """Collects reports until a line is written.
+
+    A logged value is averaged over the workers, but never over one worker's reports, which may be of two validations.
+    """
 
     def __init__(self) -> None:
-        self.latest: dict[str, float] = {}
-        """The last value of each of the run's columns."""
         self._names: set[str] = set()
-        self._run = _Sums()
-        self._workers: dict[str, _Sums] = {}
-        self._traffic: dict[str, tuple[int, int]] = {}
-        self._last: tuple[int, float] | None = None  # the step and the time of the last line
+        self._values: dict[str, dict[str | None, _Value]] = {}  # by column and worker; None stands for all workers
+        self._run = _Times()
+        self._times: dict[str, _Times] = {}
+        self._workers: dict[str, dict[str, float]] = {}
         self._detailed = 0.0
-        self._first = (0, 0.0)
 
-    def begin(self, step: int, seconds: float) -> None:
-        """Measure the run's speed from a model on, which no round here has made."""
-        self._first = (step, seconds)
-        self._last = (step, seconds)
+    @property
+    def has_values(self) -> bool:
+        """Whether a logged value of the run or of a worker is in no line yet."""
+        return bool(self._values) or any(is_logged(name) for each in self._workers.values() for name in each)
 
-    def forecast_seconds(self, step: int, seconds: float, steps: int) -> float | None:
-        """Return the time until the run has done `steps`, at this server's mean speed; None before its first round."""
-        done = step - self._first[0]
-        return (seconds - self._first[1]) * (steps - step) / done if done > 0 else None
+    def would_replace(self, worker: str | None, logged: Mapping[str, float]) -> bool:
+        """Return whether a worker's earlier value of one of these names is in no line yet."""
+        return any(worker in self._values.get(name, ()) for name in self._name_columns(logged))
 
-    def add(self, worker: str, report: Report, traffic: tuple[int, int]) -> dict[str, float]:
+    def add(self, worker: str, report: Report, step: int, traffic: tuple[int, int]) -> dict[str, float]:
         """Note a report, given the bytes from and to its worker; return that worker's columns."""
         values = self._name_columns(report.values)
-        latest = _Sums()
-        for each in (self._run, self._workers.setdefault(worker, _Sums()), latest):
-            each.add(report, values)
-        self._traffic[worker] = traffic
-        return latest.describe_worker()
+        for name, value in values.items():
+            self._values.setdefault(name, {})[worker] = _Value(value, max(1, report.steps), step)
+        latest = _Times()
+        times = self._times.setdefault(worker, _Times())
+        for each in (self._run, times, latest):
+            each.add(report)
+        own = self._workers.setdefault(worker, {})
+        own.update(values | times.describe_worker(), bytes_up=traffic[0], bytes_down=traffic[1])
+        return values | latest.describe_worker()
 
-    def add_means(self, means: Mapping[str, float]) -> None:
+    def add_means(self, means: Mapping[str, float], step: int) -> None:
         """Note logged values that are known only for the run."""
-        self._run.add(Report(steps=0, seconds=0, waited=0), self._name_columns(means))
+        for name, value in self._name_columns(means).items():
+            self._values[name] = {None: _Value(value, 1, step)}
+
+    def note_absence(self, worker: str) -> None:
+        """Let the next line say that a worker makes no steps."""
+        self._workers.setdefault(worker, {})["steps_per_second"] = 0.0
+        self._detailed = 0.0
 
     def _name_columns(self, logged: Mapping[str, float]) -> dict[str, float]:
         values = {}
         for name, value in logged.items():
-            if NAME.fullmatch(name) and (name in self._names or len(self._names) < MOST_VALUES):
+            if is_name(name) and (name in self._names or len(self._names) < MOST_VALUES):
                 self._names.add(name)
-                is_taken = name in _OF_SERVER + _MEASURED or name.startswith(WORKER)
-                values[f"script/{name}" if is_taken else name] = value
+                is_free = is_logged(re.sub("^(script/)+", "", name))  # `step` and `script/step` stay distinct
+                values[name if is_free else f"script/{name}"] = value
         return values
 
-    def take_columns(self, step: int, seconds: float, traffic: tuple[int, int], is_last: bool) -> dict[str, float]:
-        """Return the columns of a line, given the bytes from and to all workers."""
-        columns = self._run.describe() | {"bytes_up": traffic[0], "bytes_down": traffic[1]}
-        if self._last is not None and step > self._last[0] and seconds > self._last[1]:
-            columns["steps_per_second"] = round((step - self._last[0]) / (seconds - self._last[1]), 4)
-        self._run = _Sums()
-        self._last = (step, seconds)
-        self.latest = self.latest | columns
-        if is_last or seconds >= self._detailed * (1 + _DETAILED_SHARE):
+    def take_columns(self, step: int, seconds: float, may_be_last: bool, keeps_values: bool = False) -> dict[str, Any]:
+        """Return the columns of a line; with `keeps_values`, the logged values count for the next one, too."""
+        columns: dict[str, Any] = self._run.describe()
+        for name, of_workers in self._values.items():
+            values = of_workers.values()
+            total = sum(each.weight for each in values)
+            columns[name] = sum(each.weight / total * each.value for each in values)
+            reported = max(each.step for each in values)
+            if reported < step:
+                columns.setdefault("value_steps", {})[name] = reported
+        self._run = _Times()
+        if not keeps_values:
+            self._values.clear()
+        if may_be_last or seconds >= self._detailed * (1 + _DETAILED_SHARE):
             self._detailed = seconds
-            for worker, sums in self._workers.items():
-                up, down = self._traffic[worker]
-                own = sums.describe_worker() | {"bytes_up": up, "bytes_down": down}
+            for worker, own in self._workers.items():
                 columns |= {f"{WORKER}{worker}/{name}": value for name, value in own.items()}
             self._workers.clear()
-            self._traffic.clear()
+            self._times.clear()
         return columns
+
+
+def is_logged(column: str) -> bool:
+    """Return whether a column is a script's, and not the server's."""
+    return column not in _RESERVED and not column.startswith(WORKER)
 
 
 def split_line(line: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, dict[str, float]]]:
@@ -128,9 +146,3 @@ def split_line(line: Mapping[str, Any]) -> tuple[dict[str, float], dict[str, dic
         else:
             run[key] = value
     return run, workers
-
-
-def describe_training(columns: Mapping[str, float], step: int, steps: int | None = None) -> TrainingStatus:
-    """Return the status for the columns of the run or of a worker."""
-    values = {name: each for name, each in columns.items() if name not in _OF_SERVER + _MEASURED}
-    return TrainingStatus(step, steps, columns.get("steps_per_second"), columns.get("waiting_share"), values)

@@ -20,8 +20,10 @@ from quorate.exchange.encoding import _cpu_kernels
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.guarded import make_server
+from quorate.loops._federation.server.progress import Progress
+from quorate.loops._federation.server.recorded import append_event
 from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._federation.server.storage import STORE, RoundLog, Saved, StateWriter, load_run
+from quorate.loops._federation.server.storage import STORE, Saved, StateWriter, load_run
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
@@ -38,6 +40,7 @@ _FORGOTTEN = (
     "Its curves, its earlier models and the verdicts of its audits are gone. If the identity folder is an older copy,"
     " so are later revocations: repeat each `quorate federation revoke`"
 )
+_COUNTS_ANEW = "this server continues a lost run; the curves, the time, the traffic and the workers' steps begin here"
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
 _NEEDS_KERNELS = 1 << 23  # parameters
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
@@ -59,7 +62,6 @@ class Rounds:
         places = sum(each.members for each in identity.registry.secrets if each.state != "revoked")
         self._invited = max(self._invited, places)
         self._started = time.monotonic()
-        self._clock_start: float | None = None  # at which the run's clock would have begun without any downtime
         self._server: Server | None = None
         self._setup: Setup | None = None
         self._joined: dict[int, Connection] = {}
@@ -69,15 +71,15 @@ class Rounds:
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
         self._writer = StateWriter(store, EarlierModels(where / STORE))
         self._where = where
-        self._round_log = RoundLog(where, log)
-        self.measures = self._round_log.measures
+        self.progress = Progress(where, log, self.connections.traffic)
         self._reminder = ("", 0.0)
         self._handling: asyncio.Future[None] | None = None
         self._is_intact = True  # a round that fails may have changed a part of the model
         self._is_small = False
         if self.saved is not None:
             self._start_server(self.saved.setup, (self.saved.record, self.saved.state))
-            self.measures.begin(self.saved.record.step, self.saved.seconds)
+            self.progress.begin(self.saved)
+            append_event(where, {"step": self.saved.record.step, "note": "the server has started again"})
             log(f"the run has done {self.saved.record.version} rounds and {self.saved.record.step} steps")
 
     async def train(self) -> None:
@@ -109,6 +111,7 @@ class Rounds:
         try:
             if self.saved is not None and self._is_intact:
                 self._writer.store(self.saved)
+                self.progress.close()
         finally:
             self._writer.close()
 
@@ -182,6 +185,7 @@ class Rounds:
                 self._actions.append(partial(self._joined[worker].close, Released()))
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
+        self.progress.write_if_due()
 
     def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
         """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""
@@ -207,6 +211,7 @@ class Rounds:
         if hello.auditor:
             self._auditor = worker
             self.log(f"`{connection.peer.name}` is the auditor")
+        self._count_workers()
         self._add_event("joined", worker)
         if connection.difference:
             self.note_problem(worker, "differs", connection.difference)
@@ -225,6 +230,7 @@ class Rounds:
         del self._joined[worker]
         self._left[worker] = time.monotonic()
         self._server.leave(worker)
+        self._count_workers()
         if not self._server.has_model or self._server.lacks_last_model(worker):
             self._add_event("left", worker)
 
@@ -248,12 +254,14 @@ class Rounds:
 
     def _note_report(self, peer: Peer, header: Header) -> None:
         if isinstance(header, Update) and header.report is not None:
-            latest = self.measures.add(peer.name, header.report, (peer.bytes_up, peer.bytes_down))
-            peer.columns = peer.columns | latest
+            self.progress.add_report(peer.name, header.report, header.step, (peer.bytes_up, peer.bytes_down))
+
+    def _count_workers(self) -> None:
+        peers = [each.peer for worker, each in self._joined.items() if worker != self._auditor]
+        self.progress.set_workers({each.name for each in peers if not each.is_stalled}, self._method.needed_updates)
 
     def _add_event(self, event: str, worker: int) -> None:
-        step = 0 if self.saved is None else self.saved.record.step
-        self._round_log.add_event(step, event, self.name(worker), len(self._joined.keys() - {self._auditor}))
+        self.progress.add_event(event, self.name(worker), len(self._joined.keys() - {self._auditor}))
 
     # As the server's observer, in the thread.
 
@@ -270,12 +278,13 @@ class Rounds:
     def note_problem(self, worker: int, kind: ProblemKind, text: str) -> None:
         """Log and record a problem of a worker's process; its invitation stays valid."""
         step = 0 if self.saved is None else self.saved.record.step
-        self._round_log.add_problem(step, kind, self.name(worker), text)
-        if worker in self._joined:
+        self.progress.add_problem(kind, self.name(worker), text)
+        if worker in self._joined and kind != "differs":  # which the status shows as long as the connection lasts
             peer = self._joined[worker].peer
             peer.problem = f"at step {step}, it {text}"[:500]
             peer.problem_round = peer.rounds
             peer.is_stalled = kind == "stalled"
+            self._count_workers()
             if kind == "excluded":
                 peer.has_cheated = True
                 self._actions.append(
@@ -292,30 +301,32 @@ class Rounds:
         peer = self._joined[worker].peer
         peer.problem = ""
         peer.is_stalled = False
+        self._count_workers()
         self._add_event("recovered", worker)
 
     def note_values(self, values: Mapping[str, float]) -> None:
         """Record the means of what scripts with masks have logged after the last round."""
-        self.measures.add_means(values)
+        assert self.saved is not None
+        self.progress.add_means(values, self.saved.record.step)
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""
         assert self._setup is not None
-        if self._clock_start is None:
-            self._clock_start = time.monotonic() - (0.0 if self.saved is None else self.saved.seconds)
+        self.progress.start_clock()
         self.run.training = record.training
         if self.saved is None:
             if record.step:
                 self.log(Problem(f"the lost run `{self.run.claim.name}` continues at step {record.step}. {_FORGOTTEN}"))
+                append_event(self._where, {"step": record.step, "note": _COUNTS_ANEW})
             self.log(f"its settings: {self._setup.settings.describe()}")
             for line in describe_protections(self._setup.settings):
                 self.log(line)
             settings = self._setup.settings.model_dump(mode="json", exclude={"has_default_codec"}, exclude_none=True)
             self._actions.append(partial(run_folder.update, self._where, {"settings": settings}))
-        self.saved = Saved(self._setup, record, state, time.monotonic() - self._clock_start)
+        self.saved = Saved(self._setup, record, state, self.progress.seconds)
         if summary is None:
             self._writer.expect_other_model()
-            self.measures.begin(record.step, self.saved.seconds)
+            self.progress.begin(self.saved)
         if record.is_over:
             self._writer.store(self.saved)
         else:
@@ -326,11 +337,9 @@ class Rounds:
             for worker in summary.steps.keys() & self._joined.keys():
                 peer = self._joined[worker].peer
                 peer.rounds += 1
-                peer.steps += summary.steps[worker]
                 if peer.rounds == peer.problem_round + _HEALTHY_ROUNDS:
                     peer.problem = ""
             steps = {self.name(worker): count for worker, count in summary.steps.items()}
             late = [self.name(each) for each in summary.late]
-            self.measures.add_means(summary.values)
-            traffic = self.connections.traffic
-            self._round_log.add(self.saved, steps, late, self._method.streams, (traffic.up, traffic.down))
+            self.progress.add_means(summary.values, record.step)
+            self.progress.add_round(self.saved, steps, late, self._method.streams)

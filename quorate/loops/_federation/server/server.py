@@ -10,6 +10,7 @@ import sqlite3
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -21,10 +22,9 @@ from quorate.core.memory import keep_freed_memory
 from quorate.core.tensor_files import write_tensors
 from quorate.core.trees import branch, leaf
 from quorate.core.version import VERSION
-from quorate.engines.grpc.control_plane import ControlHandlers, Status
+from quorate.engines.grpc.control_plane import ClientStatus, ControlHandlers, Status
 from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.server_storage import ServerStore
-from quorate.loops._federation.server.measures import describe_training
 from quorate.loops._federation.server.rounds import Rounds
 from quorate.loops._federation.server.steering import change_length
 from quorate.loops._federation.server.storage import STORE, Saved
@@ -39,6 +39,7 @@ from quorate.runs.trackers.selection import track_run
 
 _LATER_WORKERS = 16  # that are expected besides those that are invited at the start
 _STATUS_SECONDS = 10.0
+_AFTER_END = {"asked": "waiting", "sending": "waiting", "away": "ended"}  # the states of workers
 
 Show = Callable[[Callable[[], Status]], AbstractContextManager[object]]
 """Returns a context that shows the run, given a function that returns its status in any thread."""
@@ -162,21 +163,34 @@ async def _train(rounds: Rounds, where: Path, log: Log) -> None:
 
 
 def _describe_status(rounds: Rounds, run: str) -> Status:
-    clients = rounds.connections.describe()
+    clients = tuple(_describe_worker(rounds, each) for each in rounds.connections.describe())
     state = "running" if rounds.stopped is None else "stopping"
+    training = rounds.progress.describe_run()
     if rounds.saved is None:
-        return Status(run, state, 0, None, 0.0, None, None, clients, training=describe_training({}, 0))
-    setup, record, _, seconds = rounds.saved
-    steps = record.forecast_steps(setup.settings.steps)
+        return Status(run, state, 0, None, 0.0, None, None, clients, training=training)
+    record = rounds.saved.record
     total = None
     seconds_left = None
-    if steps is not None and record.step:
-        total = record.version + math.ceil((steps - record.step) / record.pace.period)
-        seconds_left = rounds.measures.forecast_seconds(record.step, seconds, steps)
+    if training.steps is not None and training.step:
+        steps_left = training.steps - training.step
+        total = record.version + math.ceil(steps_left / record.pace.period)
+        if training.steps_per_second:
+            seconds_left = steps_left / training.steps_per_second
     if record.is_over:
         state = "over"
-    training = describe_training(rounds.measures.latest, record.step, steps)
+        seconds_left = 0.0
+    seconds = rounds.progress.seconds
     return Status(run, state, record.version, total, seconds, seconds_left, None, clients, training=training)
+
+
+def _describe_worker(rounds: Rounds, client: ClientStatus) -> ClientStatus:
+    training = rounds.progress.describe_worker(client.name)
+    state = client.state
+    if state == "never seen" and training is not None:  # an earlier server has seen it
+        state = "away"
+    if rounds.saved is not None and rounds.saved.record.is_over:
+        state = _AFTER_END.get(state, state)
+    return replace(client, state=state, training=training)
 
 
 def _write_result(saved: Saved, where: Path) -> None:

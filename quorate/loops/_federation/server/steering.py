@@ -12,6 +12,7 @@ from quorate.core.tensor_files import write_tensors
 from quorate.core.trees import branch
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation.server.earlier_models import EarlierModels
+from quorate.loops._federation.server.recorded import record_rewind
 from quorate.loops._federation.server.storage import STORE, Saved, commit, load_run, read_run
 from quorate.runs import run_folder
 
@@ -71,7 +72,9 @@ def rewind(where: Path, step: int) -> None:
         record.workers = []
         record.scripts.outdate_schedule()
         record.pace = record.pace.model_copy(update={"number": present.pace.number + 1})
-        commit(store, saved._replace(record=record, state={"model": model}))
+        saved = saved._replace(record=record, state={"model": model})
+        commit(store, saved)
+        record_rewind(where, saved)
         _reopen(where)
 
 

@@ -1,4 +1,4 @@
-"""What the server of loops writes to its run folder: its state, and a line for its rounds.
+"""The state that the server of loops stores in its run folder.
 
 Frequent rounds are stored by time. After a crash, the workers have the newer model, and give it back.
 
@@ -8,10 +8,8 @@ kept the record's fields beside the setup, and had the states of one fragment wi
 
 from __future__ import annotations
 
-import sys
 import time
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -19,13 +17,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from quorate.core.errors import RunError
-from quorate.core.files import to_json
-from quorate.core.jsonl import append_line, read_tail
-from quorate.core.log import Problem
 from quorate.core.trees import Tree, branch, leaves, map_tree
 from quorate.engines.grpc.server_storage import ServerStore, newest_commit
 from quorate.loops._federation.server.earlier_models import EarlierModels
-from quorate.loops._federation.server.measures import Measures
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.programs._rounds.messages import Pace, Schedule
 from quorate.programs._rounds.record import Record
@@ -38,8 +32,6 @@ _STREAM_SECONDS = 10.0  # between two stored states
 _OUTER_SECONDS = 1.0  # the same with an outer optimizer, whose state no worker has
 _DISK_SHARE = 0.05  # of the time, at most
 _DISK_RATE = 1e7  # bytes in a second, on average at most
-_NAMED_WORKERS = 8  # in a line of the log
-_LINE_SECONDS = 2.0  # between two lines about the rounds of a stream
 
 
 class Saved(NamedTuple):
@@ -184,65 +176,3 @@ def _find_least_pause(state: Tree) -> float:
 def _describe(saved: Saved) -> dict[str, Any]:
     setup = saved.setup.model_dump(mode="json")
     return {"format": _FORMAT, "setup": setup, "record": saved.record.model_dump(mode="json"), "seconds": saved.seconds}
-
-
-class RoundLog:
-    """Writes a line of `metrics.jsonl` and of the log for each round; those of a stream share a line."""
-
-    def __init__(self, where: Path, log: Callable[[str], None]) -> None:
-        self._where = where
-        self._log = log
-        self._steps: Counter[str] = Counter()
-        self._late: set[str] = set()
-        self._written = 0.0
-        self.measures = Measures()
-        self._earlier_traffic = _read_traffic(where / "metrics.jsonl")
-
-    def add(
-        self, saved: Saved, steps: Mapping[str, int], late: list[str], streams: bool, traffic: tuple[int, int] = (0, 0)
-    ) -> None:
-        """Note a round, with the steps of each worker in it, those that were late, and this server's bytes so far."""
-        record = saved.record
-        self._steps.update(steps)
-        self._late.update(late)
-        if streams and not record.is_over and time.monotonic() < self._written + _LINE_SECONDS:
-            return
-        self._written = time.monotonic()
-        line = {"round": record.version, "step": record.step, "clock_seconds": saved.seconds}
-        line |= {"worker_steps": dict(self._steps), "period": record.pace.cycle}  # type: ignore[dict-item]
-        if record.pace.adaptive_rate:
-            line["rate_factor"] = round(record.pace.boost, 3)
-        line["workers"] = len(record.workers)
-        total_steps = record.forecast_steps(saved.setup.settings.steps)
-        if total_steps is not None:
-            line["total_steps"] = total_steps
-        total = (traffic[0] + self._earlier_traffic[0], traffic[1] + self._earlier_traffic[1])
-        line |= self.measures.take_columns(record.step, saved.seconds, total, record.is_over)
-        append_line(self._where / "metrics.jsonl", to_json(line), drop_torn=True)
-        parts = [f"{count} step{'s' * (count != 1)} of `{name}`" for name, count in self._steps.items()]
-        if len(parts) > _NAMED_WORKERS:
-            parts = [f"{self._steps.total()} steps of {len(parts)} workers"]
-        if "loss" in line:
-            parts.insert(0, f"loss {line['loss']:.4g}")
-        late = [f"`{name}` is late" for name in sorted(self._late)]
-        parts += late if len(late) <= _NAMED_WORKERS else [f"{len(late)} are late"]
-        self._log(f"round {record.version}, step {record.step}: {', '.join(parts)}")
-        self._steps.clear()
-        self._late.clear()
-
-    def add_event(self, step: int, event: str, name: str, present: int) -> None:
-        """Note that a worker has "joined", "left", or "recovered" from hanging."""
-        append_line(self._where / "events.jsonl", to_json({"step": step, event: name}), drop_torn=True)
-        self._log(f"step {step}: `{name}` has {event}; workers now: {present}")
-
-    def add_problem(self, step: int, kind: str, name: str, text: str) -> None:
-        """Note a worker's problem, which `text` describes after its name."""
-        event = {"step": step, kind: name, "text": f"`{name}` {text}"}
-        append_line(self._where / "events.jsonl", to_json(event), drop_torn=True)
-        self._log(Problem(f"step {step}: `{name}` {text}"))
-
-
-def _read_traffic(metrics: Path) -> tuple[int, int]:
-    """Return the bytes of the run's earlier servers."""
-    last = (read_tail(metrics, sys.maxsize) or [{}])[-1]
-    return last.get("bytes_up", 0), last.get("bytes_down", 0)

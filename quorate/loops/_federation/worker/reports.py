@@ -9,6 +9,7 @@ from math import inf, isfinite
 import torch
 from torch import Tensor
 
+from quorate.loops._log import RECEIVERS, set_late_warning
 from quorate.programs._rounds.messages import MOST_VALUES, Report
 
 _SECONDS = 1.0  # between two reports
@@ -18,6 +19,8 @@ _FEWEST = 100  # reports of a run, if it has as many rounds
 class Reports:
     """Sums up the time since the last report.
 
+    A value is averaged over consecutive steps. After a step without it, its mean begins anew, as for a validation.
+
     Args:
         steps: The length of the run, if it is known.
     """
@@ -26,7 +29,11 @@ class Reports:
         self._now = now
         self._most_steps = inf if steps is None else steps / _FEWEST
         self._warn = warn
-        self._names: set[str] = set()
+        self._made = 0  # steps since the beginning
+        self._logged_at: dict[str, int] = {}
+        self._streaks: Counter[str] = Counter()  # how often in a row a name has come again after one step
+        self._reported: set[str] | None = None  # the names in the last report
+        set_late_warning(False)
         self._waiting_since: float | None = None
         self.begin()
 
@@ -41,10 +48,16 @@ class Reports:
     def add(self, values: Mapping[str, float | Tensor]) -> None:
         """Note what the script logs."""
         for name, value in values.items():
-            if name not in self._names and len(self._names) == MOST_VALUES:
+            if name not in self._logged_at and len(self._logged_at) == MOST_VALUES:
                 self._warn(f"the script logs over {MOST_VALUES} names; the server gets only the first ones")
                 continue
-            self._names.add(name)
+            pause = self._made - self._logged_at.get(name, self._made)
+            self._logged_at[name] = self._made
+            if pause == 1:
+                self._streaks[name] += 1
+            elif pause > 1:
+                del self._streaks[name]
+                self._drop_sum(name)
             self._counts[name] += 1
             total = self._sums.get(name, 0.0)
             if not isinstance(value, Tensor):
@@ -54,9 +67,14 @@ class Reports:
             else:
                 self._sums[name] = total + value.detach().reshape(()).to(torch.float32)
 
+    def _drop_sum(self, name: str) -> None:
+        self._sums.pop(name, None)
+        del self._counts[name]
+
     def begin_exchange(self) -> None:
         """Note that a step has ended, and the time is not the script's any more."""
         self._steps += 1
+        self._made += 1
         self._waiting_since = self._now()
 
     def note_computing(self) -> None:
@@ -77,7 +95,15 @@ class Reports:
     def take(self, has_ended: bool) -> Report | None:
         """Return the report for an update; None if it is too early for another one."""
         seconds = self._now() - self._began
-        is_due = has_ended or seconds >= _SECONDS or self._steps >= self._most_steps
+        if has_ended and self.add in RECEIVERS:
+            set_late_warning(True)
+        if has_ended and not self._steps:  # the batch of the last step must not replace the mean of many
+            for name in self._reported or ():
+                if self._streaks[name] > 1:  # a last validation may follow a regular one by one step
+                    self._drop_sum(name)
+        # The server takes the update's step for that of a rare value.
+        has_rare_value = self._reported is not None and not self._sums.keys() <= self._reported
+        is_due = has_ended or has_rare_value or seconds >= _SECONDS or self._steps >= self._most_steps
         if not is_due or not (self._steps or (has_ended and self._sums)):
             return None
         self._count_waiting()
@@ -86,5 +112,6 @@ class Reports:
             self._warn(f"the script has logged a `{name}` that is not finite, which the server does not show")
             del means[name]
         report = Report(steps=self._steps, seconds=seconds, waited=min(seconds, self._waited), values=means)
+        self._reported = set(self._sums)
         self.begin()
         return report

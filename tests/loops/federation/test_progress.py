@@ -1,0 +1,167 @@
+"""The numbers that a server of loops shows and records, on a virtual clock."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from types import SimpleNamespace
+
+import pytest
+
+from quorate.cli import _loops, federation, runs
+from quorate.core.jsonl import read_lines
+from quorate.loops._federation.server import progress
+from quorate.loops._federation.server.connections import Traffic
+from quorate.loops._federation.server.recorded import read_killed_status, record_rewind
+from quorate.loops._federation.server.server import _create_folder
+from quorate.loops._federation.server.speedometer import Speedometer
+from quorate.loops._federation.server.storage import Saved
+from quorate.programs._rounds.messages import Pace, Report
+from quorate.programs._rounds.record import Record
+from quorate.runs import run_folder
+from quorate.runs.trackers import mlflow
+from quorate.runs.trackers._names import Names
+
+STEPS = 400
+
+
+def make_saved(step):
+    record = Record(training=1, version=step // 4, step=step, pace=Pace(period=4, fragments=1), is_over=step == STEPS)
+    return Saved(SimpleNamespace(settings=SimpleNamespace(steps=STEPS)), record, {}, 0.0)
+
+
+class Run:
+    """A stream with a round of four steps each second."""
+
+    def __init__(self, where):
+        self.where = where
+        self.now = 100.0
+        self.step = 0
+        self.log = []
+
+    def start(self):
+        self.progress = progress.Progress(self.where, self.log.append, Traffic())
+        self.progress.start_clock()
+        self.progress.set_workers({"anna"}, 1)
+        self.progress.begin(make_saved(self.step))
+
+    def train(self, rounds=1, late=(), **values):
+        for _ in range(rounds):
+            self.now += 1
+            self.step += 4
+            self.progress.add_report("anna", Report(steps=4, seconds=1, waited=0, values=values), self.step, (1, 1))
+            self.progress.add_round(make_saved(self.step), {"anna": 4}, late, streams=True)
+
+    def wait(self, seconds):
+        for _ in range(seconds):
+            self.now += 1
+            self.progress.write_if_due()
+
+    def read(self, *names):
+        return [tuple(map(each.get, names)) for each in read_lines(self.where / "metrics.jsonl")]
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    _create_folder(tmp_path)
+    run = Run(tmp_path)
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: run.now, time=lambda: run.now))
+    run.start()
+    return run
+
+
+def test_the_speed_follows_the_latest_rounds_and_falls_while_one_is_overdue():
+    meter = Speedometer()
+    meter.set_workers(1)
+    meter.begin(0, 0.0)
+    assert meter.measure(0.5) is None
+    for now in range(1, 101):
+        meter.add_round(meter.step + (10 if now <= 90 else 3), now)
+    assert [meter.measure(now) for now in (100, 102, 107, 133)] == [3, 3, 2, 0]
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_neither_a_pause_nor_the_steps_that_workers_bring_count_for_the_speed(is_restart):
+    meter = Speedometer()
+    meter.set_workers(1)
+    meter.begin(0, 0.0)
+    meter.add_round(50, 5.0)
+    if is_restart:
+        meter.begin(500, 10.0)
+    else:
+        meter.set_workers(0)
+        assert meter.measure(5.0) == 0
+        meter.set_workers(2)
+    meter.add_round(600, 12.0)
+    assert meter.measure(12.0) is None
+    meter.add_round(700, 212.0)
+    assert meter.measure(400.0) == 0.5
+
+
+def test_the_rounds_of_a_stream_share_lines_and_a_halt_gets_one(run):
+    run.train(4)
+    run.wait(2)
+    assert run.read("step", "worker_steps") == [(4, {"anna": 4}), (12, {"anna": 8}), (16, {"anna": 4})]
+    run.progress.set_workers(set(), 1)
+    run.wait(100)
+    assert run.read("step", "workers", "steps_per_second", "worker/anna/steps_per_second")[3:] == [(16, 0, 0, 0)]
+    assert (run.progress.describe_run().age, run.progress.seconds) == (102, 106)
+
+
+def test_the_log_has_a_line_each_minute_and_when_a_worker_is_first_late(run):
+    run.train(2, loss=0.5)
+    run.train(98, late=["ben"])
+    assert [each.split(",")[0] for each in run.log] == ["round 1", "round 3", "round 63", "round 100"]
+    assert run.log[1] == "round 3, step 12: 1 worker, loss 0.5, 4 steps a second, `ben` is late"
+
+
+def test_a_value_keeps_its_step_and_the_last_one_is_the_mean_of_all_workers(run):
+    for value in (9.0, 8.0, 7.0):
+        run.train(val=value)
+    run.train(97, loss=1.0)
+    assert run.read("val")[:3] == [(9,), (8,), (7,)]
+    assert run.progress.describe_run().format_value("val") == "7 (step 12)"
+    for name, value in (("anna", 1.0), ("ben", 3.0)):
+        run.progress.add_report(name, Report(steps=0, seconds=9, waited=0, values={"val": value}), STEPS, (1, 1))
+    run.progress.add_means({"masked": 5.0}, STEPS)
+    training = read_killed_status(run.where).training
+    assert (training.values, training.steps_per_second) == ({"loss": 1, "val": 2, "masked": 5}, 4)
+    assert run.progress.describe_run().steps_per_second == 0
+
+
+def test_a_restart_keeps_the_numbers_and_a_rewind_takes_them_back(run):
+    run.train(val=9.0)
+    run.train(4)
+    run.train(val=7.0)
+    run.progress.close()
+    run.start()
+    assert run.progress.describe_run().format_value("val") == "7 (step 24)"
+    assert (run.progress.describe_worker("anna").step, run.progress.seconds) == (24, 6)
+    record_rewind(run.where, make_saved(8))
+    status = read_killed_status(run.where)
+    assert (status.training.step, status.training.format_value("val")) == (8, "9 (step 4)")
+    assert (status.clients[0].training.step, status.clients[0].training.values) == (8, {})
+
+
+def test_a_run_has_failed_if_no_server_holds_its_folder(run):
+    assert read_killed_status(run.where).state == "failed"
+    with run_folder.lock_folder(run.where):
+        assert read_killed_status(run.where) is None
+
+
+def test_resume_serves_what_the_run_did_unless_it_gets_another_address(run, monkeypatch):
+    served = []
+    monkeypatch.setattr("quorate.sites.pages.server.serve_page", lambda *_: nullcontext())
+    monkeypatch.setattr("quorate.sites.monitoring.serve_monitoring", lambda *_: nullcontext())
+    monkeypatch.setattr(federation, "_serve_loops", lambda *_, as_json, **named: served.append(list(named.values())))
+    with _loops.show_run(run.where, "1", "2", ["name"], print, print):
+        run_folder.update(run.where, {"identity": "net", "ports": {}})
+    runs.resume(run.where)
+    runs.resume(run.where, page="3")
+    assert served == [["1", "2", ["name"]], ["3", "2", ["name"]]]
+
+
+@pytest.mark.filterwarnings("ignore:MLflow can't store")
+def test_usual_names_stay_distinct_in_mlflow():
+    values = {"Acc@1": 1, "Acc_1": 2, "mAP@0.5:0.95": 3, "top-5 (%)": 4, "损失": 5}
+    renamed = Names("MLflow", mlflow._repair_name).rename(values)
+    assert renamed == {"Acc_1_2": 1, "Acc_1": 2, "mAP_0.5:0.95": 3, "top-5 ___": 4, "损失": 5}
