@@ -59,6 +59,7 @@ TOPICS = (
             Section("pairs", "Does a slower second machine help?", omit=("all 6 pairs",), digits=2),
             Section("saving_cost", "What does saving every 100 steps cost?", digits=2),
             Section("rented_machines", "What if rented machines fail or lie?", digits=2),
+            Section("replaced_machines", "What if every machine is replaced?"),
             Section("slow_links", "How much faster than DDP is compression?", omit=("`sampled_k`, 1 %",), digits=2),
             Section("overlap", "Is uncompressed training as fast as DDP?"),
             Section(

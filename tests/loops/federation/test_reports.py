@@ -148,3 +148,15 @@ def test_a_frameworks_value_arrives_or_gets_one_warning(monkeypatch):
     _log.log_numbers(values)
     assert len(caught) == 2
     assert list(map(float, received.values())) == [0.5, 2, 1, 3]
+
+
+@pytest.mark.parametrize("logs_first", [False, True])
+def test_a_last_evaluation_arrives_under_the_name_of_the_training_loss(logs_first):
+    reports = Reports(lambda: 0.0, None, print)
+    for step in range(5):
+        reports.add({"loss": 9.0} if logs_first else {})
+        reports.begin_exchange()
+        reports.take(has_ended=step == 4)
+        reports.add({} if logs_first else {"loss": 9.0})
+    reports.add({"loss": 2.0})
+    assert reports.take(has_ended=True).values == {"loss": 2.0}

@@ -33,6 +33,8 @@ class Reports:
         self._logged_at: dict[str, int] = {}
         self._streaks: Counter[str] = Counter()  # how often in a row a name has come again after one step
         self._reported: set[str] | None = None  # the names in the last report
+        self._before_steps: set[str] = set()  # the names that the script logs before its steps
+        self._last_step: int | None = None
         set_late_warning(False)
         self._waiting_since: float | None = None
         self.begin()
@@ -58,6 +60,13 @@ class Reports:
             elif pause > 1:
                 del self._streaks[name]
                 self._drop_sum(name)
+            if not self._made:
+                self._before_steps.add(name)
+            # The batch of the last step must not replace the mean of many. A last validation may follow a regular
+            # one by one step.
+            is_of_batch = pause == 1 and self._streaks[name] > 1 and name not in self._before_steps
+            if is_of_batch and self._made == self._last_step:
+                continue
             self._counts[name] += 1
             total = self._sums.get(name, 0.0)
             if not isinstance(value, Tensor):
@@ -97,10 +106,8 @@ class Reports:
         seconds = self._now() - self._began
         if has_ended and self.add in RECEIVERS:
             set_late_warning(True)
-        if has_ended and not self._steps:  # the batch of the last step must not replace the mean of many
-            for name in self._reported or ():
-                if self._streaks[name] > 1:  # a last validation may follow a regular one by one step
-                    self._drop_sum(name)
+        if has_ended:
+            self._last_step = self._made
         # The server takes the update's step for that of a rare value.
         has_rare_value = self._reported is not None and not self._sums.keys() <= self._reported
         is_due = has_ended or has_rare_value or seconds >= _SECONDS or self._steps >= self._most_steps
