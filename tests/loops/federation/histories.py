@@ -48,7 +48,7 @@ class Event(NamedTuple):
     time: int
     worker: int
     length: int
-    value: float
+    value: object
 
 
 @cache
@@ -81,6 +81,24 @@ def draw_history(seed):
         value = draws.choice([1e3, -1e6, 1e20, math.inf, math.nan])
         events.append(Event(kind, time, draws.randrange(WORKERS), length, value))
     return settings | {"steps": STEPS, "workers": WORKERS}, sorted(events, key=lambda each: each.time)
+
+
+def draw_operations(seed):
+    """Return further events of a history: a replaced server, and a stop that leaves its workers to the next run.
+
+    The value of a stop is the next run's folder, and whether the server is killed. A new server can't tell a lost run
+    from a stopped one of the same name by a worker that has missed the stop, so it gets another name.
+    """
+    draws = random.Random(f"operations {seed}")
+    events = []
+    folders = [("next", False), ("next", True)]
+    if draws.random() < 0.5:
+        events.append(Event("new server", draws.randrange(1, STEPS * 3 // 4), 0, draws.choice([1, 30]), 0))
+    else:
+        folders += [("run", False), ("other/run", False), ("other/run", True)]
+    if draws.random() < 0.5:
+        events.append(Event("stop", draws.randrange(1, STEPS // 2), 0, draws.choice([1, 30]), draws.choice(folders)))
+    return events
 
 
 def record_rounds(monkeypatch, path):

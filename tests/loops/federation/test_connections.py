@@ -17,6 +17,7 @@ from quorate.core.jsonl import read_lines
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation import session, wire
+from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.server import connections, rounds, storage
 from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.rounds import Rounds
@@ -45,17 +46,17 @@ async def until(condition):
 class Stream:
     """A worker that is driven by hand, and the context of its stream."""
 
-    def __init__(self, lab, number, process):
+    def __init__(self, lab, number, process, **fields):
         self.lab = lab
         self.number = number
         self.headers = []
-        self.rejected = None
+        self.rejected = self.admitted = None
         self.frames = asyncio.Queue()
         self.read = self.frames.get
         self._session = Session(0, lab.setup.count_bytes(), None)
         self._sequence = 0
         greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=wire.CONFIGURATION, facts={})
-        joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process))
+        joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process), **fields)
         for each in (greeting, joining):
             self.frames.put_nowait(frame(each))
         self._writing = asyncio.create_task(self._session.write(self.frames.put))
@@ -70,9 +71,9 @@ class Stream:
         )
         if isinstance(message, wire.Rejected):
             self.rejected = message
-        elif not isinstance(message, wire.Admitted | wire.Released) and (
-            arrival := self._session.read(message, content)
-        ):
+        elif isinstance(message, wire.Admitted):
+            self.admitted = message
+        elif not isinstance(message, wire.Released) and (arrival := self._session.read(message, content)):
             self.headers.append(arrival.packet.header)
             if arrival.packet.header.kind == "wants model":
                 self.send(Upload(), as_messages(self.lab.model))
@@ -392,3 +393,44 @@ def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypat
         await until(lambda: not lab.rounds.connections.describe()[0].problem)
 
     run(test)
+
+
+def test_a_worker_of_another_run_neither_decides_the_setup_nor_evicts_another(run):
+    async def refuse(lab):
+        leftover = Stream(lab, 0, 99, run=wire.RunClaim(name="earlier", folder="id"))
+        await until(leftover.served.done)
+        return leftover.rejected.is_final
+
+    async def test(lab):
+        assert not await refuse(lab)
+        assert lab.rounds.connections.setup is None
+        worker = await lab.join(0)
+        assert await refuse(lab)
+        assert not worker.served.done()
+
+    run(test)
+
+
+def test_a_large_upload_waits_for_its_worker_after_a_break(run):
+    async def test(lab):
+        worker = await lab.join(0)
+        head, piece, *_ = wire.iterate_frames(Packet(Upload(), {"parameters": (torch.zeros(1 << 18),)}))
+        for each in (head, piece, grpc.aio.EOF):
+            worker.frames.put_nowait(each)
+        await worker.served
+        again = Stream(lab, 0, 1, session=worker.admitted.session, position=(len(worker.headers), None))
+        await until(lambda: again.admitted)
+        assert again.admitted.position == (1, 1 << 16)
+        assert not any("has left" in each for each in lab.lines)
+
+    run(test)
+
+
+def test_a_later_worker_completes_the_names_that_an_earlier_version_has_not_stored(run):
+    async def join(lab, changes):
+        lab.setup = lab.setup.model_copy(update=changes)
+        await lab.join(0)
+
+    naming = Naming(aliases={"tied": "0.weight"})
+    assert run(lambda lab: join(lab, {"optimizers": {}})).setup.lacks_naming
+    assert run(lambda lab: join(lab, {"naming": naming})).setup.naming == naming

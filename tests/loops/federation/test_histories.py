@@ -11,8 +11,8 @@ import torch
 
 from tests.integrations.launch import require_cases_pass
 from tests.loops.federation import histories
-from tests.loops.federation.virtual import World
 from tests.loops.federation.virtual_fleet import SECONDS, Fleet
+from tests.loops.federation.virtual_runs import OperatedWorld
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
 
@@ -21,14 +21,19 @@ def run_history(settings, events, seed):
     """Return the last model's loss, and the steps that it includes."""
     with pytest.MonkeyPatch.context() as monkeypatch, tempfile.TemporaryDirectory() as folder:
         monkeypatch.chdir(folder)
-        world = World(monkeypatch, store_every=[1, 7, 1000][seed % 3])
+        world = OperatedWorld(monkeypatch, store_every=[1, 7, 1000][seed % 3])
         histories.record_rounds(monkeypatch, Path("rounds"))
         fleet = Fleet(world, settings, seed)
         for event in events:
             world.at(SECONDS * event.time, partial(fleet.cause, event))
         weights = [each for each in world.run() if each is not None]
         steps = histories.count_steps_of_last_model(Path("rounds"))
+        for each in world.leftovers:
+            if not each.is_killed and each.hello.version > 0:
+                assert list(Path().glob(f"quorate-{each.hello.training:x}-*.safetensors"))
     assert world.stored[0].is_over
+    assert world.stored[0].training not in {each.hello and each.hello.training for each in world.leftovers}
+    assert world.compared
     assert all(torch.equal(each, weights[0]) for each in weights)
     assert all("holds another run" in each or "reloaded" in each for each in fleet.errors), fleet.errors
     if not any(each.kind == "fault" for each in events):
@@ -50,6 +55,7 @@ def require_loss_of_undisturbed_run(seed, loss, steps):
 @pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 88, 580, 639])
 def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturbed_run(seed):
     settings, events = histories.draw_history(seed)
+    events += histories.draw_operations(seed)
     require_loss_of_undisturbed_run(seed, *run_history(settings, events, seed))
 
 

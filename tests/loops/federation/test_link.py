@@ -14,7 +14,7 @@ from quorate.core.errors import RunError
 from quorate.engines.grpc import _reconnection, protocol
 from quorate.engines.grpc.connection import ServerUnreachable
 from quorate.engines.processes.coroutines import drive
-from quorate.loops._federation import wire
+from quorate.loops._federation import session, wire
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker import link
 from quorate.loops._federation.worker.model_parts import ModelParts
@@ -165,3 +165,34 @@ def test_a_worker_with_the_last_model_says_so_before_it_closes_and_does_not_retu
         assert call.take().header["kind"] == "farewell"
         call.answer(None)
     assert calls.empty()
+
+
+def test_a_session_continues_on_the_next_stream_and_a_stop_is_remembered(calls):
+    claim = wire.RunClaim(name="run", folder="id")
+    with connect() as own:
+        old = calls.get(timeout=20)
+        old.answer(wire.Admitted(federation="test", run=claim, session=4))
+        welcome(old, own)
+        own.note_welcome()
+        for sequence in (1, 2):
+            own.send(make_update(sequence))
+        assert [old.take() for _ in range(4)][-1].header["sequence"] == 2
+        old.answer(None)
+        new = calls.get(timeout=20)
+        _, joining = new.take(), new.take()
+        assert (joining.run, joining.session, joining.position) == (claim, 4, (1, None))
+        new.answer(wire.Admitted(federation="test", run=claim, session=4, position=(1, None)))
+        assert new.take().header["sequence"] == 2
+        new.answer(wire.Stopping())
+        last = calls.get(timeout=20)
+        assert [last.take(), last.take()][1].run.is_stopped
+        assert not own.wait_for_release(20)
+
+
+def test_a_worker_leaves_a_stream_on_which_the_server_is_silent(calls, monkeypatch):
+    for module in (link, session):
+        monkeypatch.setattr(module, "TIMEOUTS", link.TIMEOUTS.model_copy(update={"keepalive": 0.01, "stall": 100}))
+    monkeypatch.setattr(link, "_TICK", 0.01)
+    with connect():
+        calls.get(timeout=20).admit()
+        assert calls.get(timeout=20).admit().process == 7

@@ -22,6 +22,7 @@ class Fleet:
         self._seeds = itertools.count(1000 * seed)
         self._machines = {}
         self._pending = {}
+        self._numbers = list(range(settings["workers"]))
         self.errors = []
         for worker in range(settings["workers"]):
             self._start(worker, 0.0)
@@ -30,9 +31,11 @@ class Fleet:
         link = {"latency": self._draws.choice([0.001, 0.04]), "rate": self._draws.choice([2e4, 1e6])}
         seconds = SECONDS * self._draws.choice([1.0, 1.05, 1.5])
         at = self._world.now + delay
-        self._machines[worker] = self._world.start(self._train, worker, at=at, seconds=seconds, **link)
+        self._machines[worker] = self._world.start(
+            self._train, self._numbers[worker], worker=worker, at=at, seconds=seconds, **link
+        )
 
-    def _train(self, machine, seconds, federation):
+    def _train(self, machine, worker, seconds, federation):
         def before_step(model, _):
             machine.sleep(seconds)
             self._pending.pop(machine, lambda model: None)(model)
@@ -40,14 +43,24 @@ class Fleet:
         try:
             return histories.train(next(self._seeds), before_step, federation=federation, **self._settings)
         except RunError as error:
-            self.errors.append(error.problem)
-            self._start(machine.number, 2.0)
+            if machine is self._machines[worker]:  # and no leftover of a stopped run
+                self.errors.append(error.problem)
+                self._start(worker, 2.0)
 
     def cause(self, event):
         machine = self._machines[event.worker]
         seconds = SECONDS * event.length
         if event.kind in ("restart", "lost folder"):
             self._world.crash(seconds, keeps_folder=event.kind == "restart")
+        elif event.kind == "new server":
+            self._world.replace_server(seconds)
+            self._draws.shuffle(self._numbers)
+            for worker, each in self._machines.items():
+                each.next_number = self._numbers[worker]
+        elif event.kind == "stop":
+            self._world.stop(seconds, *event.value)
+            for worker in list(self._machines):
+                self._start(worker, self._draws.choice([0.0, 8.0]))
         elif event.kind == "kill":
             machine.kill()
             self._start(event.worker, seconds)

@@ -1,0 +1,49 @@
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+from quorate.loops._federation.worker import preemption
+
+SCRIPT = """
+import contextlib, os, signal, sys, time
+
+exec(open(sys.argv[1]).read())
+_STEP_ENDS, _PROCESS_ENDS, _RETRY = 0.05, 1000, 0.01
+
+def interrupt():
+    global _PROCESS_ENDS
+    os.write(1, b"interrupted ")
+    _PROCESS_ENDS = 0
+
+watch = Preemption(interrupt)
+watch.watch(contextlib.ExitStack())
+if not (child := os.fork()):
+    time.sleep(20)
+    os._exit(0)
+os.kill(child, signal.SIGTERM)
+print(os.wait()[1], watch.seconds, flush=True)
+os.kill(os.getpid(), signal.SIGTERM)
+time.sleep(20)
+"""
+
+
+def test_a_script_is_interrupted_and_then_ended_but_not_for_the_signal_of_its_child():
+    ended = subprocess.run(
+        [sys.executable, "-c", SCRIPT, preemption.__file__], capture_output=True, text=True, check=False
+    )
+    assert (ended.returncode, ended.stdout.split()[:3]) == (143, ["15", "None", "interrupted"])
+
+
+def test_a_scripts_own_handler_stays_and_the_signal_is_noticed():
+    handled = []
+    watch = preemption.Preemption(print)
+    with ExitStack() as stack:
+        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: handled.append(1)))
+        watch.watch(stack)
+        assert watch.seconds is None
+        signal.raise_signal(signal.SIGTERM)
+        assert (handled, watch.seconds is None, watch.is_fatal) == ([1], False, False)
+    assert signal.set_wakeup_fd(-1) == -1
