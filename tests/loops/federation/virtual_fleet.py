@@ -65,7 +65,9 @@ class Fleet:
             machine.kill()
             self._start(event.worker, seconds)
         elif event.kind == "fault":
-            self._pending[machine] = partial(histories.spoil, event=event)
+            # Events pile up before a run's first step. If all its workers then jump, none is an outlier.
+            if self._world.stored is not None or not self._pending.keys() & self._machines.values():
+                self._pending[machine] = partial(histories.spoil, event=event)
         else:
             if event.kind != "hang":
                 machine.cut(seconds)

@@ -122,7 +122,8 @@ class OperatedWorld(World):
             assert not speed
         elif not still and self.now > self._samples[0][0] + 3:
             # The last ten seconds, with all of a pause in which they begin.
-            first = max((then for time, then in self._samples if time <= self.now - 10), default=self._samples[0][1])
+            since = max(self.now - 10, self._samples[0][0] + 0.5)  # steps of before an interruption arrive first
+            first = max(then for time, then in self._samples if time <= since)
             began = next(time for time, then in self._samples if then == first)
-            assert abs(speed - (step - first) / (self.now - began)) < 1, self._samples
+            assert abs(speed - (step - first) / (self.now - began)) < 1, (speed, self.now, step, began, first)
             self.compared += 1

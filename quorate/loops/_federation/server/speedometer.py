@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 
 WINDOW_SECONDS = 10.0
 HALT_SECONDS = 30.0
 """The least time for which a round is overdue until the speed is 0."""
 LEAST_SECONDS = 1.0
 """The shortest measurement; updates that have piled up end several rounds at once."""
+_BURST_SECONDS = 0.5  # in which they do so after an interruption
 
 
 class Speedometer:
     """Measures the steps a second over the latest rounds that span `WINDOW_SECONDS`. It has no clock of its own.
 
-    After a restart, or a time without workers, the measurement begins at the end of the first round, since the steps
-    of that round may have been made at any time before.
+    After a restart, or a time without workers, the measurement begins after the first rounds, since their steps
+    may have been made at any time before.
     """
 
     def __init__(self) -> None:
         self.step = 0
         self.workers = 0
+        self._settled = -inf
         self._marks: deque[tuple[float, int]] = deque()  # the time and the step of each round
 
     def begin(self, step: int, now: float) -> None:
@@ -33,6 +36,10 @@ class Speedometer:
     def add_round(self, step: int, now: float) -> None:
         """Note the step at which a round has ended."""
         self.step = step
+        if not self._marks:
+            self._settled = now + _BURST_SECONDS
+        elif now < self._settled:
+            self._marks.clear()
         if self.workers:
             self._marks.append((now, step))
         while len(self._marks) > 1 and self._marks[1][0] <= now - WINDOW_SECONDS:
