@@ -24,7 +24,7 @@ from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS
+from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
@@ -316,7 +316,9 @@ class Setup(BaseModel):
             if ours != theirs:
                 return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
         if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):
-            return "it has another kind of optimizer, for which `auto` would choose other local steps"
+            text = "it has another kind of optimizer, for which `auto` would choose other local steps"
+            difference = compare_optimizers(self.optimizers, other.optimizers)
+            return f"{text}: it {difference}" if difference else text
         if other.arithmetic != self.arithmetic and not self.settings.tolerance:
             return "its machine or its torch rounds differently, so audits need `tolerance=0.01` on all workers"
         if other.rate_changes != self.rate_changes:

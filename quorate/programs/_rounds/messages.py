@@ -175,7 +175,7 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
-        inherits: Whether it reads `cursor` and `scale` in a welcome, unlike the workers of 0.6.
+        inherits: Whether it reads a welcome's `cursor`, `scale` and `has_predecessor`, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
     """
@@ -313,6 +313,7 @@ class Welcome(State):
             updates may have gone to an earlier server.
         same_generator: Whether another process has begun with the same state of a generator; likewise for the samplers.
         replaces: Whether the worker's model is no ancestor of the server's, and is to be given up with all its steps.
+        has_predecessor: Whether a worker may have left the run, which this one replaces.
     """
 
     kind: Literal["welcome"] = "welcome"
@@ -321,6 +322,7 @@ class Welcome(State):
     same_generator: bool = False
     same_samplers: bool = False
     replaces: bool = False
+    has_predecessor: bool = False
     scale: Scale | None = None
 
 

@@ -85,6 +85,7 @@ class Server:
         self._recovery = Recovery(method)
         self._awaited: list[int] = []  # workers that are not introduced, since their models may be needed
         self._has_rounds = False
+        self._has_lost_worker = False
         self._open_until = now + _OPEN_SECONDS if saved is None else -inf
         self._health = Health(method, observer, self._members)
         self._next_watch = now
@@ -114,7 +115,7 @@ class Server:
 
     def leave(self, worker: int) -> None:
         """Note that a worker's connection has ended."""
-        self._present.pop(worker, None)
+        self._has_lost_worker |= self._present.pop(worker, None) is not None
         self._trails.pop(worker, None)
         self._outbox = [each for each in self._outbox if each[0] != worker]
         self._recovery.forget(worker)
@@ -287,7 +288,7 @@ class Server:
             pace = self._method.pace or Chooser(self._method).choose_first()
             last = self._members[recovered.workers[0]].hello.pace
             if last is not None and not self._method.is_robust:  # the rate took many steps to rise
-                pace = last.model_copy(update={"number": last.number + 1})
+                pace = last
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
         if step:
@@ -375,6 +376,7 @@ class Server:
             same_generator=any(repeated),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
             replaces=member.is_replaced,
+            has_predecessor=hello.inherits and (self._has_lost_worker or self._first_step > 0),
             scale=scripts.scale if hello.inherits else None,
         )
         tensors: Mapping[str, Message] = {}

@@ -102,7 +102,7 @@ def run_table(status: Status) -> Table:
     else:
         _, speed, waiting = training.format_columns()
         values = ", ".join(f"{name} {training.format_value(name)}" for name in training.values)
-        table.add_row("logged", _sanitize_text(values or "nothing; call `quorate.log(loss=loss)` in the loop"))
+        table.add_row("logged", _sanitize_text(values or "nothing yet; a script logs by `quorate.log(loss=loss)`"))
         speed += " steps a second"
         if status.state in _ENDED and training.steps_per_second:
             speed += " on average"

@@ -122,7 +122,7 @@ def test_a_newcomer_begins_with_the_raised_rate(world):
     for number in range(3):
         world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=3)
     world.start(train_own_entries, 3, kind=torch.optim.RMSprop, workers=3, at=4.0)
-    assert world.run()[3][0][0] == pytest.approx(3**0.7, rel=0.1)
+    assert world.run()[3][0][0] == pytest.approx(3**0.7 / 10, rel=0.1)  # the first step of its warm-up
 
 
 def test_a_restarted_server_keeps_the_raised_rate(world):

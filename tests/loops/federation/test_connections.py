@@ -21,7 +21,8 @@ from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.server import connections, rounds, storage
 from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.rounds import Rounds
-from quorate.loops._federation.server.server import _create_folder, _describe_status
+from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.loops._federation.server.server import _create_folder, _describe_status, _train
 from quorate.loops._federation.server.steering import rewind
 from quorate.loops._federation.server.storage import load_run
 from quorate.loops._federation.session import Session
@@ -434,3 +435,15 @@ def test_a_later_worker_completes_the_names_that_an_earlier_version_has_not_stor
     naming = Naming(aliases={"tied": "0.weight"})
     assert run(lambda lab: join(lab, {"optimizers": {}})).setup.lacks_naming
     assert run(lambda lab: join(lab, {"naming": naming})).setup.naming == naming
+
+
+def test_a_finished_run_is_not_taken_for_a_lost_one(run, tmp_path):
+    async def test(lab):
+        worker = await lab.join(0)
+        worker.report(9, has_ended=True, is_done=True)
+        await lab.training
+        worker.send(Farewell())
+        await _train(lab.rounds, tmp_path, print)
+        assert RunIdentity(tmp_path, tmp_path, "next", print).judge(worker.admitted.run, 7).is_final
+
+    run(test)

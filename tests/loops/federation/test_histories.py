@@ -52,7 +52,7 @@ def require_loss_of_undisturbed_run(seed, loss, steps):
     assert loss < 1.05 * undisturbed[0], settings
 
 
-@pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 88, 200, 580, 639])
+@pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 58, 88, 200, 580, 639])
 def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturbed_run(seed):
     settings, events = histories.draw_history(seed)
     events += histories.draw_operations(seed)

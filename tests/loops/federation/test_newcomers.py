@@ -22,6 +22,9 @@ from quorate.loops._federation.worker.preemption import Preemption
 from quorate.loops.script import _search
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._seeds import list_seeds
+from quorate.programs._rounds.member import Member
+from quorate.programs._rounds.messages import Cursor, Hello
+from quorate.programs._rounds.shares import Shares
 from tests.loops.federation.machines import require_same
 from tests.loops.federation.scripts import count_up
 
@@ -232,3 +235,9 @@ def test_what_scripts_with_masks_log_after_the_end_arrives_as_a_mean(world):
     assert sum("the last `own" in each for each in world.lines) == 3
     reports = [each.header.report for _, each in world.heard if each.header.kind == "update"]
     assert not any(each and each.values for each in reports)
+
+
+def test_a_newcomer_gets_the_share_that_is_furthest_behind():
+    member = Member(Hello(process=1, inherits=True), is_fresh=True)
+    Shares(3, dict(enumerate([Cursor(0, 2, 1), Cursor(1, 1, 5), Cursor(2, 1, 9)])), {1: member}).welcome(member)
+    assert member.offer == Cursor(1, 1, 5)

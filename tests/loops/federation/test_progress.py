@@ -111,7 +111,7 @@ def test_the_log_has_a_line_each_minute_and_when_a_worker_is_first_late(run):
     run.train(2, loss=0.5)
     run.train(98, late=["ben"])
     assert [each.split(",")[0] for each in run.log] == ["round 1", "round 3", "round 63", "round 100"]
-    assert run.log[1] == "round 3, step 12: 1 worker, loss 0.5, 4 steps a second, `ben` is late"
+    assert run.log[1] == "round 3, step 12: 1 worker, loss 0.5 (step 8), 4 steps a second, `ben` is late"
 
 
 def test_a_value_keeps_its_step_and_the_last_one_is_the_mean_of_all_workers(run):

@@ -125,5 +125,7 @@ class OperatedWorld(World):
             since = max(self.now - 10, self._samples[0][0] + 0.5)  # steps of before an interruption arrive first
             first = max(then for time, then in self._samples if time <= since)
             began = next(time for time, then in self._samples if then == first)
-            assert abs(speed - (step - first) / (self.now - began)) < 1, (speed, self.now, step, began, first)
+            error = abs(speed * (self.now - began) - (step - first))
+            # A round has up to four steps.
+            assert error < max(5, 0.1 * (step - first)), (speed, self.now, step, began, first)
             self.compared += 1

@@ -211,11 +211,11 @@ class Progress:
     def _log_round(self) -> None:
         self._logged = time.monotonic()
         status = self.describe_run()
-        loss, speed, _ = status.format_columns()
+        _, speed, _ = status.format_columns()
         count = len(self._training)
         parts = [f"{count} worker{'s' * (count != 1)}"]
         if status.loss is not None:
-            parts.append(f"loss {loss}")
+            parts.append(f"loss {status.format_value(status.loss_name)}")
         if status.steps_per_second:
             parts.append(f"{speed} steps a second")
         late = [f"`{name}` is late" for name in sorted(self._late)]

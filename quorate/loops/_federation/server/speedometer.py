@@ -31,6 +31,7 @@ class Speedometer:
         self.step = step
         self._marks.clear()
         if step == 0 and self.workers:
+            self._settled = now + _BURST_SECONDS
             self._marks.append((now, step))
 
     def add_round(self, step: int, now: float) -> None:

@@ -326,6 +326,7 @@ class GrpcLink(ReconnectingClient[None]):
         self._silence = 0.0
         if isinstance(message, Stopping):
             self._claim = self._claim and self._claim.model_copy(update={"is_stopped": True})
+            self._log("an operator has stopped the run; this worker waits for `quorate resume`, and joins no other run")
             raise ServerUnreachable("an operator has stopped it")
         if isinstance(message, Rejected) and message.is_final:
             why = escape_line(message.why)

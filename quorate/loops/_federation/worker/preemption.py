@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from math import inf
+from typing import Any
 
 STATUS = 128 + signal.SIGTERM
 # Seconds after the signal.
@@ -31,6 +32,12 @@ class Preempted(SystemExit):
 
     def __init__(self) -> None:
         super().__init__(STATUS)
+
+
+def _ignore_loaders() -> None:
+    """Keep PyTorch from raising in the midst of an exchange that the signal has also ended a loader's processes."""
+    if getattr(signal.getsignal(signal.SIGCHLD), "__module__", "").startswith("torch."):
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
 
 
 class Preemption:
@@ -70,8 +77,11 @@ class Preemption:
         self._has_socket = previous == -1
         if not self._has_socket:  # an event loop needs it
             signal.set_wakeup_fd(previous)
-        if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        self._previous: Any = signal.getsignal(signal.SIGTERM)
+        if self._previous == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle)
+        elif callable(self._previous):
+            signal.signal(signal.SIGTERM, self._pass_on)
         _WATCHING.append(self)
         stack.callback(self._close)
         threading.Thread(target=self._keep_time, name="preemption", daemon=True).start()
@@ -91,6 +101,13 @@ class Preemption:
         _WATCHING.remove(self)
         if self._is_handler() and not self._is_fatal:  # the thread may just be repeating the signal
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        elif signal.getsignal(signal.SIGTERM) == self._pass_on:
+            signal.signal(signal.SIGTERM, self._previous)
+
+    def _pass_on(self, *arguments: object) -> None:
+        self._note_signal(is_fatal=False)
+        _ignore_loaders()
+        self._previous(*arguments)
 
     def _is_handler(self) -> bool:
         return signal.getsignal(signal.SIGTERM) == self._handle
@@ -99,8 +116,7 @@ class Preemption:
         if self not in _WATCHING and not self._is_fatal:  # a framework has put this handler back
             raise Preempted
         self._note_signal(is_fatal=True)
-        # A loader's processes may have got the signal, too, and PyTorch would raise that in the midst of an exchange.
-        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        _ignore_loaders()
         if self in _WATCHING:
             with suppress(OSError):
                 self._writing.send(b"\0")

@@ -43,7 +43,7 @@ from quorate.programs._local_steps.planner import describe_rare_averages
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
-from quorate.programs._rounds.messages import PARAMETERS, Cursor, Hello, State
+from quorate.programs._rounds.messages import PARAMETERS, Cursor, Hello, Report, State
 from quorate.programs._rounds.rates import describe_skew
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.training._rate_tolerance import find_memory
@@ -209,7 +209,7 @@ class ServerTransport:
         self._method = self._parts.setup.make_method()
         packer = self._protections.make_packer(worker)
         self._worker = PacedWorker(
-            self._method, link, worker, self._parts, model, self._describe, self._reports.take, packer
+            self._method, link, worker, self._parts, model, self._describe, self._take_report, packer
         )
         self._link = link
         self._departure = Departure(self._worker, link, self._parts.setup, self._reports, self._preemption, self.warn)
@@ -262,7 +262,10 @@ class ServerTransport:
             return
         if isinstance(error, SystemExit) and not error.code:  # Lightning's; nobody would replace such a worker
             error.code = STATUS
-        if self._worker is None or self.is_over or self._has_left or self._is_in_step or self._is_exchanging:
+        if self._worker is None or self.is_over or self._has_left:
+            return
+        if self._is_exchanging:
+            self.log("this worker ends within an exchange, so its unsent steps are lost")
             return
         self._is_alone = True
         try:
@@ -285,6 +288,12 @@ class ServerTransport:
             "entry_seconds": self._gpu.entry_seconds,
         }
         return self._protections.withhold(fields)
+
+    def _take_report(self, has_ended: bool) -> Report | None:
+        assert self._worker is not None
+        if self._worker.averager.reloads != self._reloads:  # its values are of a model that was just given up
+            return None
+        return self._reports.take(has_ended)
 
     def _describe_cursor(self) -> Cursor | None:
         """Return how far this worker's share is; None while no item has trained, as in a loop over a range."""
@@ -327,6 +336,9 @@ class ServerTransport:
             self._reloads = reloads
             self._parts.reset_optimizers()
             self._fresh.begin(self.step, None)
+            self._counted_from = (self._made, self.step)
+            if self._worker is not None:
+                self._reports.begin()
         if news != self._news and self._team.loop is not None:
             self._share_news(places)
         self._news = news
@@ -538,7 +550,9 @@ class ServerTransport:
             self._end_script()
 
     def _warn_of_repeated_samples(self) -> None:
-        """Tell a latecomer that begins its data anew. Augmentations would hide that from a comparison of batches."""
+        """Tell a replacement that begins its data anew. Augmentations would hide that from a comparison of batches."""
+        if self._worker is None or not self._worker.averager.welcome.has_predecessor:
+            return
         step = self._first_step
         knows_place = self._by_clock or self.script_reads_steps or self._schedules.loaded_steps
         draws_own_batches = self._settings.audits or self._protections.has_noise
