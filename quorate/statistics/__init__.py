@@ -49,6 +49,7 @@ class Disclosure:
     min_pair: int = 1
     max_leverage: float = 1.0
     own_min_cell: int = 1
+    _has_true_values: bool = False  # the operator has approved that extreme values count as they are
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,9 @@ from quorate._disclosure.overlaps.findings import Finding, hash_json
 from quorate._disclosure.overlaps.memory import SLOTS, Answer, KnownSet, Members, Memory, SummedWith, open_memory
 from quorate._disclosure.overlaps.sets import RowSet
 from quorate._disclosure.planned_recipes import find_plan
-from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
+from quorate._disclosure.requests import true_values
+from quorate._disclosure.requests.plan_approvals import read_approval
+from quorate._disclosure.requests.refusals import FIXED_TEXT, NEEDS_TRUE_VALUES, conceal, refuse_selection
 from quorate._disclosure.requests.study_rows import read_whole_table
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate.core.errors import QuorateError
@@ -57,6 +59,15 @@ class Held(RuleBroken):
 
 class OverlapChecks:
     """The calls of an exit gate, each before the first message that it concerns; here, for a gate without a home."""
+
+    def has_true_values(self) -> bool:
+        """Return whether the operator has approved true extreme values for this run."""
+        return False
+
+    def require_true_values(self) -> None:
+        """Hold the run until the operator has approved true extreme values."""
+        if not self.has_true_values():
+            raise RuleBroken(NEEDS_TRUE_VALUES)
 
     def require_approved_plan(self) -> None:
         """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
@@ -100,6 +111,7 @@ class OverlapGuard(OverlapChecks):
         self._answers = dict[str, Answer]()  # of this process, by id
         self._is_split = False
         self._has_sites = False
+        self._true_values = true_values.describe_true_values(recipe, rules)
 
     @property
     def _question(self) -> str:
@@ -111,6 +123,24 @@ class OverlapGuard(OverlapChecks):
     def _reading(self) -> str:
         """The `Answer.plan` of this run."""
         return "" if self._plan is None else plans.identify_reading(self._plan, self._data)
+
+    def has_true_values(self) -> bool:
+        if not self._true_values:
+            return False
+        if self._plan is None:
+            is_approved = self._training.true_values == "approved"
+        else:
+            approval = read_approval(self._site.home, self._plan.id)
+            is_approved = approval is not None and approval.true_values
+        if not is_approved and true_values.TITLE not in self._list_approved():
+            return False
+        self._training.request[true_values.TITLE] = self._true_values  # for the officer's report
+        return True
+
+    def require_true_values(self) -> None:
+        if self._true_values and not self.has_true_values():
+            raise self._ask(NEEDS_TRUE_VALUES, "its results need true extreme values", set())
+        super().require_true_values()
 
     def require_approved_plan(self) -> None:
         """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
@@ -411,13 +441,17 @@ class OverlapGuard(OverlapChecks):
         found = list(findings)
         if not found:
             return []
+        approved = self._list_approved()
+        return [each for each in found if not each.covers <= approved]
+
+    def _list_approved(self) -> set[str]:
         approved = set[str]()
         for training in self._site.trainings():
             for overlap in training.approved_overlaps:
                 is_same = all(self._data.files.get(path, sha) == sha for path, sha in overlap.files.items())
                 if is_same and overlap.recipe == self._recipe_hash:
                     approved.update(overlap.covers)
-        return [each for each in found if not each.covers <= approved]
+        return approved
 
     def _hold(self, findings: Sequence[Finding], remarks: Sequence[str] = ()) -> None:
         """Raise `Held` if there are findings."""
@@ -426,15 +460,21 @@ class OverlapGuard(OverlapChecks):
         texts = list(dict.fromkeys(each.text for each in findings))
         if len(texts) > _MOST_SHOWN:
             texts[_MOST_SHOWN:] = [f"and {len(texts) - _MOST_SHOWN} more overlaps"]
+        cause = f"the difference of two studies can reveal a person: {'; '.join([*texts, *remarks])}"
+        covers = {item for each in findings for item in each.covers}
+        raise self._ask(FIXED_TEXT, cause, covers, '; the rule `similar_studies = "allow"` never asks')
+
+    def _ask(self, problem: str, cause: str, covers: set[str], advice: str = "") -> Held:
+        """Return the error that holds the run. It asks for true values, too, so that the run waits only once."""
+        question = ""
+        if self._true_values and not self.has_true_values():
+            self._training.request[true_values.TITLE] = self._true_values
+            question = f" {self._true_values}"
+            covers = covers | {true_values.TITLE}
         command = format_approval(self._site, self._training)
-        error = Held(
-            FIXED_TEXT,
-            f"it waits for you, as the difference of two studies can reveal a person: {'; '.join([*texts, *remarks])}."
-            f' To allow it: {command}; the rule `similar_studies = "allow"` never asks',
-        )
-        covers = sorted({item for each in findings for item in each.covers})
-        error.overlap = Overlap(recipe=self._recipe_hash, files=dict(self._data.files), covers=tuple(covers))
-        raise error
+        error = Held(problem, f"it waits for you, as {cause}.{question} To allow it: {command}{advice}")
+        error.overlap = Overlap(recipe=self._recipe_hash, files=dict(self._data.files), covers=tuple(sorted(covers)))
+        return error
 
     @cached_property
     def _recipe_hash(self) -> str:

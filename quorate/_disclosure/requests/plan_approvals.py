@@ -14,11 +14,12 @@ from quorate.core.files import sync_folder, write_atomically
 
 
 class PlanApproval(BaseModel):
-    """Who has approved a plan, when, and with which training run it was shown."""
+    """Who has approved a plan, when, with which training run it was shown, and whether with true values."""
 
     by: str
     time: str
     training: str
+    true_values: bool = False
 
 
 def read_approval(home: Path, plan: str) -> PlanApproval | None:

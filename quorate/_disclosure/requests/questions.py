@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from quorate._disclosure.planned_recipes import find_plan
 from quorate._disclosure.requests.language import list_unsafe_terms
 from quorate._disclosure.requests.plan_approvals import read_approval
+from quorate._disclosure.requests.true_values import TITLE, describe_true_values
 from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate._disclosure.training.sharp_inputs import describe_sharp_inputs
 from quorate.runs.recipe.recipe import Recipe
@@ -78,6 +79,11 @@ def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe)
         training.approved_by = ""
         reasons.insert(0, f"The analysis plan `{plan.name}` needs one approval, for all its studies.")
         dangers += _warn_of_other_studies(site, training)
+    question = describe_true_values(recipe, rules)
+    if question:
+        training.true_values = "asked"
+        training.request[TITLE] = question
+        dangers.append(question)
     training.why = " ".join(reasons)
     training.warning = " ".join(filter(None, (*dangers, training.warning)))
     return True

@@ -12,6 +12,7 @@ FIXED_TEXT = (
     "`min_people`, `min_cell`, `people_per_term` or `similar_studies` does not allow the rows that the recipe selects,"
     " or they don't fit it; the site's log has the details, and says what its operator can approve or allow"
 )
+NEEDS_TRUE_VALUES = "the results need true extreme values, which this site's operator has to approve"
 
 
 def refuse_selection(details: str) -> RuleBroken:
@@ -39,7 +40,7 @@ def appears_to_wait(site: Site, rules: Rules | None, training: Training) -> bool
     Args:
         rules: The site's rules; None while their file is invalid.
     """
-    if training.state == "asked":
+    if training.state == "asked" or (training.is_waiting and training.why == NEEDS_TRUE_VALUES):
         return True
     if (training.state, training.decided_by, training.why) != ("refused", "rules", FIXED_TEXT):
         return False

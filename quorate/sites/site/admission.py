@@ -87,7 +87,7 @@ class Attempt(ExitStack):
         training.why = (error.problem if self._gate is None else redact(error, self._recipe))[:LONGEST_REASON]
         whole = f"{error.problem}; {error.hint}" if error.hint else error.problem
         training.details = "" if training.why == error.problem[:LONGEST_REASON] else whole[:LONGEST_REASON]
-        if error.problem == FIXED_TEXT:
+        if error.problem == FIXED_TEXT or isinstance(error, Held):
             training.details = str(error.hint)[:LONGEST_REASON]
         if isinstance(error, Held):
             training.overlap = error.overlap

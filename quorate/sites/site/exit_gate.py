@@ -130,6 +130,7 @@ class SiteGate(ExitGate):
         self._no_measures = ""  # why measures of a model's quality stay at the site
         self._queries = study_rules.AnsweredQueries(queries)
         self._overlaps = overlaps or OverlapChecks()
+        self._has_true_values = False
         self._computed = list[tuple[Statistic, Contribution]]()  # the answer in preparation
         self._bound: Callable[[], study_rules.PeopleBound] = lambda: study_rules.PeopleBound((0,))
         self._logged = set[str]()  # lines on statistics
@@ -177,6 +178,7 @@ class SiteGate(ExitGate):
         self.task_settings = recipe.tables["task"]
         require_reviewed_inputs(self._recipe, recipe, rules)
         update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
+        self._has_true_values = self._overlaps.has_true_values()
         clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)
         self._overlaps.admit_task(clients, number, shard)
@@ -201,6 +203,7 @@ class SiteGate(ExitGate):
             min_sites=1 if rules.site_sums else rules.min_sites,
             min_pair=min(rules.min_pair, rules.min_cell),
             max_leverage=rules.max_leverage,
+            _has_true_values=self._has_true_values,
         )
 
     def _note_contribution(self, statistic: Statistic, contribution: Contribution) -> None:

@@ -172,6 +172,8 @@ class Site:
             training.approved_overlaps = ()
         elif training.overlap is not None:
             training.approved_overlaps += (training.overlap,)
+        if training.true_values:
+            training.true_values = "asked" if refuse else "approved"
         training.overlap = None
         training.details = ""
         training.decided_by = who or getpass.getuser()
@@ -187,7 +189,8 @@ class Site:
 
     def _approve_plan(self, training: Training, who: str) -> None:
         """Approve the analysis plan of a training run, and have its other waiting studies checked again."""
-        save_approval(self.home, training.plan, PlanApproval(by=who, time=now(), training=training.id))
+        approval = PlanApproval(by=who, time=now(), training=training.id, true_values=bool(training.true_values))
+        save_approval(self.home, training.plan, approval)
         self.note(f"{who} has approved its analysis plan {training.plan[:12]}, for all studies within it", training.id)
         for other in self.trainings():
             if other.plan == training.plan and other.id != training.id and other.state == "asked":

@@ -1,0 +1,24 @@
+"""What an operator is told before a site computes with its people's true values, however extreme these are."""
+
+from __future__ import annotations
+
+from quorate.runs.recipe.recipe import Recipe
+from quorate.sites.site.rules import Rules
+
+TITLE = "True values"
+"""The title of the question in a request, and the item of `Overlap.covers` that approves it."""
+
+_OF_STUDY = (
+    "Your approval lets exact sums of the true values leave, with nobody's value limited or rounded. If a person has an"
+    " extreme value, more decimals or far more rows than all others, the analyst can work out that value from these"
+    " sums, and also the person's outcome and other columns. Approve only if you trust the analyst not to."
+)
+
+
+def describe_true_values(recipe: Recipe, rules: Rules) -> str:
+    """Return what can leave once a person has approved this recipe; "" if its approval does not cover true values."""
+    if rules.min_cell == 1 or rules.limits_epsilon:
+        return ""
+    if recipe._fits_regression:
+        return _OF_STUDY
+    return ""
