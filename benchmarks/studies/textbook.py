@@ -12,8 +12,8 @@ columns, and stratifies Cox models by site. The tables are the International Str
 and Czlonkowska, doi:10.7488/ds/104, ODC-By), `lung`, `cgd` and `flchain` of T. Therneau's R package survival, and
 `NMES1988` (Deb and Trivedi 1997) and `CPS1988` (Bierens and Ginther 2001) of the R package AER. The sites are groups
 of countries (`ist`), groups of hospitals (`lung`, `cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, and is
-divided by the year of the sample. One value of `kappa` in `flchain` has a fourth decimal, and is rounded with a
-warning. The rate of infections takes its offset from the start-stop rows. With a column of days in the same plan, the
+divided by the year of the sample.
+The rate of infections takes its offset from the start-stop rows. With a column of days in the same plan, the
 sites ask for a second approval.
 """
 
@@ -148,7 +148,7 @@ def run_command(folder: Path, line: str) -> None:
 
 
 @contextmanager
-def serve_sites(folder: Path) -> Iterator[None]:
+def serve_sites(folder: Path, sites: Sequence[str] = SITES) -> Iterator[None]:
     """Keep a queue and its sites running on this machine."""
     port = find_free_port()
     control = find_free_port()
@@ -156,7 +156,7 @@ def serve_sites(folder: Path) -> Iterator[None]:
     (folder / "queue").mkdir()
     run_command(folder, f"init net --name textbook --host 127.0.0.1 --port {port} --control-port {control}")
     lines = [f"serve queue --identity net --address 127.0.0.1:{port} --control 127.0.0.1:{control}"]
-    for site in SITES:
+    for site in sites:
         run_command(folder, f"invite net {site}")
         lines.append(f"attend net/invitations/{site}.json --data {site} --rules rules.toml --home {site}-home")
     processes = [start_command(folder, line) for line in lines]
@@ -185,7 +185,7 @@ def conduct_study(folder: Path, name: str, recipe: str, approvals: Counter[str])
             return entry.why
         for site in SITES:
             for training in Site(folder / f"{site}-home").trainings():
-                if training.name == name and training.state == "asked":
+                if training.name == name and training.is_waiting:
                     approve(folder, site, training.id)
                     approvals[site] += 1
     raise TimeoutError(f"`{name}` has not ended: {queue.find(name).why}")
@@ -195,7 +195,7 @@ def approve(folder: Path, site: str, training: str) -> None:
     """Approve a study as a site's operator, and give the site time to notice it."""
     run_command(folder, f"approve {site}-home {training}")
     for _ in range(60):
-        if Site(folder / f"{site}-home").find_training(training).state != "asked":
+        if not Site(folder / f"{site}-home").find_training(training).is_waiting:
             return
         time.sleep(0.5)
 

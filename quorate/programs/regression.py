@@ -173,7 +173,7 @@ async def regression(
     screening = Screening(scope, warnings=(NOT_SCREENED,) if study.min_cell > 1 else ())
     is_current = await rounds.can_screen()  # sites of 0.4 answer neither a screening nor the details
     if is_current:
-        screening = await rounds.run(screen(scope, study.min_cell))
+        screening = await rounds.run(screen(scope, study.min_cell, bool(study.medians)))
         screening = await rounds.run(leave_out_ungrouped(screening, study))
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding

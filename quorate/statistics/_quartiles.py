@@ -1,7 +1,7 @@
 """Pooled medians and quartiles, by a search on summed counts.
 
 Values are ordered by the 32 bits of their float32, and each query finds four more. Quartiles are interpolated as in R
-and NumPy. A site with rules counts the values of groups of people.
+and NumPy.
 """
 
 from __future__ import annotations
@@ -10,10 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.cohort_rows import (
-    GroupedColumns,
-    GroupedColumnsView,
-)
+from quorate._disclosure.answers.cohort_rows import RanksView
 from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
@@ -21,7 +18,7 @@ from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
 from quorate.statistics.cohort_counts import Layout
 from quorate.tasks.columns import ByName
-from quorate.tasks.records import Floats
+from quorate.tasks.records import Floats, Records
 
 _BINS = 16
 _QUERIES = 8
@@ -42,7 +39,7 @@ def choose_variables(layout: Layout, settings: StudySettings) -> tuple[int, ...]
 
 
 @dataclass(frozen=True)
-class CountsBelow(SingleQuery, GatedStatistic[GroupedColumns]):
+class CountsBelow(SingleQuery, GatedStatistic[Records]):
     """For each pooled column, variable and searched value, the rows below the end of each bin."""
 
     layout: Layout
@@ -60,18 +57,20 @@ class CountsBelow(SingleQuery, GatedStatistic[GroupedColumns]):
         return {"below": (*self.argument_shapes["start"], _BINS)}
 
     @property
-    def _view(self) -> GroupedColumnsView:
-        return GroupedColumnsView(self.layout, self.variables)
+    def _view(self) -> RanksView:
+        return RanksView(self.layout.schema)
 
-    def _summarize(self, data: GroupedColumns, arguments: Arrays) -> Contribution:
+    def _summarize(self, data: Records, arguments: Arrays) -> Contribution:
         ends = arguments["start"][..., None] + arguments["width"] * np.arange(1, _BINS + 1)
         below = np.zeros(ends.shape)
-        for place, (_, classes, values) in enumerate(data.columns):
-            keys = _encode(values)
+        for place, index in enumerate(self.variables):
+            values = self.layout.list_values(data)[index]
+            classes = data.target[np.isfinite(values)]
+            keys = _encode(values[np.isfinite(values)])
             for column in range(len(below)):
                 chosen = keys[classes == column - 1] if column else keys
                 below[column, place] = np.searchsorted(np.sort(chosen), ends[column, place])
-        return Contribution({"below": below}, {}, data.people)
+        return Contribution({"below": below}, {}, data.count_people())
 
 
 def find_quartiles(layout: Layout, variables: tuple[int, ...], min_cell: int) -> Procedure[dict[int, Floats]]:

@@ -97,8 +97,6 @@ def describe(
     columns = _Columns(*(np.concatenate(both) for both in zip(overall, by_site, strict=True)))
     quartiles = yield from find_quartiles(layout, choose_variables(layout, settings), settings.min_cell)
     notes = list(_list_notes(layout, settings.min_cell, columns, pooled.rows[0] > 0))
-    if quartiles and has_rules and settings.min_cell > 1:
-        notes.append("Medians and quartiles are approximate: sites with rules count the values of groups of people.")
     grouping = find_grouping(schema, settings)
     by_group = None
     if grouping is not None:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import math
+import re
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel, ConfigDict, model_validator
 
 from quorate.core.files import write_json
 
 FILE = "study.json"
+_CHANGE_OF_0_6 = re.compile(
+    r"(Each site limits `.*|`.*` is rounded to steps of .*)(?=, because)|Robust errors may be too low(?=: one person)"
+)
+_POOLED_CLAIM = ", which gives the same estimates as the pooled rows."
 
 
 class _Result(BaseModel):
@@ -119,6 +124,19 @@ class Regression(_Result):
     risks: tuple[Risk, ...] = ()
     risk_profile: dict[str, float | str] = {}
     dispersion_is_lower_bound: bool = False
+
+    @model_validator(mode="before")
+    @classmethod
+    def _correct_method(cls, stored: Any) -> Any:
+        """Name the values that version 0.6 has changed, in place of its claim of the pooled rows' estimates."""
+        if not isinstance(stored, dict) or not isinstance(stored.get("warnings"), list):
+            return stored
+        matches = (_CHANGE_OF_0_6.match(str(each)) for each in stored["warnings"])
+        changes = ". ".join(each[0] for each in matches if each)
+        if not changes:
+            return stored
+        correction = f". {changes}. The results can therefore differ from those of the pooled rows."
+        return stored | {"method": str(stored.get("method", "")).replace(_POOLED_CLAIM, correction)}
 
 
 class CalibrationBin(_Result):

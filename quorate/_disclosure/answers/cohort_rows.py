@@ -1,4 +1,4 @@
-"""The views of the cohort: screened rows for pooled sums, grouped values for quartiles, and a site's own column."""
+"""The views of the cohort: screened rows for pooled sums and quartiles, and a site's own column."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.support import Support, find_least_rows, list_group_sizes
-from quorate._disclosure.people.counting import count_people, count_sharing
-from quorate._disclosure.people.grouping import coarsen_by_class
+from quorate._disclosure.answers.support import Support
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import find_isolating_columns
 from quorate._disclosure.screening.recoding import RecodedSite
@@ -22,7 +20,6 @@ BUCKETS = 13
 """The number of buckets among which the values of a numeric column are divided, to see in a sum whether few differ."""
 _MAX_SHARE = 0.95  # of a site's variance; a person with more can be read from mean and standard deviation
 _EXTREME = -1.0  # the flag of such a mean, which no pooled mean can hide either
-_MAX_GROUPS = 200  # for quartiles
 
 
 @dataclass(frozen=True)
@@ -36,6 +33,14 @@ class RecordsView:
 
     def count_support(self, site: Site, data: Records) -> Support:
         return Support(sums_by_term=True)
+
+
+class RanksView(RecordsView):
+    """Hands out rows for quartiles. Each is one person's value, so they need the approval of true values."""
+
+    def count_support(self, site: Site, data: Records) -> Support:
+        is_approved = isinstance(site, RecodedSite) and site.recoding.has_true_values
+        return Support(() if is_approved else (1,))
 
 
 class UnscreenedView(RecordsView):
@@ -175,39 +180,3 @@ class OwnColumnView:
         _, people = self.layout.count_cells(join_records(site, self.layout.schema))
         # The means need the screening for extreme values.
         return Support(people[np.isfinite(data.rows)].astype(np.int64).tolist(), sums_by_term=True)
-
-
-class GroupedColumns(NamedTuple):
-    """The people, the outcomes and the values (n,) of some numeric variables, and `Contribution.people`."""
-
-    columns: list[tuple[Integers, Floats, Floats]]
-    people: int
-
-
-@dataclass(frozen=True)
-class GroupedColumnsView:
-    """Hands out `GroupedColumns` of the variables with these indices, which are exact at a site without rules."""
-
-    layout: Layout
-    variables: tuple[int, ...]
-
-    def read(self, site: Site, arguments: Arrays) -> GroupedColumns:
-        records = join_records(site, self.layout.schema)
-        sizes = list_group_sizes(site.disclosure)
-        columns = []
-        for index in self.variables:
-            values = self.layout.list_values(records)[index]
-            is_counted = np.isfinite(values)
-            count = count_people(get_people(records)[is_counted])
-            is_counted &= count >= max(sizes, default=0)
-            people = get_people(records)[is_counted]
-            values = values[is_counted]
-            classes = records.target[is_counted] if self.layout.outcomes else np.zeros(len(values))
-            for size in sizes if len(values) else ():
-                least = max(size, count // _MAX_GROUPS)
-                classes, values = coarsen_by_class(classes, values, people, least, find_least_rows(site, people, least))
-            columns.append((people, classes, values))
-        return GroupedColumns(columns, records.count_people())
-
-    def count_support(self, site: Site, data: GroupedColumns) -> Support:
-        return Support([count for each in data.columns for count in count_sharing(*each)])

@@ -38,7 +38,6 @@ class ModelRows:
         etas: The linear predictor of these rows, for each model that the query asks about.
         people: `Contribution.people`.
         least_mean: The smallest expected count by which a squared residual may be divided.
-        clusters: The cluster (n,) of each row, for robust errors.
     """
 
     records: Records
@@ -48,7 +47,6 @@ class ModelRows:
     etas: dict[int, Floats]
     people: int
     least_mean: float
-    clusters: Integers
 
 
 @dataclass(frozen=True)
@@ -84,10 +82,10 @@ class ModelView:
                 selected = x if rows.all() else x[rows]
                 etas[model] = selected @ coefficients + offset[rows]
         least_mean = 0.0
-        if design.family == "poisson" and 0 in etas:
+        has_true_values = isinstance(site, RecodedSite) and site.recoding.has_true_values
+        if design.family == "poisson" and 0 in etas and not has_true_values:
             least_mean = _find_least_mean(etas[0], get_people(records), site.disclosure)
-        clusters = site.bounds.split_clusters(records) if isinstance(site, RecodedSite) else records.person
-        return ModelRows(records, x, y, selections, etas, people, least_mean, clusters)
+        return ModelRows(records, x, y, selections, etas, people, least_mean)
 
     def count_support(self, site: Site, data: ModelRows) -> Support:
         limits = site.disclosure
@@ -102,7 +100,7 @@ class ModelView:
                 counts += self._count_in_hessian(data.records.select(data.selections[model]), eta, limits)
         if self.design.schema.has_groups and data.etas:
             # Robust errors sum the square of each group's residuals, which grows with the square of its rows.
-            _, group, rows = np.unique(data.clusters, return_inverse=True, return_counts=True)
+            _, group, rows = np.unique(data.records.person, return_inverse=True, return_counts=True)
             counts += _find_dominant(people, rows[group].astype(np.float64), limits)
         if self.weighs_by_time:
             is_event = data.y > 0
@@ -115,12 +113,13 @@ class ModelView:
         if self.design.family == "logistic":
             log_weights = -np.logaddexp(0, eta) - np.logaddexp(0, -eta)
         people = get_people(records)
+        share = max(ISOLATED, limits.max_leverage)
 
         def count(rows: Mask) -> int:
-            return count_carriers(people[rows], np.exp(log_weights[rows] - log_weights[rows].max()), ISOLATED)
+            return count_carriers(people[rows], np.exp(log_weights[rows] - log_weights[rows].max()), share)
 
         yield count(np.ones(len(records), dtype=bool))
-        if np.ptp(log_weights) < -math.log(1 - ISOLATED):  # no row is negligible beside another one
+        if np.ptp(log_weights) < -math.log(1 - share):  # no row is negligible beside another one
             return
         # Each category has entries of its own. Other sites hide one that is small here.
         cells = mark_cells(self.design.schema, records, records, records)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Mapping
-from itertools import compress
 from pathlib import Path
 
 from quorate._disclosure.overlaps.findings import Finding, hash_json
@@ -67,9 +66,8 @@ def describe_coding(schema: Schema, recoding: Recoding) -> dict[str, str]:
             groups = [sorted(name for name, into in named if into == each) for each in set(levels) - {levels[-1]}]
             found[variable.name] = repr(sorted(groups))
         else:
-            ends = compress((" with a lower limit", " with an upper limit"), recoding.is_limited[2 * index :])
-            found[variable.name] = "number" + "".join(ends)
-    for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
-        if column is not None and found.get(column.name) != "dropped":
-            found[column.name] = f"{found.get(column.name, 'number')} with {decimals} decimals"
+            found[variable.name] = "number"
+    for column in (*schema.predictors, schema.target, schema.time):
+        if column is not None and found.get(column.name) != "dropped":  # in the words whose hashes 0.6 has stored
+            found[column.name] = f"{found.get(column.name, 'number')} with 6 decimals"
     return {f"the coding of `{normalize_name(name)}`": text for name, text in found.items()}

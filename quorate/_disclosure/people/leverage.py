@@ -18,7 +18,9 @@ from quorate.tasks.records import Floats, Integers
 ISOLATED = 0.9999
 """The share of a combination above which several people count as singled out."""
 
-_EXACT = 1 - 1e-8  # the share of a combination that is 0 for everybody else
+WHOLE = 1 - 1e-8
+"""The share of a combination that is 0 for everybody else."""
+
 _NEGLIGIBLE = 1e-9  # a singular value whose square is lost in sums of float64 products
 _INVOLVED = 0.1  # the weight of a column or a person in a combination, relative to the largest one
 _MAX_STARTS = 50  # people from whom the search for a group begins
@@ -60,7 +62,8 @@ def _search_groups(
     person = np.unique(people, return_inverse=True)[1]
     traces = np.bincount(person, np.square(basis).sum(axis=1))
     least_trace = min(max_leverage, ISOLATED / (min_cell - 1))
-    limits = [max_leverage, *(ISOLATED if size < (exact_from or min_cell) else _EXACT for size in range(2, min_cell))]
+    of_group = max(ISOLATED, max_leverage)
+    limits = [max_leverage, *(of_group if size < (exact_from or min_cell) else WHOLE for size in range(2, min_cell))]
     for rank, first in enumerate(np.argsort(-traces, kind="stable")):
         if traces[first] < least_trace:
             break

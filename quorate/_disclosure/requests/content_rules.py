@@ -4,12 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.answers.cohort_rows import (
-    CohortView,
-    GroupedColumnsView,
-    OwnColumnView,
-    RecordsView,
-)
+from quorate._disclosure.answers.cohort_rows import CohortView, OwnColumnView, RanksView, RecordsView
 from quorate._disclosure.answers.data_checks import ProfilesView
 from quorate._disclosure.answers.exits import ExactTimesView, GridCountsView, GridTestsView
 from quorate._disclosure.answers.first_round import FirstRoundView
@@ -32,6 +27,7 @@ VIEWS: set[type] = {
     FirstRoundView,
     ModelView,
     RecordsView,
+    RanksView,
     CohortView,
     OwnColumnView,
     # Times
@@ -41,7 +37,6 @@ VIEWS: set[type] = {
     ExactTimesView,
     ExactHazardsView,
     # Grouped values
-    GroupedColumnsView,
     PredictionsView,
     ComparisonView,
     ProfilesView,

@@ -16,7 +16,6 @@ from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.site import Site, Training
 from quorate.tasks.data_gate import DataGate
 from quorate.tasks.data_gate._uses import is_key
-from quorate.tasks.readers.tables import normalize_name
 
 _MOST_NAMED = 6
 _CHOSEN_WEIGHTS = (
@@ -47,12 +46,6 @@ def _list_dangerous_terms(recipe: Recipe, rules: Rules) -> list[str]:
     if plan is None:
         return list_unsafe_terms(recipe.tables["task"], recipe.tables["program"].get("family", "auto"))
     dangers = [text for each in plan.formulas for text in list_unsafe_terms({"formula": each.text})]
-    for name in plan.exact_extremes:
-        how = "has far more rows than" if normalize_name(name) == normalize_name(plan.person) else "lies far beyond"
-        dangers.append(
-            f"The plan keeps the extremes of `{name}` (`exact_extremes`). If one person {how} the people of all sites,"
-            " a model's sums can show that person's other values."
-        )
     return list(dict.fromkeys(dangers))
 
 

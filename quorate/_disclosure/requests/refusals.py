@@ -12,7 +12,10 @@ FIXED_TEXT = (
     "`min_people`, `min_cell`, `people_per_term` or `similar_studies` does not allow the rows that the recipe selects,"
     " or they don't fit it; the site's log has the details, and says what its operator can approve or allow"
 )
-NEEDS_TRUE_VALUES = "the results need true extreme values, which this site's operator has to approve"
+NEEDS_TRUE_VALUES = (
+    "exact results need true values that can expose a person, so they are withheld until this site's operator approves;"
+    " or exclude extreme and unusually precise values with `rows`, and leave out `medians`"
+)
 
 
 def refuse_selection(details: str) -> RuleBroken:

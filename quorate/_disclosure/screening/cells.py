@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from quorate._disclosure.screening.recoding import DECIMALS
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Records, Schema
 
@@ -46,6 +47,16 @@ def mark_numbers(values: Floats, study: Floats) -> Mask:
         usual = distinct[counts.argmax()]
         cells[:, int(usual < distinct[-1])] &= values != usual
     return cells
+
+
+def mark_finer(records: Records) -> Mask:
+    """Return whether each row's predictors, target and time need more than 0, 1, ... decimals (n, (p + 2) * DECIMALS).
+
+    If one age is 63.75 and all others are whole, the sum of the ages of the dead tells whether she has died.
+    """
+    values = np.column_stack([records.values, records.target, records.time])
+    marks = [np.abs(values - values.round(each)) > 1e-13 * np.abs(values) for each in range(DECIMALS)]
+    return np.stack(marks, axis=-1).reshape(len(values), values.shape[1] * DECIMALS)
 
 
 def mark_unusual(values: Floats, usual: int) -> Mask:

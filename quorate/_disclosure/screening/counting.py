@@ -11,8 +11,7 @@ import numpy as np
 from quorate._disclosure.people.counting import count_people_in, count_shared_people
 from quorate._disclosure.people.identities import get_people
 from quorate._disclosure.people.leverage import ISOLATED
-from quorate._disclosure.screening.cells import choose_basis, mark_cells, mark_numbers, mark_unusual
-from quorate._disclosure.screening.decimals import mark_finer
+from quorate._disclosure.screening.cells import choose_basis, mark_cells, mark_finer, mark_numbers, mark_unusual
 from quorate._disclosure.screening.isolation import find_isolating_variables, has_enough_people, has_isolating_terms
 from quorate._disclosure.screening.recoding import RecodedSite
 from quorate._disclosure.screening.scope import CELLS, Scope
@@ -83,7 +82,7 @@ class _Census:
             return self._rows
         original = self._site.original.train
         complete = original.select(np.isin(original.position, self._rows.position))
-        return self._site.bounds.clip(self._strays.hide(complete))
+        return self._strays.hide(complete)
 
     def _mark_cells(self, records: Records) -> Mask:
         return mark_cells(self._scope.schema, records, self._rows, self._table)
@@ -201,7 +200,8 @@ class _Census:
     def _count_finer(self) -> Counts:
         """Count the people whose numbers need more decimals, wherever somebody in the whole table does."""
         counts = count_people_in(self._people, mark_finer(self._rows))
-        return self._require(counts, self._recoding.min_pair, np.asarray(mark_finer(self._table).any(axis=0)))
+        is_tested = mark_finer(self._table).any(axis=0) & (not self._recoding.has_true_values)
+        return self._require(counts, self._recoding.min_pair, np.asarray(is_tested))
 
     def count_term_cells(self) -> dict[str, Counts]:
         """Count the people in each cell of the formula: all, and by outcome."""

@@ -156,7 +156,7 @@ class PlanScope(Scope):
                 counts = self._count_model(site, stage)
                 by_side.append({name: _count_nobody(each, is_tested) for name, each in counts.items()})
                 continue
-            side = recoding.apply(self.schema, replace(site.original, train=original.select(members)), site.bounds)
+            side = recoding.apply(self.schema, replace(site.original, train=original.select(members)))
             counts = self._count_model(side, stage)
             by_side.append(counts)
             is_unsafe |= any(each.is_required.any() for name, each in counts.items() if SUBGROUP + name not in tests)
@@ -200,7 +200,7 @@ class PlanScope(Scope):
         recoding = replace(site.recoding, has_outcome_columns=False, describes_all_rows=False)
         for index in set(range(len(self.schema.predictors))) - set(self.design._matrix.indices.values()):
             recoding = recoding.drop(index)
-        return recoding.apply(self.schema, site.original, site.bounds)
+        return recoding.apply(self.schema, site.original)
 
     @property
     def _other_divisions(self) -> list[Atom]:

@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 MAX_ATTEMPTS = 30
 """The number of recodings that sites test in one run."""
 
+RULES_OF_0_6, MAY_APPROVE, HAS_APPROVED = 1, 2, 3
+"""How a site with rules stands on true values: the first number of its `Limits`, which is 0 without rules."""
+
 OFFER_BYTES = 128
 ENVELOPE_BYTES = 176
 PROOF_SHAPE = (threshold_tests.TOKEN_SIZE,)
@@ -107,7 +110,8 @@ class Limits(ScreeningQuery):
 
             offer = _to_numbers(make_offer(site.get_participant()))
         own = site.disclosure
-        limits = np.array([own.has_rules, own.min_cell, own.min_sites, own.min_pair], dtype=np.float64)
+        stance = HAS_APPROVED if own._has_true_values else MAY_APPROVE
+        limits = np.array([own.has_rules * stance, own.min_cell, own.min_sites, own.min_pair], dtype=np.float64)
         return Contribution({"sites": np.ones(())}, {"limits": limits, "offer": offer}, self._count_people(site))
 
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, field, fields, replace
+from dataclasses import astuple, dataclass, fields, replace
 
 import numpy as np
 
-from quorate._disclosure.screening.decimals import EXACT, round_records
-from quorate._disclosure.screening.top_coding import Bounds, find_bounds
-from quorate.statistics import Disclosure, Site
+from quorate._disclosure.people.leverage import WHOLE
+from quorate.core.errors import Forbidden
+from quorate.statistics import Arrays, Disclosure, Site
 from quorate.tasks.records import Floats, Records, Schema
+
+DECIMALS = 6
+"""The number of tests of a column's decimals: whether a few people need more than 0, 1, ... of them."""
 
 _LARGEST = 1_000_000  # of a number in a query
 _FLAGS = ("has_rules", "has_folds", "has_outcome_columns", "describes_all_rows")
@@ -32,9 +35,7 @@ class Recoding:
         has_folds: Whether the folds of a cross-validation are used.
         has_outcome_columns: Whether the cohort is described by outcome.
         describes_all_rows: Whether the cohort includes incomplete and held-out rows.
-        decimals: The decimals to which the predictors, the target and the time are rounded, or `EXACT`.
-        is_limited: Whether sites limit the lowest and the highest values of each predictor, and last, the rows of a
-            person in one cluster; see `top_coding`.
+        has_true_values: Whether extreme values pass the tests. A site then answers only with its operator's approval.
     """
 
     levels: tuple[tuple[int, ...], ...]
@@ -45,17 +46,15 @@ class Recoding:
     has_folds: bool = True
     has_outcome_columns: bool = True
     describes_all_rows: bool = True
-    decimals: tuple[int, ...] = field(default=(), kw_only=True)
-    is_limited: tuple[bool, ...] = field(default=(), kw_only=True)
+    has_true_values: bool = False
 
     @staticmethod
     def begin(schema: Schema, limits: Disclosure) -> Recoding:
         """Return the recoding that merges nothing."""
         levels = tuple(tuple(range(count)) for count in count_levels(schema))
         recoding = Recoding(levels, limits.has_rules, limits.min_cell, limits.min_sites, limits.min_pair)
-        recoding = replace(recoding, is_limited=(False,) * count_ends(schema))
         # Sums over all rows, minus those over the complete ones, would be the sums of the incomplete ones.
-        return replace(recoding, describes_all_rows=not limits.has_rules, decimals=(EXACT,) * (len(levels) + 2))
+        return replace(recoding, describes_all_rows=not limits.has_rules)
 
     def list_kept(self, predictor: int) -> list[int]:
         """Return the levels of a predictor that remain."""
@@ -99,30 +98,33 @@ class Recoding:
 
     def compute_digest(self) -> bytes:
         """Return a hash of the recoding."""
-        return hashlib.sha256(repr(astuple(self)).encode()).digest()
+        ends, decimals = _list_padding(len(self.levels))
+        content = astuple(self) if self.has_true_values else (*astuple(self)[:-1], decimals, ends)
+        return hashlib.sha256(repr(content).encode()).digest()
 
     def encode(self) -> Floats:
         """Return the recoding as the argument of a query."""
         settings = [getattr(self, name) for name in (*_FLAGS, *_LIMITS)]
         levels = [level for each in self.levels for level in each]
-        return np.array([*settings, *levels, *self.is_limited, *self.decimals], dtype=np.float64)
+        settings[0] += self.has_true_values
+        ends, decimals = _list_padding(len(self.levels))
+        return np.array([*settings, *levels, *ends, *decimals], dtype=np.float64)
 
     @staticmethod
     def decode(schema: Schema, numbers: Floats) -> Recoding:
-        """Return the recoding of a query, whichever finite numbers it has."""
+        """Return the recoding of a query; raise `Forbidden` if it asks to change values."""
         remaining = iter(numbers.clip(0, _LARGEST).astype(np.int64).tolist())
         has_rules, *flags = (bool(next(remaining)) for _ in _FLAGS)
         min_cell, min_sites, min_pair = (max(1, next(remaining)) for _ in _LIMITS)
         levels = [tuple(min(next(remaining), count - 1) for _ in range(count)) for count in count_levels(schema)]
-        is_limited = tuple(bool(next(remaining)) for _ in range(count_ends(schema)))
-        decimals = tuple(min(each, EXACT) for each in remaining)
-        return Recoding(
-            tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags, decimals=decimals, is_limited=is_limited
-        )
+        ends, decimals = _list_padding(len(levels))
+        if tuple(remaining) != (*ends, *decimals):
+            raise Forbidden("the server asks to limit or round values, as version 0.6 did: upgrade it")
+        flags.append(asks_for_true_values({"recoding": numbers}))
+        return Recoding(tuple(levels), has_rules, min_cell, min_sites, min_pair, *flags)
 
     def recode(self, schema: Schema, records: Records) -> Records:
         """Return the recoded records. Missing values stay, so that the complete rows don't depend on the recoding."""
-        records = round_records(records, self.decimals)
         changed = [index for index, each in enumerate(self.levels) if each != tuple(range(len(each)))]
         if not changed:
             return records
@@ -136,24 +138,20 @@ class Recoding:
                 values[present, index] = variable.center
         return replace(records, values=values)
 
-    def apply(self, schema: Schema, site: Site, bounds: Bounds | None = None) -> RecodedSite:
-        """Return a site with recoded rows, and with the strictest `min_cell` of the study.
-
-        Args:
-            bounds: The limits of the study's rows, if the site has only a part of these.
-        """
-        train = self.recode(schema, site.train)
-        if bounds is None:
-            bounds = find_bounds(train, self.is_limited, self.min_pair)
+    def apply(self, schema: Schema, site: Site) -> RecodedSite:
+        """Return a site with recoded rows, and with the limits of the study."""
+        limits = replace(site.disclosure, min_cell=max(self.min_cell, site.disclosure.min_cell))
+        if self.has_true_values:
+            limits = replace(limits, max_leverage=max(WHOLE, limits.max_leverage))
         parts = {each.name: getattr(site, each.name) for each in fields(Site)}
-        parts["train"] = bounds.clip(train)
-        parts["test"] = bounds.clip(self.recode(schema, site.test))
-        parts["disclosure"] = replace(site.disclosure, min_cell=max(self.min_cell, site.disclosure.min_cell))
+        parts["train"] = self.recode(schema, site.train)
+        parts["test"] = self.recode(schema, site.test)
+        parts["disclosure"] = limits
         read_unfiltered = site.read_unfiltered
         if read_unfiltered is not None:
             parts["read_unfiltered"] = lambda: self.recode(schema, read_unfiltered())
         original = site.original if isinstance(site, RecodedSite) else site
-        return RecodedSite(**parts, recoding=self, original=original, bounds=bounds)
+        return RecodedSite(**parts, recoding=self, original=original)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -162,7 +160,16 @@ class RecodedSite(Site):
 
     recoding: Recoding
     original: Site
-    bounds: Bounds
+
+
+def asks_for_true_values(arguments: Arrays) -> bool:
+    """Return whether a query has a recoding with `has_true_values`."""
+    return any(numbers[0] >= 2 for name, numbers in arguments.items() if name.endswith("recoding"))
+
+
+def _list_padding(predictors: int) -> tuple[tuple[bool, ...], tuple[int, ...]]:
+    """Return how version 0.6 says that nothing is limited or rounded, which its sites and stored answers expect."""
+    return (False,) * (2 * predictors + 1), (DECIMALS,) * (predictors + 2)
 
 
 def count_levels(schema: Schema) -> list[int]:
@@ -171,7 +178,7 @@ def count_levels(schema: Schema) -> list[int]:
 
 
 def count_ends(schema: Schema) -> int:
-    """Return the length of `Recoding.is_limited`."""
+    """Return the number of tails: the lower and the upper one of each predictor, and that of the rows per person."""
     return 2 * len(schema.predictors) + 1
 
 

@@ -8,8 +8,7 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from quorate._disclosure.screening.decimals import EXACT
-from quorate._disclosure.screening.recoding import RecodedSite, count_ends, count_levels
+from quorate._disclosure.screening.recoding import DECIMALS, RecodedSite, count_ends, count_levels
 from quorate._disclosure.screening.terms import TermCells
 from quorate.privacy._threshold_tests import Counts
 from quorate.statistics import Site
@@ -165,7 +164,7 @@ class Scope:
         tests = {
             "leverage": Tests((predictors + 2,), 0),
             "third_values": Tests((predictors,), _PAIR_STEPS),
-            "decimals": Tests(((predictors + 2) * EXACT,), _PAIR_STEPS),
+            "decimals": Tests(((predictors + 2) * DECIMALS,), _PAIR_STEPS),
             "tails": Tests((ends, TAIL_POINTS), 1, np.arange(ends)[:, None]),
             "own_cells": Tests((cells,), 0),
             "pairs": Tests((len(self.pairs),), _PAIR_STEPS),

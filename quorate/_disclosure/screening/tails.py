@@ -18,7 +18,7 @@ import numpy as np
 
 from quorate._disclosure.people.counting import Mask, count_own_rows, count_people, find_range
 from quorate._disclosure.people.identities import get_people
-from quorate._disclosure.screening.recoding import RecodedSite
+from quorate._disclosure.screening.recoding import RecodedSite, count_ends
 from quorate._disclosure.screening.scope import TAIL_POINTS, Scope
 from quorate.privacy._threshold_tests import Counts
 from quorate.tasks._formula.terms import COMPARISONS
@@ -60,8 +60,8 @@ class _Gap(NamedTuple):
 
 
 def count_tails(scope: Scope, site: RecodedSite, rows: Records, table: Records) -> Counts:
-    """Return a site's part of the tests (2 p + 1, TAIL_POINTS), in the order of `Recoding.is_limited`."""
-    counts = np.zeros((len(site.recoding.is_limited), TAIL_POINTS), dtype=np.int64)
+    """Return a site's part of the tests (2 p + 1, TAIL_POINTS), in the order of `count_ends`."""
+    counts = np.zeros((count_ends(scope.schema), TAIL_POINTS), dtype=np.int64)
     is_required = np.zeros(counts.shape, dtype=bool)
     is_guarded = site.disclosure.max_leverage < 1 and site.disclosure.min_pair > 1
     has_repeats = scope.schema.has_groups or count_people(get_people(table)) < len(table)
@@ -119,7 +119,8 @@ def _find_gap(tail: _Tail, records: Records) -> _Gap | None:
 
 def _list_tails(scope: Scope, site: RecodedSite) -> dict[int, _Tail]:
     """Return the tails that need a test, by their index."""
-    if site.get_participant is None:  # open counts would show each site's extremes; its rules allow `site_sums`
+    # Open counts would show each site's extremes; its rules allow `site_sums`.
+    if site.get_participant is None or site.recoding.has_true_values:
         return {}
     schema = scope.schema
     plan = None if schema._planned is None else schema._planned.plan
@@ -134,7 +135,7 @@ def _list_tails(scope: Scope, site: RecodedSite) -> dict[int, _Tail]:
             tails[2 * index + side] = _build_tail(index, sign, grid, rescale)
     if scope.design is not None and (plan is None or normalize_name(plan.person) not in exact):
         tails[2 * len(schema.predictors)] = _Tail(_ROW_COUNTS, _read_row_counts, _find_reach_of_rows)
-    return {index: tail for index, tail in tails.items() if not site.recoding.is_limited[index]}
+    return tails
 
 
 def _build_tail(predictor: int, sign: int, grid: Floats, rescale: Callable[[Floats], Floats]) -> _Tail:
@@ -146,18 +147,24 @@ def _choose_scale(scope: Scope, predictor: int) -> Callable[[Floats], Floats]:
     matrix = None if scope.design is None else scope.design._matrix
     if matrix is None:
         return np.positive
-    found: set[Callable[[Floats], Floats]] = set()
+    found: set[tuple[Callable[[Floats], Floats], float]] = set()
     whole = scope.plan_matrix or matrix
     for atom in (*matrix.formula.atoms, *whole.formula.atoms):
         expression = atom.expression
         has_ranges = expression.operation in COMPARISONS or (atom.spline is not None and atom.spline.is_cut)
         if has_ranges or predictor not in whole.list_predictors([atom]):
             continue
-        if expression.operation in _SCALES and expression.operands[0].column:
-            found.add(_SCALES[expression.operation])
-        else:
-            found.add(np.positive)
-    return found.pop() if len(found) == 1 else np.positive
+        if expression.operation not in _SCALES:
+            return np.positive
+        argument = expression.operands[0]
+        variable, shift = argument.split_constant() if argument.operation == "Add" else (argument, 0.0)
+        if not variable.column:
+            return np.positive
+        found.add((_SCALES[expression.operation], shift or 0.0))
+    if len(found) != 1:
+        return np.positive
+    function, added = found.pop()
+    return lambda values: function(values + added)
 
 
 def _find_reach(values: Floats, people: Integers) -> float:

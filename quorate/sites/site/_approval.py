@@ -11,7 +11,7 @@ class Overlap(BaseModel):
     Args:
         recipe: a hash of the recipe, which is the same for a repeated run.
         files: the SHA-256 of each file that was read, by its path.
-        covers: "rows" for a changed filter, "True values", the ids of the similar training runs, and the changes of sites.
+        covers: "rows" for a changed filter, "True values", the ids of similar runs, and the changes of sites.
     """
 
     recipe: str

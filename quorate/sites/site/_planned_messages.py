@@ -97,7 +97,7 @@ def _describe_plan(plan: AnalysisPlan) -> dict[str, str]:
     if plan.risk_at:
         outputs.append(f"risks at the times {_format_value(plan.risk_at)}")
     if plan.exact_extremes:
-        outputs.append(f"the extremes of {_format_value(plan.exact_extremes)} are never limited")
+        outputs.append(f"the extremes of {_format_value(plan.exact_extremes)} are not tested")
     if plan.folds:
         outputs.append(f"cross-validations in {plan.folds} folds")
     return {

@@ -22,6 +22,7 @@ from quorate._disclosure.requests.column_uses import describe_columns
 from quorate._disclosure.requests.content_rules import find_support, judge_support
 from quorate._disclosure.requests.refusals import conceal, refuse_selection
 from quorate._disclosure.requests.study_rows import make_site_completion
+from quorate._disclosure.screening.recoding import asks_for_true_values
 from quorate._disclosure.training import update_rules
 from quorate._disclosure.training.model_inputs import protect_inputs
 from quorate._disclosure.training.sharp_inputs import require_reviewed_inputs
@@ -325,6 +326,10 @@ class SiteGate(ExitGate):
         is_derivable = is_clear or (MASKED in reply.messages and statistic.separates_sites)
         if is_derivable and not rules.site_sums:
             return Reason.SITE_SUMS
+        if rules.min_cell > 1 and asks_for_true_values(self._clients.statistics.read_arguments(request)):
+            if not self._recipe._fits_regression:  # no other approval speaks of exact sums
+                return Reason.UNSCREENED
+            self._overlaps.require_true_values()
         # A withheld answer counts, too, so that a server can't search for the limits.
         if not self._queries.add(statistic, hash_query(request.kind, request.tensors)):
             return Reason.MAX_QUERIES

@@ -41,6 +41,10 @@ if TYPE_CHECKING:  # the account needs torch, which a command that only reads th
     from quorate.sites.site.account import Entry
 
 HINT = "correct the rules or the data; this site looks at them again each minute"
+_NO_TRUE_VALUES = (
+    "a person at this site has refused true values that can expose somebody: exclude extreme and unusually precise"
+    " values with `rows`, or leave out their column and `medians`"
+)
 HAS_SENT = ("training", "ended", "failed")
 """States of training runs that may have used this site's data."""
 STATISTICS, MASKS = "statistics", "masks"
@@ -169,6 +173,8 @@ class Site:
         if training.state == "refused" and training.decided_by == "rules" and not (training.is_waiting or refuse):
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
         if refuse:
+            if training.overlap is not None and training.overlap.covers == ("True values",):
+                why = why or _NO_TRUE_VALUES
             training.approved_overlaps = ()
         elif training.overlap is not None:
             training.approved_overlaps += (training.overlap,)

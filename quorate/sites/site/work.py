@@ -104,6 +104,8 @@ async def take_part(place: Place, id: str, rules: Rules) -> None:
             training.state, training.why, training.details = "ended", "", ""
         if attempt.has_failed:
             what = "its rules end this site's part" if training.state == "refused" else "this site's part has failed"
+            if training.is_waiting:
+                what = "interrupted"
             record.log(Problem(f"{what}: {training.details or training.why}"))
         training.ended = now()
         place.site.save(training)

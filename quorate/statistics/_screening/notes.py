@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import compress
 
-from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
@@ -18,17 +16,14 @@ NOT_SCREENED = (
     "A site has version 0.4, or the run began with it, so rare categories were not merged: coefficients may reveal"
     " counts below `min_cell`. Upgrade all sites, and run the study again before you publish it."
 )
+NO_MEDIANS = (
+    "Medians and quartiles are withheld, since each is one person's value. A study with the program `regression` asks"
+    " the sites' operators for them."
+)
 
 
 def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequence[str]]) -> Iterator[str]:
-    """Yield a warning for each column that was rounded, limited or dropped, or has merged categories."""
-    for column, decimals in zip((*schema.predictors, schema.target, schema.time), recoding.decimals, strict=True):
-        if column is not None and decimals < EXACT:
-            yield (
-                f"`{column.name}` is rounded to steps of {10.0**-decimals:g}, because fewer than {recoding.min_pair}"
-                " people have finer values, whom the decimals of a sum would show (the sites' rule `min_pair`)."
-            )
-    yield from _list_limits(schema, recoding)
+    """Yield a warning for each column that was dropped, or has merged categories."""
     for index, reasons in sorted(causes.items()):
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
@@ -43,24 +38,6 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
         hint = _suggest_merging(variable, schema._section)
         yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
-
-
-def _list_limits(schema: Schema, recoding: Recoding) -> Iterator[str]:
-    for index, variable in enumerate(schema.predictors):
-        ends = " and ".join(compress(("lowest", "highest"), recoding.is_limited[2 * index :]))
-        if ends and not recoding.is_dropped(index):
-            yield (
-                f"Each site limits `{variable.name}` to the {ends} value that {recoding.min_pair} of its people reach,"
-                " because one person lies far beyond all others, whose other values the sums would show (the sites'"
-                " rule `max_leverage`). For unchanged values, use a logarithm, limit the column with `rows`, or name it"
-                " in `exact_extremes` of an analysis plan."
-            )
-    if recoding.is_limited[-1]:
-        yield (
-            "Robust errors may be too low: one person has at least twice the rows of anybody else, so each site splits"
-            f" its largest clusters to the size that {recoding.min_pair} of its people reach (the sites' rule"
-            " `max_leverage`). To prevent this, name the `person` in `exact_extremes` of an analysis plan."
-        )
 
 
 def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:

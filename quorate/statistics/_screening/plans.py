@@ -6,9 +6,8 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from quorate._disclosure.screening.decimals import EXACT
 from quorate._disclosure.screening.plan_tests import SUBGROUP, PlanScope
-from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.recoding import DECIMALS, Recoding
 from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
 from quorate._disclosure.tables.plan import Subgroup
 from quorate._disclosure.tables.plan_outcomes import list_outcomes
@@ -134,7 +133,7 @@ def _list_blamed(scope: Scope, failed: Mapping[str, Mask]) -> Iterator[str]:
     labels |= {test: each.names for test, each in scope.terms.ranges.items()}
     labels["pairs"] = [f"{cells[first]}` with `{cells[second]}" for first, second in scope.pairs]
     numbers = (*scope.schema.predictors, scope.schema.target, scope.schema.time or scope.schema.target)
-    labels["decimals"] = [each.name for each in numbers for _ in range(EXACT)]
+    labels["decimals"] = [each.name for each in numbers for _ in range(DECIMALS)]
     for test, names in labels.items():
         if SUBGROUP + test in failed:
             yield from (names[place[1]] for place in np.argwhere(failed[SUBGROUP + test]))

@@ -64,6 +64,11 @@ class Screening:
         schema = self.scope.schema
         if self.recoding is None:
             return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
+        warnings = self.warnings
+        is_guarded = self.recoding.has_rules and self.recoding.min_cell > 1
+        if settings.medians and is_guarded and not self.recoding.has_true_values:
+            settings = settings.model_copy(update={"medians": False})
+            warnings += (notes.NO_MEDIANS,)
         describing = cohort.describe(
             schema,
             self.tighten(settings),
@@ -73,7 +78,7 @@ class Screening:
             _is_fine=is_fine,
         )
         found = yield from self.run(describing)
-        return notes.relabel_description(found, schema, settings, self.recoding, self.warnings)
+        return notes.relabel_description(found, schema, settings, self.recoding, warnings)
 
 
 class _Verdicts(NamedTuple):
@@ -93,11 +98,12 @@ class _Verdicts(NamedTuple):
         return not any(each.any() for each in self.failed.values())
 
 
-def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
+def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[Screening]:
     """Find a recoding under which no sum of the study rests on a few people.
 
     Args:
         min_cell: The recipe's limit.
+        has_medians: Whether a regression has medians, for which operators must approve true values.
 
     Raises:
         QuorateError: If there is none, or the tests would be too large.
@@ -112,8 +118,17 @@ def screen(scope: Scope, min_cell: int) -> Procedure[Screening]:
     if limits.has_rules and any(each["offer"].any() for each in first.by_site.values()):
         envelopes = yield from _share_key(scope, first)
 
-    remedies = Remedies(scope, Recoding.begin(scope.schema, limits))
+    stances = {float(each["limits"][0]) for each in first.by_site.values()} - {0.0}
+    recoding = Recoding.begin(scope.schema, limits)
+    if scope.design is not None and limits.has_rules and (has_medians or stances == {queries.HAS_APPROVED}):
+        recoding = replace(recoding, has_true_values=True)
+    remedies = Remedies(scope, recoding)
     for _ in range(queries.MAX_ATTEMPTS - 1):  # one is left for the sizes
+        if remedies.recoding.has_true_values and queries.RULES_OF_0_6 in stances:
+            raise DataError(
+                "exact results need true extreme values, but a site has version 0.6, or had it when the study began",
+                "upgrade all sites, and run the study again",
+            )
         stage = CELLS
         verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
         if verdicts.has_passed and limits.has_rules:

@@ -9,8 +9,7 @@ from typing import TypeAlias
 
 import numpy as np
 
-from quorate._disclosure.screening.decimals import EXACT
-from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.recoding import DECIMALS, Recoding
 from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import DataError
 from quorate.statistics._screening.merging import Merges
@@ -85,6 +84,8 @@ class Remedies:
         assert self._scope.terms is not None
         hint = "leave out the term, merge categories, move knots inwards, or lower the limit that is named"
         if test == "term_leverage":
+            if not self.recoding.has_true_values:
+                hint += "; if extreme values are the cause, a new analysis plan lets operators approve them"
             raise DataError(
                 "the functions or interactions of `formula` single out a few people at a site (its rules `max_leverage`"
                 " and `min_pair`)",
@@ -162,23 +163,30 @@ class Remedies:
                     self._drop(predictor, f"{few} differ from its two usual values (the sites' rule `min_pair`)")
         elif failed["pairs"].any():
             self._mend_pairs(failed["pairs"])
-        elif failed["leverage"].any():
-            self._drop_isolating(failed["leverage"])
-        elif failed["decimals"].any():
-            self._round(failed["decimals"].reshape(-1, EXACT))
-        elif failed["tails"].any():
-            is_limited = failed["tails"].any(axis=1) | np.array(self.recoding.is_limited)
-            self.recoding = replace(self.recoding, is_limited=tuple(is_limited.tolist()))
+        elif any(failed[name].any() for name in ("leverage", "decimals", "tails")):
+            self._mend_extremes(failed)
         else:
             if failed["classes"].any() or failed["cell_classes"].any():
                 self.recoding = replace(self.recoding, has_outcome_columns=False)
             if any(each.any() for name, each in failed.items() if name.startswith("fold_")):
                 self.recoding = replace(self.recoding, has_folds=False)
 
-    def _round(self, has_failed: Mask) -> None:
-        """Round each column to the fewest decimals (columns, EXACT) that too few people exceed."""
-        decimals = np.where(has_failed.any(axis=1), has_failed.argmax(axis=1), self.recoding.decimals)
-        self.recoding = replace(self.recoding, decimals=tuple(decimals.tolist()))
+    def _mend_extremes(self, failed: Mapping[str, Mask]) -> None:
+        """Ask the operators for a regression's true values. A cohort's table alone withholds the columns instead."""
+        if self._scope.design is not None and not self.recoding.has_true_values:
+            self.recoding = replace(self.recoding, has_true_values=True)
+            return
+        if failed["leverage"].any():
+            self._drop_isolating(failed["leverage"])
+            return
+        is_finer = failed["decimals"].reshape(-1, DECIMALS).any(axis=1)
+        remedy = "a study with the program `regression` asks the sites' operators for its true values"
+        if is_finer[-2:].any():
+            raise DataError(f"a few people's target or time has more decimals than all others'; {remedy}")
+        is_far = failed["tails"][:-1].any(axis=1).reshape(-1, 2).any(axis=1)
+        cause = "a person's value is far from all others, or has more decimals (`max_leverage`, `min_pair`)"
+        for predictor in np.flatnonzero(is_far | is_finer[:-2]).tolist():
+            self._drop(predictor, f"{cause}; {remedy}")
 
     def _drop_isolating(self, is_isolating: Mask) -> None:
         schema = self._scope.schema

@@ -175,7 +175,9 @@ class Design:
     def _limits_residuals(self) -> bool:
         """Whether Pearson's statistic is a lower bound. Only the rules decide: an actual cut would show an event."""
         recoding = self.recoding
-        return self.family == "poisson" and recoding is not None and recoding.has_rules and recoding.min_cell > 1
+        if recoding is None or recoding.has_true_values:
+            return False
+        return self.family == "poisson" and recoding.has_rules and recoding.min_cell > 1
 
     def find_missing(self, records: Records) -> NDArray[np.bool_]:
         """Return which values (n, p + 1) are missing: of the predictors, and last of the time."""

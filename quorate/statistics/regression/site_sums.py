@@ -162,7 +162,7 @@ class NewtonSums(_PerModelStatistic, GatedStatistic[ModelRows]):
             summed["gradient"][model] = found.gradient
             summed["information"][model] = pack(found.information)
             if found.scores is not None:
-                groups, group = np.unique(data.clusters, return_inverse=True)
+                groups, group = np.unique(data.records.person, return_inverse=True)
                 by_group = np.zeros((len(groups), self.design.width))
                 np.add.at(by_group, group, found.scores)
                 summed["scores"] = pack(_gram_matrix(by_group))

@@ -118,9 +118,6 @@ def _describe_recoding(design: Design, column: int, labels: Labels) -> str:
         return "left out to protect a few people"
     if any(design.find_merged_level(each.factor, each.place) != each.place for each in design._get_parts(column)):
         return "merged with another category"
-    ends = () if design.recoding is None else design.recoding.is_limited
-    if any(any(ends[2 * each : 2 * each + 2]) for each in design._list_predictors(column)):
-        return "extreme values are limited"
     if term.kind != "category":
         return ""
     into = design.find_merged_level(term.predictor, term.level)
@@ -129,6 +126,25 @@ def _describe_recoding(design: Design, column: int, labels: Labels) -> str:
     categories = enumerate(design.schema.predictors[term.predictor].categories)
     joined = [name for level, name in categories if level != into == design.find_merged_level(term.predictor, level)]
     return f"includes {', '.join(joined)}" if joined else ""
+
+
+def _describe_changes(design: Design) -> Iterator[str]:
+    """Yield sentences on how the fitted model differs from the one that was asked for."""
+    recoding = design.recoding
+    if recoding is None:
+        return
+    may_have_unlisted = False
+    for index in sorted({each for column in range(design.width) for each in design._list_predictors(column)}):
+        variable = design.schema.predictors[index]
+        unlisted = len(variable.categories)
+        if recoding.is_dropped(index):
+            yield f"To protect a few people, `{variable.name}` was left out, so no estimate is adjusted for it."
+        elif any(recoding.is_merged(index, level) for level in range(unlisted)):
+            yield f"Rare categories of `{variable.name}` were merged."
+        elif unlisted:
+            may_have_unlisted |= recoding.is_merged(index, unlisted)
+    if may_have_unlisted:
+        yield "Categories that are too rare to be named, if any, were counted with another one."
 
 
 def _describe_method(design: Design, inference: Inference) -> str:
@@ -142,6 +158,10 @@ def _describe_method(design: Design, inference: Inference) -> str:
             sentences.append("Polynomials are plain powers, not orthogonal.")
         if design.recoding is not None and design.recoding.has_rules and not all(atom.column for atom in atoms):
             sentences.append("Rare values for which a term is undefined, if any, count as missing.")
+    if design.recoding is not None and design.recoding.has_rules and design.schema.time is not None:
+        sentences.append("Rare negative times, if any, count as missing.")
+    changes = list(_describe_changes(design))
+    sentences += changes
     if design.family == "cox":
         ties = settings.ties.capitalize()
         sentences.append(f"The model is stratified by site, and tied times are handled by {ties}'s method.")
@@ -152,7 +172,7 @@ def _describe_method(design: Design, inference: Inference) -> str:
     if design.sites > 1:
         sentences.append(
             "It was fitted by Newton's method on the sums of the sites' gradients and Hessians, which gives the same"
-            " estimates as the pooled rows."
+            f" estimates as the pooled rows{' with these changes' if changes else ''}."
         )
     if settings.ridge:
         sentences.append(
