@@ -186,6 +186,7 @@ TOPICS = (
         "Regressions under secure aggregation equal statsmodels on the pooled rows, and intervals have about their"
         " nominal coverage. Under default rules, 9 of 12 textbook analyses come back as asked.",
         (
+            Section("skewed", "Are models with skewed columns exact?"),
             Section("textbook", "Do textbook analyses come back as R computes them?"),
             Section(
                 "heart",

@@ -467,7 +467,9 @@ class OverlapGuard(OverlapChecks):
     def _ask(self, problem: str, cause: str, covers: set[str], advice: str = "") -> Held:
         """Return the error that holds the run. It asks for true values, too, so that the run waits only once."""
         question = ""
-        if self._true_values and not self.has_true_values():
+        # An operator who has refused true values must be able to approve the study that excludes them.
+        is_separate = bool(covers) and any(each.true_values == "refused" for each in self._site.trainings())
+        if self._true_values and not (is_separate or self.has_true_values()):
             self._training.request[true_values.TITLE] = self._true_values
             question = f" {self._true_values}"
             covers = covers | {true_values.TITLE}

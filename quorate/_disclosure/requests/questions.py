@@ -73,7 +73,10 @@ def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe)
         reasons.insert(0, f"The analysis plan `{plan.name}` needs one approval, for all its studies.")
         dangers += _warn_of_other_studies(site, training)
     question = describe_true_values(recipe, rules)
-    if question:
+    has_refused = any(each.true_values == "refused" for each in site.trainings())
+    if training.true_values != "refused":
+        training.true_values = ""
+    if question and not (has_refused and recipe._fits_regression):
         training.true_values = "asked"
         training.request[TITLE] = question
         dangers.append(question)

@@ -28,7 +28,7 @@ class Training(BaseModel):
         overlap: why the rules refuse it until a person approves; `details` has it in words.
         approved_overlaps: the overlaps that a person has approved, also for repetitions on the same files.
         true_values: "asked" if the question to a person says that true extreme values count, and "approved" once they
-            have agreed to that. Versions before 0.7 never asked this.
+            have agreed to that. "refused" if they have refused just that; the site then asks for it separately.
         plan: the hash of its analysis plan, which a person approves for all its studies; "" without one.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
@@ -65,7 +65,7 @@ class Training(BaseModel):
     approved_by: str = ""
     overlap: Overlap | None = None
     approved_overlaps: tuple[Overlap, ...] = ()
-    true_values: Literal["", "asked", "approved"] = ""
+    true_values: Literal["", "asked", "approved", "refused"] = ""
     plan: str = Field(default="", pattern="^[0-9a-f]*$")
     offered: str = ""
     decided: str = ""

@@ -172,14 +172,17 @@ class Site:
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules" and not (training.is_waiting or refuse):
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
+        if training.true_values and not refuse:
+            training.true_values = "approved"
         if refuse:
+            if training.true_values == "approved":
+                training.true_values = "asked"
             if training.overlap is not None and training.overlap.covers == ("True values",):
+                training.true_values = "refused"
                 why = why or _NO_TRUE_VALUES
             training.approved_overlaps = ()
         elif training.overlap is not None:
             training.approved_overlaps += (training.overlap,)
-        if training.true_values:
-            training.true_values = "asked" if refuse else "approved"
         training.overlap = None
         training.details = ""
         training.decided_by = who or getpass.getuser()
@@ -195,7 +198,8 @@ class Site:
 
     def _approve_plan(self, training: Training, who: str) -> None:
         """Approve the analysis plan of a training run, and have its other waiting studies checked again."""
-        approval = PlanApproval(by=who, time=now(), training=training.id, true_values=bool(training.true_values))
+        was_told = training.true_values in ("asked", "approved")
+        approval = PlanApproval(by=who, time=now(), training=training.id, true_values=was_told)
         save_approval(self.home, training.plan, approval)
         self.note(f"{who} has approved its analysis plan {training.plan[:12]}, for all studies within it", training.id)
         for other in self.trainings():

@@ -60,7 +60,7 @@ def test_sites_with_rules_answer_all_tables_and_cluster_by_their_rule_person(tmp
     assert [len(each.times) > 3 for each in study.survival] == [True] * 3
     assert [each.design for each in study.validations] == ["apparent", "cross_validation"]
     ages = next(row for row in study.cohort.by_group.rows if row.variable == "age")
-    assert ages.cells[2].quartiles == pytest.approx(rows.age[rows.arm == "drug"].quantile([0.25, 0.5, 0.75]), abs=1)
+    assert ages.cells[2].quartiles == pytest.approx(rows.age[rows.arm == "drug"].quantile([0.25, 0.5, 0.75]))
 
 
 @pytest.mark.parametrize(

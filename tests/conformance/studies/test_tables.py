@@ -97,7 +97,7 @@ def test_approximate_results_are_as_close_as_the_manual_says(tmp_path):
         expected = np.append(1, pooled.surv_prob)[np.searchsorted(pooled.surv_times, curve.times, side="right")]
         of_curves += list(np.abs([each.value for each in curve.survival] - expected))
     print({name: f"mean {np.mean(each):.2g}, largest {max(each):.2g}" for name, each in errors.items()})
-    np.testing.assert_array_less([max(each) for each in errors.values()], [0.09, 0.03, 0.03])
+    np.testing.assert_array_less([max(each) for each in errors.values()], [1e-6, 0.03, 0.03])
 
 
 def test_a_single_time_has_the_estimate_of_the_whole_curve(tmp_path):

@@ -64,7 +64,9 @@ def join(folder, rows, tables):
 
 def offer(federation, rows, tables):
     """Return the outcome of a study at sites with rules."""
-    return federation.run(tomli_w.dumps(complete(tables, rows) | {"privacy": {"secure_aggregation": True}}))
+    return federation.run_with_true_values(
+        tomli_w.dumps(complete(tables, rows) | {"privacy": {"secure_aggregation": True}})
+    )
 
 
 def attend(folder, rows, tables, **rules):

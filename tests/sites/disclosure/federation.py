@@ -70,7 +70,7 @@ class Outcome(NamedTuple):
 
 
 class Federation:
-    """Sites that keep their homes from one study to the next. No operator approves anything.
+    """Sites that keep their homes from one study to the next. In `run`, no operator approves anything.
 
     Args:
         tables: Each site's table: the text of a CSV file, or a list of dictionaries in which None is a missing value.
@@ -130,6 +130,15 @@ class Federation:
         reasons = dict.fromkeys([*(why for _, why in transcript.endings), problem])
         why = "; ".join(filter(None, reasons))
         return Outcome(_name_state(is_finished, transcript), why, read_study(where), transcript, where, id)
+
+    def run_with_true_values(self, text):
+        """Run a recipe, and run it again if operators have had to approve its true values."""
+        outcome = self.run(text)
+        if "need true values" not in outcome.why:
+            return outcome
+        for place in self.places:
+            place.site.decide(outcome.id, False, who="operator")
+        return self.run(text)
 
     def save_homes(self):
         """Keep a copy of the sites' homes, to which `restore_homes` returns."""

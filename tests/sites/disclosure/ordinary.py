@@ -120,7 +120,7 @@ def run_analysis(analysis, folder):
     federation = Federation(folder, [table[site == each].to_csv(index=False) for each in range(SITES)])
     task = {"target": analysis.target, "predictors": analysis.predictors, **analysis.task}
     program = {"name": "regression", "family": analysis.family}
-    outcome = federation.run(format_recipe(task, program, study=analysis.study))
+    outcome = federation.run_with_true_values(format_recipe(task, program, study=analysis.study))
     return outcome, list_differences(outcome, fit_with_statsmodels(analysis, table.assign(site=site)))
 
 

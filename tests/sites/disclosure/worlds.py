@@ -72,15 +72,17 @@ class World:
         return Run(seen, outcome.state, outcome.why, Replay(self._person, self.tables, seen, inputs))
 
     def _approve_plan(self, id):
-        """Let each operator approve the first plan unless the site shows a warning, and return whether one has."""
+        """Let operators approve the first plan, without true values, if it has no warning; return whether one has."""
         if not self._may_approve:
             return False
         self._may_approve = False
         sites = [place.site for place in self._federation.places if _is_harmless(place.site.load(id))]
         for site in sites:
+            site.save(site.load(id).model_copy(update={"true_values": ""}))
             site.decide(id, False, who="operator")
         return bool(sites)
 
 
 def _is_harmless(training):
-    return bool(training.plan) and not training.warning and training.overlap is None
+    warning = training.warning.removesuffix(training.request.get("True values", ""))
+    return bool(training.plan) and not warning and training.overlap is None

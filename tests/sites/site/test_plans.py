@@ -73,7 +73,8 @@ def test_one_approval_covers_waiting_studies_until_it_is_withdrawn(tmp_path, rul
     site = federation.places[0].site
     first = offer(federation, format_study("sick ~ age"))
     second = offer(federation, format_study("log(cost) ~ arm * sex"))
-    assert (first.state, second.state, first.files, first.warning) == ("asked", "asked", {}, "")
+    assert (first.state, second.state, first.files) == ("asked", "asked", {})
+    assert first.warning == first.request["True values"]
     assert "C(stage)" in first.request["Plan's terms"]
 
     site.decide(first.id, False, who="Ada")
@@ -188,7 +189,7 @@ def test_site_holds_another_coding_a_study_outside_the_plan_and_other_sites(tmp_
 @pytest.mark.integration
 def test_extreme_outcome_is_refused_even_if_the_criteria_leave_its_person_out(tmp_path):
     tables = make_tables()
-    tables[0][0] |= {"age": 30, "days": 1_000_000}
+    tables[0][0] |= {"age": 30, "days": 1_000_000_000}
     federation = Federation(tmp_path, tables)
     approve(federation, format_study("sick ~ age"))
     assert "outcomes together single out" in federation.run(format_study("sick ~ age")).why

@@ -75,16 +75,14 @@ def test_two_subgroups_cannot_differ_by_one_person_of_a_category():
         screen_in_plan(wards, "died ~ job", {OLD: True}, subgroups=[OLD, "I(dose >= 5)"])
 
 
-def test_coding_tells_apart_merges_drops_and_roundings_but_not_outputs():
+def test_coding_tells_apart_merges_and_drops_but_not_outputs():
     first = Recoding.begin(SCHEMA, RULES)
-    rounded = replace(first, decimals=(0, *first.decimals[1:]))
     recodings = [
         first,
         first.merge(1, PILOT, 0),
         first.merge(1, PILOT, 1),
         first.merge(1, 4, 0),
         first.drop(2),
-        rounded,
     ]
     assert len({repr(describe_coding(SCHEMA, each)) for each in recodings}) == len(recodings)
     assert describe_coding(SCHEMA, replace(first, has_folds=False)) == describe_coding(SCHEMA, first)

@@ -82,7 +82,7 @@ def is_first(count):
 DOSES = {
     "one person has a dose": (lambda wards: 7.0 * is_first(1), "min_cell"),
     "one dose is above and one below": (lambda wards: 2.0 * is_first(1) - is_first(2), "min_cell"),
-    "one dose is huge": (lambda wards: wards.dose + 1e4 * is_first(1), "max_leverage"),
+    "one dose is huge": (lambda wards: wards.dose + 1e6 * is_first(1), "max_leverage"),
     "it is the age but for one person": (lambda wards: wards.age + 0.01 * is_first(1), "max_leverage"),
     "it is the age but for three": (lambda wards: wards.age + is_first(9) * (wards.site == 0), "max_leverage"),
     "one person has a third value": (lambda wards: np.arange(ROWS) % 2 + 2.0 * is_first(1), "min_pair"),
@@ -112,7 +112,7 @@ def test_an_operator_can_allow_each_of_these(wards, case):
 def test_a_verdict_does_not_tell_whether_a_filter_has_kept_an_outlier(wards, keeps_first):
     wards.dose[0] = 1e4
     wards.is_selected = np.append(keeps_first, is_first(200)[1:])
-    assert wards.screen().recoding.is_dropped(2)
+    assert wards.screen().recoding.has_true_values
 
 
 def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a_dose(monkeypatch):

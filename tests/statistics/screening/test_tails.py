@@ -1,5 +1,6 @@
-"""One person who lies far beyond the people of all sites is limited to the values of others."""
+"""One person who lies far beyond the people of all sites makes a study ask for true values."""
 
+import json
 from dataclasses import replace
 
 import numpy as np
@@ -7,19 +8,21 @@ import pytest
 from sklearn.linear_model import LogisticRegression
 
 from quorate._disclosure.answers.exits import Grid, _Series
-from quorate._disclosure.answers.model_rows import ModelView
-from quorate._disclosure.overlaps.plans import describe_coding
+from quorate._disclosure.screening import queries
 from quorate._disclosure.screening.plan_tests import build_scope
 from quorate._disclosure.screening.recoding import Recoding
+from quorate._disclosure.screening.scope import Scope
+from quorate._disclosure.screening.screened import add_screening
 from quorate._disclosure.screening.tails import count_tails
-from quorate._disclosure.screening.top_coding import find_bounds
-from quorate.core.errors import RecipeError
+from quorate.core.errors import DataError, Forbidden, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
+from quorate.statistics import cohort
+from quorate.statistics._screening.procedure import screen_and_describe
 from quorate.statistics.regression.plan import plan_regression
+from quorate.statistics.results import Regression
 from quorate.tasks._formula.parsing import parse_formula
-from quorate.tasks.records import Records, Variable
-from tests.sites.disclosure.federation import FILE, Federation
+from quorate.tasks.records import Variable
 from tests.statistics.screening.planned_wards import SCHEMA, screen_in_plan
 from tests.statistics.screening.wards import ROWS, RULES, Wards
 
@@ -34,43 +37,42 @@ def make_wards(*ages):
 
 
 @pytest.mark.parametrize(
-    ("ages", "ends"),
+    ("ages", "is_asked"),
     [
-        ((91,), (False, False)),
-        ((94,), (False, True)),
-        ((16,), (True, False)),
-        ((97, 88), (False, False)),
-        ((97, 50, 50, 88), (False, False)),
-        ((125, 97), (False, True)),
+        ((91,), False),
+        ((94,), True),
+        ((16,), True),
+        ((97, 88), False),
+        ((97, 50, 50, 88), False),
+        ((125, 97), True),
     ],
 )
-def test_end_is_limited_unless_some_site_has_a_neighbour(ages, ends):
+def test_study_asks_unless_some_site_has_a_neighbour(ages, is_asked):
     screening = make_wards(*ages).screen()
-    assert screening.recoding.is_limited[:2] == ends
-    assert ("Each site limits `age`" in " ".join(screening.warnings)) == any(ends)
+    assert screening.recoding.has_true_values == is_asked
 
 
 def test_person_is_not_their_own_neighbour():
     wards = make_wards(97, 50, 50, 96)
     wards.person[3] = 0
-    assert wards.screen().recoding.is_limited[1]
+    assert wards.screen().recoding.has_true_values
 
 
-def test_model_is_that_of_the_limited_values():
+def test_model_is_that_of_the_true_values():
     wards = make_wards(97)
     wards.screen(formula=parse_formula("died ~ age"))
-    third_highest = np.sort(wards.age.reshape(-1, 3), axis=0)[-3]
-    limited = np.minimum(wards.age, third_highest[wards.site])
-    expected = LogisticRegression(C=1e12, solver="newton-cholesky", tol=1e-12).fit(limited[:, None], wards.died)
+    expected = LogisticRegression(C=1e12, solver="newton-cholesky", tol=1e-12).fit(wards.age[:, None], wards.died)
     intercept, age = wards.summarize().coefficients
-    assert (intercept.note, age.note) == ("", "extreme values are limited")
+    assert (intercept.note, age.note) == ("", "")
     assert age.estimate == pytest.approx(expected.coef_[0, 0], rel=1e-6)
 
 
-@pytest.mark.parametrize(("terms", "is_limited"), [("log(age)", False), ("I(age > 60)", True), ("poly(age, 2)", True)])
-def test_gap_is_measured_on_the_scale_of_the_model(terms, is_limited):
+@pytest.mark.parametrize(
+    ("terms", "is_asked"), [("log(age)", False), ("log(age + 1)", False), ("I(age > 60)", True), ("poly(age, 2)", True)]
+)
+def test_gap_is_measured_on_the_scale_of_the_model(terms, is_asked):
     screening = make_wards(97).screen(formula=parse_formula(f"died ~ {terms}"))
-    assert screening.recoding.is_limited[1] == is_limited
+    assert screening.recoding.has_true_values == is_asked
 
 
 @pytest.mark.parametrize(
@@ -111,54 +113,62 @@ def test_limits_of_curves_do_not_tell_whether_a_filter_keeps_a_person_with_many_
 def test_verdict_does_not_tell_whether_a_filter_keeps_the_person(ages):
     wards = make_wards(*ages)
     wards.is_selected = np.arange(ROWS) != 0
-    assert wards.screen().recoding.is_limited[1] == (len(ages) == 1)
+    assert wards.screen().recoding.has_true_values == (len(ages) == 1)
 
 
 def test_filter_that_removes_the_neighbour_leaves_the_person_alone():
     wards = make_wards(97, 50, 50, 96)
     wards.is_selected = np.arange(ROWS) != 3
-    assert wards.screen().recoding.is_limited[1]
+    assert wards.screen().recoding.has_true_values
 
 
 def test_rules_and_plans_can_keep_the_extremes():
-    assert not any(make_wards(97).screen(replace(RULES, max_leverage=1)).recoding.is_limited)
+    assert not make_wards(97).screen(replace(RULES, max_leverage=1)).recoding.has_true_values
     exact = screen_in_plan(make_wards(97), "died ~ age", exact_extremes=["age"])
-    limited = screen_in_plan(make_wards(97), "died ~ dose")
-    assert (exact.is_limited[1], limited.is_limited[1]) == (False, True)
-    assert describe_coding(SCHEMA, exact) != describe_coding(SCHEMA, limited)
+    tested = screen_in_plan(make_wards(97), "died ~ dose")
+    assert (exact.has_true_values, tested.has_true_values) == (False, True)
     with pytest.raises(RecipeError, match="neither in a term"):
         screen_in_plan(make_wards(97), "died ~ age", exact_extremes=["agge"])
 
 
-@pytest.mark.parametrize(("rows", "largest_cluster"), [(3, 3), (4, 2)])
-def test_person_with_twice_the_rows_of_anybody_is_split(rows, largest_cluster):
+@pytest.mark.parametrize("rows", [3, 4])
+def test_person_with_twice_the_rows_of_anybody_needs_approval(rows):
     wards = make_wards()
     wards.person = np.arange(ROWS) // 6 * 3 + wards.site
     wards.person[: 3 * rows : 3] = 0
-    screening = wards.screen()
-    assert ("Robust errors may be too low" in " ".join(screening.warnings)) == (rows == 4)
-    site = wards.sites[0]
-    site = replace(site, train=replace(site.train, person=site.train.counted))
-    data = ModelView(wards.scope.design).read(screening.recoding.apply(wards.scope.schema, site), {})
-    assert np.bincount(data.clusters).max() == largest_cluster
+    assert wards.screen().recoding.has_true_values == (rows == 4)
 
 
-def test_incomplete_rows_set_no_limit():
-    values = np.array([[1, 0], [2, 0], [3, 0], [9, 0], [9, np.nan], [9, 0]])
-    rows = np.arange(6)
-    records = Records(values, np.zeros(6), np.append(np.ones(5), np.nan), rows, rows)
-    assert find_bounds(records, [False, True, False, False, False], 3).highest.tolist() == [2, np.inf]
+def test_table_without_a_regression_withholds_the_column_and_medians():
+    wards = make_wards(97)
+    wards.screen(medians=True)
+    scope = Scope(wards.scope.schema, 3)
+    statistics = add_screening(scope, [], cohort.build_statistics(scope.schema, wards.study, 3))
+    wards.statistics = {each.name: each for each in statistics}
+    table = wards.run(screen_and_describe(scope, wards.study)).cohort
+    assert [(row.variable, row.cells[0].quartiles) for row in table.rows if row.kind == "mean"] == [("dose", None)]
+    assert sum("program `regression`" in each for each in table.notes) == 2
 
 
-@pytest.mark.integration
-@pytest.mark.parametrize(("oldest", "state"), [(80, "finished"), (97, "refused")])
-def test_unchanged_values_do_not_follow_limited_ones(tmp_path, oldest, state):
-    wards = make_wards(oldest)
-    rows = [{"age": round(age), "died": int(died)} for age, died in zip(wards.age, wards.died, strict=True)]
-    federation = Federation(tmp_path, [rows[site::3] for site in range(3)])
-    recipe = '[program]\nname = "regression"\n[privacy]\nsecure_aggregation = true\n[task]\nname = "table"\n'
-    plan = f'[plan]\nname = "p"\nfile = "{FILE}"\noutcomes = ["died"]\nterms = "age"\nexact_extremes = ["age"]'
-    assert federation.run(f'{recipe}file = "{FILE}"\nformula = "died ~ age"').state == "finished"
-    second = federation.run(f'{recipe}file = "{FILE}"\nformula = "age ~ died"')
-    assert second.state == state, second.why
-    assert "keeps the extremes of `age`" in federation.run(f'{recipe}formula = "died ~ age"\n{plan}').why
+def test_sites_of_0_6_take_part_unless_true_values_are_needed(monkeypatch):
+    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
+    assert not make_wards().screen().warnings
+    with pytest.raises(DataError, match="upgrade all sites"):
+        make_wards(97).screen()
+
+
+def test_site_refuses_to_round_for_a_server_of_0_6():
+    numbers = Recoding.begin(SCHEMA, RULES).encode()
+    numbers[-1] = 0
+    with pytest.raises(Forbidden, match="upgrade"):
+        Recoding.decode(SCHEMA, numbers)
+
+
+@pytest.mark.parametrize("change", ["Each site limits `age` to the highest value", "`age` is rounded to steps of 0.1"])
+def test_stored_fit_of_changed_values_does_not_claim_the_pooled_estimates(change):
+    method = "It was fitted by Newton's method, which gives the same estimates as the pooled rows."
+    stored = {"family": "cox", "coefficients": [], "rows": 9, "log_likelihood": 0, "iterations": 1, "converged": True}
+    stored |= {"method": method, "warnings": [f"{change}, because one person stands out."]}
+    found = Regression.model_validate_json(json.dumps(stored)).method
+    assert change in found
+    assert "same estimates" not in found

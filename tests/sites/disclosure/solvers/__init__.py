@@ -54,11 +54,6 @@ class Seen:
         records = build_records(schema, columns)
         return records if self._recoding is None else self._recoding[1].recode(schema, records)
 
-    @property
-    def limited_ends(self):
-        """The screening's `is_limited`; release 0.5 has none."""
-        return () if self._recoding is None else getattr(self._recoding[1], "is_limited", ())
-
     def is_dropped(self, variable):
         return len(set(self._levels.get(variable.name, ()))) == 1
 

@@ -6,7 +6,6 @@ made up itself. So it knows how the columns are distributed and rounded, but no 
 
 import functools
 import json
-from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -141,7 +140,6 @@ def _read_parts(person, seen, read):
     design = queries[0].statistic.design
     columns, repeats = _make_up_columns(json.dumps(person))
     records = seen.build_records(design.schema, columns)
-    records = _limit_extremes(records, seen.limited_ends, 2 * len(_list_candidates(person)))
     pairs = list(read(person, seen, queries[0], records))
     if not pairs:
         return None
@@ -154,15 +152,6 @@ def _read_parts(person, seen, read):
     is_usable = np.isclose(own, alternative).all(axis=0) & np.isfinite(totals) & parts.any(axis=0)
     is_usable &= abs(parts).max(axis=0) < 1e100
     return Parts(totals[is_usable], others[:, is_usable], own[:, is_usable])
-
-
-def _limit_extremes(records, ends, own_rows):
-    """Clip predictors about where sites do: at the third of 75 people."""
-    values = records.values.copy()
-    for predictor, side in np.argwhere(np.reshape(ends[:-1], (-1, 2))):
-        limit = np.nanquantile(values[own_rows:, predictor], (0.04, 0.96)[side])
-        values[:, predictor] = (np.maximum, np.minimum)[side](values[:, predictor], limit)
-    return replace(records, values=values)
 
 
 def _multiply_pairs(matrix):
@@ -200,8 +189,6 @@ def _list_weighted(person, seen, query, records):
     if design.family == "cox":
         return
     _, repeats = _make_up_columns(json.dumps(person))
-    if any(seen.limited_ends[-1:]):  # the size of each of the person's clusters
-        repeats = np.minimum(repeats, repeats[2 * len(_list_candidates(person)) :].max())
     x = design.build_matrix(records, 0)
     y = design.read_outcome(records)
     offset = design.read_offset(records)
