@@ -11,7 +11,8 @@ TITLE = "True values"
 _OF_STUDY = (
     "Your approval lets exact sums of the true values leave, and exact medians and quartiles if the study has them."
     " No value is limited or rounded, whatever `max_leverage` says. If a person has an extreme value, more decimals or"
-    " far more rows than all others, the analyst can work out that value from these"
+    " far more rows than all others, or alone departs from a relation of columns, the analyst can work out that value"
+    " from these"
     " sums, and also the person's outcome and other columns. Approve only if you trust the analyst not to."
 )
 

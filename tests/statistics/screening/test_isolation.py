@@ -38,10 +38,13 @@ def test_it_is_refused_if_it_singles_out_somebody_else(wards):
         wards.screen(formula=FORMULA)
 
 
-@pytest.mark.parametrize(("people", "noise", "is_dropped"), [(2, 1e-3, True), (3, 1e-3, False), (3, 0, True)])
-def test_three_people_are_singled_out_only_by_an_exact_combination(people, noise, is_dropped):
+@pytest.mark.parametrize(("people", "noise", "is_found"), [(2, 1e-3, True), (3, 1e-3, False), (3, 0, True)])
+def test_three_people_are_singled_out_only_by_an_exact_combination(people, noise, is_found):
     wards = Wards()
+    wards.age = wards.age.clip(45, 75)
     wards.dose = wards.age + noise * wards.dose
     wards.dose[: 3 * people : 3] += 1
     wards.dose = wards.dose / 10 - 1
-    assert wards.screen().recoding.is_dropped(2) == is_dropped
+    recoding = wards.screen().recoding
+    assert recoding.has_true_values == is_found
+    assert recoding.is_dropped(2) == (noise == 0)
