@@ -142,7 +142,9 @@ def test_group_counts_as_a_person_and_a_blank_one_as_nobody(tmp_path, rows):
         table[8]["id"] = table[9]["id"] = None
     task = {"target": "y", "predictors": ["job", "lab"], "group": "id", "rows": rows}
     task["categories"] = {"job": ["clerk", "nurse", "pilot"]}
-    outcome = Federation(tmp_path, tables).run(format_recipe(task, {"name": "regression"}))
+    federation = Federation(tmp_path, tables)
+    outcome = federation.run_with_true_values(format_recipe(task, {"name": "regression"}))
     assert outcome.state == "finished", outcome.why
+    assert federation.places[0].site.trainings()[0].approved_overlaps
     estimated = [each.term for each in outcome.study.regression.coefficients if each.estimate is not None]
-    assert len(estimated) == 2, estimated
+    assert len(estimated) == 3, estimated  # the intercept, one job, and the approved `lab`
