@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from quorate.statistics import Arrays, Shapes, Site, Statistic
 from quorate.tasks.records import Floats, Records, Schema
 from quorate.training.training import Training
+
+if TYPE_CHECKING:
+    from quorate.statistics.evaluation import Outcome
 
 NAME = "external"
 SPLITS = {"all": "all their rows", "train": "their training data", "test": "their test data"}
@@ -37,16 +40,31 @@ class _FixedModel:
         return {}
 
     def predict(self, site: Site, arguments: Arrays) -> tuple[Records, Floats]:
+        from quorate.federated._fixed_regression import predict_complete_rows
         from quorate.federated.held_out import convert_outputs
 
         assert site.predict is not None
         parameters = self.training.initial().cpu().double().numpy()
+        if self.schema._scored_family:
+            return predict_complete_rows(site, self.schema, parameters)
         return site.test, convert_outputs(site.predict(parameters, site.test), self.schema)
+
+
+def find_scored_outcome(schema: Schema) -> tuple[Schema, Outcome]:
+    """Return the schema of the scored rows, whose target a formula may have transformed, and the kind of target."""
+    from quorate.federated._fixed_regression import build_scheme  # imports SciPy, which takes time
+    from quorate.federated.held_out import find_outcome
+    from quorate.statistics.evaluation import infer_outcome
+
+    if schema._scored_family is None:
+        return schema, find_outcome(schema)
+    scored = build_scheme(schema).schema
+    return scored, infer_outcome(scored)
 
 
 def build_fixed_statistics(training: Training, schema: Schema) -> list[Statistic]:
     """Return the statistics of the evaluation called `NAME`."""
-    from quorate.federated.held_out import find_outcome  # imports SciPy, which takes time
     from quorate.statistics.evaluation import build_statistics
 
-    return build_statistics(NAME, schema, _FixedModel(training, schema), outcome=find_outcome(schema))
+    scored, outcome = find_scored_outcome(schema)
+    return build_statistics(NAME, scored, _FixedModel(training, schema), outcome=outcome)

@@ -14,7 +14,6 @@ from quorate.exchange.exchange import Exchange
 from quorate.federated import Request, Server, _fixed_model
 from quorate.federated._scoring import Scoring
 from quorate.federated.evaluation import ClientEvaluator
-from quorate.federated.held_out import find_outcome
 from quorate.federated.statistics.checks import check_statistics
 from quorate.federated.statistics.messages import Sums
 from quorate.federated.statistics.records import find_schema
@@ -24,6 +23,10 @@ from quorate.statistics.evaluation import evaluate
 from quorate.statistics.results import Estimate, Performance, Study, Validation
 from quorate.training.training import Training
 
+_OF_REGRESSION = (
+    "Only complete rows are evaluated. Categories that the fit has merged stay merged. A category that it has not seen"
+    " counts as `(other)` if that has a coefficient, and otherwise gets the average effect, as do the sites."
+)
 _ONLY_MEAN = (
     "The task has no single class or number for each sample with one of PyTorch's usual losses. So the only metric is"
     " the mean of the sites' {}, weighted by their numbers of samples, without an interval."
@@ -85,11 +88,13 @@ async def evaluation(
         await rounds._gather_sites()
         validation = await _evaluate_mean(server, training, exchange, rounds.sites, patience)
     else:
-        outcome = find_outcome(schema)
+        schema, outcome = _fixed_model.find_scored_outcome(schema)
         procedure = evaluate(
             _fixed_model.NAME, {}, "external", schema=schema, outcome=outcome, threshold=schema.threshold
         )
         validation = await rounds.run(procedure)
+        if schema._scored_family:
+            validation = validation.model_copy(update={"method": f"{validation.method} {_OF_REGRESSION}"})
         target = schema.target.name
         if schema.event is not None:
             event = schema.target.categories[schema.event]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -70,6 +70,8 @@ class Schema:
     _classes: tuple[str, ...] = ()
     """The target's classes before `event` has merged some."""
     _planned: PlannedStudy | None = None
+    _scored_family: Literal["linear", "logistic", "cox"] | None = None
+    """The family of the fitted regression that an evaluation scores."""
 
     @property
     def _section(self) -> str:

@@ -89,6 +89,7 @@ def table(
     subgroup: Annotated[dict[str, str | int | bool] | None, ADDED] = None,
     plan: Annotated[dict[str, Any] | None, ADDED] = None,
     init_gain: Annotated[float | None, ADDED] = None,
+    regression: Annotated[dict[str, Any] | None, ADDED] = None,
 ) -> Task:
     """Predict a column of a table from the others.
 
@@ -140,6 +141,7 @@ def table(
         init_gain: the factor, from 1 to 100, by which "mlp" starts with larger output weights, so that few steps of
             Adam suffice; SGD can diverge with it. None: derived with `features` for a small table and an optimizer
             like Adam, outside federations, and stored with the run.
+        regression: the kind of regression that `evaluation` scores, which is taken from the run in `weights`.
 
     Returns:
         A task with x (n, inputs), float32, and y (n,): int64 classes, or float32 numbers.
@@ -187,6 +189,8 @@ def table(
     index, notes = find_event(answer, event, section)
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
     schema = replace(schema, _classes=loaded.stored_features[-1].categories, _planned=roles._planned)
+    if regression is not None:
+        schema = replace(schema, _scored_family=regression["family"])
     if answer.merged:
         notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)

@@ -36,11 +36,8 @@ def inherit_settings(recipe: Recipe) -> Recipe:
     before = _read_recipe(parent).get("task", {})
     if before.get("name") != task["name"] or not _has_features(before):
         return recipe
-    if recipe._evaluates_model and "regression" in json.loads((parent / "run.json").read_bytes()):
-        raise RecipeError(
-            f"`{parent}` is a regression, and an evaluation scores only models that were trained by steps",
-            "validate a regression with `leave_one_site_out = true` in its [study], or by `quorate predict` at a site",
-        )
+    if _scores_regression(recipe):
+        return recipe
     *inputs, target = features = list(map(Feature.model_validate, before["features"]))
     if task.get("features") and list(map(Feature.model_validate, task["features"])) != features:
         _refuse(parent, "other `features`")
@@ -78,6 +75,8 @@ def check_continuation(recipe: Recipe, task: Task) -> Iterator[str]:
             yield f"`{parent}` was trained with {key} = {old!r}, so its weights give other outputs with {new!r}"
     if _has_features(before["task"]) and _has_features(task.settled):
         old, new = (list(map(Feature.model_validate, each["features"])) for each in (before["task"], task.settled))
+        if _scores_regression(recipe):  # which may have read columns that are not in its formula
+            old = [each for each in old if each.name in {kept.name for kept in new}]
         if old[:-1] != new[:-1] or old[-1].categories != new[-1].categories:
             _refuse(parent, "other classes or `features`, which its recipe.toml lists")
     signature = read_signature(parent)
@@ -94,6 +93,11 @@ def check_continuation(recipe: Recipe, task: Task) -> Iterator[str]:
         earlier, later = (TrainedColumns.model_validate(each["columns"]) for each in (known, fitted))
         names = [each["name"] for each in task.settled["features"]]
         yield from earlier.compare(later, names, "site.toml")
+
+
+def _scores_regression(recipe: Recipe) -> bool:
+    """Return whether the recipe has taken over a regression's settings, which it does when it is read."""
+    return recipe.task_properties.reads_table and bool(recipe.tables["task"].get("regression"))
 
 
 def _has_features(task: Mapping[str, Any]) -> bool:

@@ -55,6 +55,8 @@ _SETTLED = ("features", "l2", "class_weights")
 """Settings of [task] that follow from the data of all sites."""
 _INHERITED = ("event", "threshold")
 """Further settings that may come from the run whose `weights` the server has."""
+_OF_REGRESSION = ("regression", "formula", "predictors", "categories", "time", "entry", "group")
+"""Further ones if that run is a regression, and is only scored."""
 _PAUSE = 0.3  # seconds between two questions
 _SILENT = 5.0  # seconds without an answer, after which a client says so
 _UNANSWERED = 3  # questions after which a client is one of a version that compares nothing
@@ -138,6 +140,8 @@ def agreed_task_settings(recipe: Recipe) -> dict[str, Any]:
     settings = {key: task[key] for key in _SETTLED if key in task}
     if "weights" in task:
         settings |= {key: task[key] for key in _INHERITED if task.get(key) is not None}
+    if task.get("regression"):
+        settings |= {key: task[key] for key in (*_OF_REGRESSION, "model") if task.get(key)}
     return settings
 
 
@@ -529,6 +533,9 @@ async def agree_as_client(
             own_task = recipe.tables["task"]
             if "weights" in own_task:
                 allowed |= {key for key in _INHERITED if own_task.get(key) in (None, answer.task.get(key))}
+            if recipe._evaluates_model and gate is OPEN_GATE and answer.task.get("model") == "linear":
+                allowed.add("model")
+                allowed |= {key for key in _OF_REGRESSION if own_task.get(key) in (None, "", answer.task.get(key))}
             if others := sorted(answer.task.keys() - allowed):  # such as other files, or code
                 raise Forbidden(f"the server has changed `{others[0][:40]}` of [task] after the recipe was checked")
             require_requested_columns(recipe.tables["task"], target, answer.task["features"])

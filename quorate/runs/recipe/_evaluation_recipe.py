@@ -9,8 +9,12 @@ from typing import Any
 from quorate.core import registry
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
+from quorate.runs.recipe._fitted_regression import inherit_regression
+from quorate.runs.recipe._study_columns import add_columns
 from quorate.runs.recipe.builders import WEIGHTS
 from quorate.tasks._properties import find_properties
+
+_MOST_RISKS = 10_000
 
 
 def add_defaults(whole: Mapping[str, Any], folder: Path) -> dict[str, Any]:
@@ -28,6 +32,10 @@ def add_defaults(whole: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     _refuse_unused_study(whole.get("study"))
     tables = dict(whole)
     reads_table = find_properties(task.get("name"), folder).reads_table
+    if reads_table:
+        task = add_columns({"task": inherit_regression(task, folder)})["task"]
+        _require_scorable(task.get("regression"))
+        tables["task"] = task
     share = registry.settings(registry.find("task", task.get("name"), folder)).get("test")
     splits_rows = share is not None and (reads_table or isinstance(share.default, float))
     if splits_rows and whole["program"].get("split", "all") == "all":
@@ -39,6 +47,18 @@ def add_defaults(whole: Mapping[str, Any], folder: Path) -> dict[str, Any]:
     if isinstance(record, Mapping):
         tables["record"] = {"evaluate": 0, "metrics": 1, **record}
     return tables
+
+
+def _require_scorable(regression: object) -> None:
+    if regression is None:
+        return
+    if not isinstance(regression, Mapping) or regression.get("risks") not in range(_MOST_RISKS):
+        raise RecipeError(f"`regression` in [task] is invalid: {regression!r:.200}", "leave it out")
+    if regression.get("family") not in ("logistic", "linear", "cox"):
+        raise RecipeError(
+            f"an evaluation scores a logistic, linear or Cox regression, but this one is {regression.get('family')!r}",
+            "validate it with `leave_one_site_out = true` in its [study], or by `quorate predict` at a site",
+        )
 
 
 def _refuse_unused_study(study: object) -> None:

@@ -116,6 +116,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if "program" not in whole:
         raise RecipeError(f"recipe `{name}` has no [program]", suggestion("", registry.names("program")))
     is_regression = isinstance(whole["program"], Mapping) and _declares_regression(whole["program"], folder)
+    is_evaluation = isinstance(whole["program"], Mapping) and _declares_evaluation(whole["program"], folder)
     if is_regression:
         whole = regression_recipe.add_defaults(whole, folder)
         if "plan" in whole or "plan" in whole["task"]:
@@ -123,8 +124,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
 
             whole = apply_plan(whole, folder)
     else:
-        regression_recipe._refuse_in_other_programs(whole, folder)
-    is_evaluation = isinstance(whole["program"], Mapping) and _declares_evaluation(whole["program"], folder)
+        regression_recipe._refuse_in_other_programs(whole, folder, is_evaluation)
     if is_evaluation:
         from quorate.runs.recipe import _evaluation_recipe
 

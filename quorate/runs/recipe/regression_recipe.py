@@ -17,9 +17,10 @@ from quorate.tasks._properties import find_properties
 from quorate.tasks.partitions import Partition
 
 _OF_REGRESSION = {
-    "task": ("formula", "entry", "plan", "subgroup"),
+    "task": ("formula", "entry", "plan", "subgroup", "regression"),
     "study": ("describe_by", "medians", "unadjusted", "risk_at"),
 }
+_OF_FITTED_MODEL = ("formula", "entry", "regression")
 _TASK_DEFAULTS = {"test": 0.0, "model": "linear", "l2": 0.0}
 _TASK_WITHOUT_EFFECT = {
     "model": "leave it out: `family` in [program] chooses the model",
@@ -28,6 +29,7 @@ _TASK_WITHOUT_EFFECT = {
     "class_weights": "leave it out; `threshold` in [task] sets the probability above which the event is predicted",
     "preprocessing": "leave it out",
     "weights": "leave it out",
+    "regression": "leave it out",
     "skip": "leave it out",
     "validation": "folds = 5 in [study] instead",
     "validation_share": "folds = 5 in [study] instead",
@@ -79,7 +81,7 @@ def refuse_without_effect(tables: Mapping[str, Any], settings: Mapping[str, Base
             raise RecipeError(f"program `regression` has no use for `{key}` in [task]", hint)
 
 
-def _refuse_in_other_programs(whole: Mapping[str, Any], folder: Path) -> None:
+def _refuse_in_other_programs(whole: Mapping[str, Any], folder: Path, is_evaluation: bool) -> None:
     """Raise `RecipeError` if the recipe of another program has a setting that only a regression reads."""
     if "plan" in whole:
         raise RecipeError(
@@ -90,6 +92,8 @@ def _refuse_in_other_programs(whole: Mapping[str, Any], folder: Path) -> None:
         if not isinstance(table, Mapping):
             continue
         for key in filter(table.get, keys):
+            if is_evaluation and key in _OF_FITTED_MODEL:
+                continue
             if name != "task" or find_properties(table.get("name"), folder).reads_table:
                 hint = 'name = "regression" in [program], or leave it out'
                 raise RecipeError(f"`{key}` in [{name}] is a setting of regressions", hint)

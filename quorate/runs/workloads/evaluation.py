@@ -12,6 +12,7 @@ import torch
 from quorate.core.errors import RecipeError
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
+from quorate.federated._fixed_regression import build_scheme
 from quorate.federated.client import make_client
 from quorate.runs.federation.checks import description
 from quorate.runs.progress import Write, write_line
@@ -20,8 +21,10 @@ from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics.evaluation.text import describe
+from quorate.statistics.regression.summary import describe_predictions
 from quorate.statistics.results import read_study
 from quorate.tasks import Data
+from quorate.tasks.tabular.regression_task import _adapt_for_evaluation
 from quorate.training.prepared import PreparedTask
 from quorate.training.training import Training
 
@@ -37,6 +40,19 @@ class Evaluation(Federated):
             raise RecipeError(
                 "the task has separate training and test data, and an evaluation scores one set of rows at each site",
                 'split = "train" or split = "test" in [program]; or give the task all rows as its training data',
+            )
+        if not recipe.task_properties.reads_table:
+            return task
+        settings = recipe.tables["task"]
+        if settings.get("regression"):
+            design = build_scheme(task.records.schema).design
+            return _adapt_for_evaluation(
+                task, design.family, describe_predictions(design), settings["regression"]["risks"]
+            )
+        for key in filter(settings.get, ("formula", "entry")):
+            raise RecipeError(
+                f"`{key}` in [task] is a setting of regressions, but `weights` is no finished run of `regression`",
+                f"name the folder of such a run, or leave out `{key}`",
             )
         return task
 

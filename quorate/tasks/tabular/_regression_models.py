@@ -68,3 +68,11 @@ class Risks(nn.Module):
         """Return the risks."""
         risks = 1 - (-hazards[:, None] * self.baseline).exp()
         return risks.masked_fill(self.baseline <= 0, math.nan)
+
+
+class UnusedRisks(Risks):
+    """Loads the parameters of `Risks`, but passes on the relative hazards, whose order no rounding to 1 destroys."""
+
+    def forward(self, hazards: Tensor) -> Tensor:
+        """Return the relative hazards."""
+        return hazards

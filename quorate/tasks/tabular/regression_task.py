@@ -16,7 +16,7 @@ from quorate.tasks import Data, Task
 from quorate.tasks._formula.matrix import Matrix
 from quorate.tasks.data.new_rows import NewRows
 from quorate.tasks.tabular._formula_inputs import require_finite
-from quorate.tasks.tabular._regression_models import FormulaModel, Risks, restore_columns
+from quorate.tasks.tabular._regression_models import FormulaModel, Risks, UnusedRisks, restore_columns
 from quorate.tasks.tabular.prediction import TableReader
 
 
@@ -118,6 +118,15 @@ def adapt_task(task: Task, family: str, notes: Sequence[str], _risk_at: Sequence
         task = replace(task, train=train, test=_with_float_targets(task.test))
     task = replace(task, model=model, loss=_compute_placeholder_loss, metrics={})
     return _UnscoredTask(**{each.name: getattr(task, each.name) for each in fields(Task)})
+
+
+def _adapt_for_evaluation(task: Task, family: str, notes: Sequence[str], risks: int) -> Task:
+    """Return a table's task that loads a fitted regression, which has stored baseline hazards for `risks` times."""
+    task = adapt_task(task, family, notes)
+    if not risks:
+        return task
+    build = task.model
+    return replace(task, model=lambda: nn.Sequential(build(), UnusedRisks(risks)))
 
 
 def _compute_placeholder_loss(output: Tensor, y: Tensor) -> Tensor:

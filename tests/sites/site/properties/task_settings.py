@@ -165,6 +165,7 @@ TASKS = {
             "owner": column((None, None, None, "ward")),
             "model": one("linear", "mlp", rare=(None, OWN_CODE)),
             "hidden": one(2, 4),
+            "regression": lambda draw, folder: None,  # only an evaluation has it
             "init_gain": lambda draw, folder: None,  # it only scales initial weights
             "l2": _L2,
             "categories": one(None, {"label": ["no", "yes"]}, rare=({"diagnosis": ["flu"]}, {"income": ["1"]})),
