@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 import torch
@@ -46,6 +47,10 @@ class MeasuredRows(NamedTuple):
         for size in self.group_sizes:
             accuracy = coarsen_accuracy(accuracy, len(self.people.unique()), size)
         return accuracy
+
+    def bound_accuracy_error(self) -> float:
+        """Return by how much `coarsen_accuracy` can change an accuracy, rounded up to two decimals."""
+        return math.ceil(50 * sum(size + 1 for size in self.group_sizes) / len(self.people.unique())) / 100
 
     def coarsen_scores(self, is_hit: Tensor, scores: Tensor) -> tuple[Tensor, Tensor]:
         """Return the outcomes (n,) and scores (n,) that a histogram may count; none if the people are too few."""

@@ -157,6 +157,7 @@ class Client:
     own_models: dict[int, Tensor] = field(default_factory=dict, compare=False)
     complete_site: Callable[[Site], Site] = lambda site: site
     group_sizes: tuple[int, ...] = ()
+    _unchanged: Training | None = None  # the true rows of a site that trains on changed ones, if it may score them
 
     def __post_init__(self) -> None:
         """Adapt the algorithm and the exchanges to the model, as the server does."""
@@ -171,13 +172,18 @@ class Client:
     @cached_property
     def statistics(self) -> SiteStatistics:
         """The statistics that the recipe allows the server to ask for."""
-        found = [] if self.program is None else build_statistics(self.training, self.study, self.program, self.size)
+        found = [] if self.program is None else build_statistics(self._scored, self.study, self.program, self.size)
         return SiteStatistics(found, Sums.from_exchange(self.uplink, self.size))
 
     @cached_property
     def schema(self) -> Schema | None:
         """The columns of the task's records; None if statistics can't be computed from them."""
         return find_schema(self.training)
+
+    @property
+    def _scored(self) -> Training:
+        """The task with the rows on which models are measured."""
+        return self._unchanged or self.training
 
     def build_site(self, client: int, shard: Tensor, memory: Tree) -> Site:
         """Return the data from which a client computes statistics; the task must have a `schema`.
@@ -194,7 +200,7 @@ class Client:
             trained_on = _NO_SAMPLES
         personal = partial(self.personal, memory=memory)
         alone = self.own_models.get(client)
-        site = build_site(self.training, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
+        site = build_site(self._scored, self.schema, client, shard, trained_on, tested, personal, disclosure, alone)
         if self.statistics.sums.protocol is not None:
             site = replace(site, get_participant=lambda: self._participant(client, 0))
         return self.complete_site(site)
@@ -255,16 +261,16 @@ class Client:
         """The evaluator that measures models on the clients' own test data."""
         if find_scored_split(self.program) in ("all", "train"):
             return ClientEvaluator(self.training, 1.0)
-        return ClientEvaluator(self.training, self.held_out)
+        return ClientEvaluator(self._scored, self.held_out)
 
     @cached_property
     def _validator(self) -> ClientEvaluator:
         """The evaluator for early stopping; it uses the task's validation data, if any, instead of the test data."""
-        task = self.training.task
+        task = self._scored.task
         is_other = task.early_stopping.metric == "loss" and self.evaluator.name != "loss"
         if task.validation is None and not is_other:
             return self.evaluator
-        training, test = copy(self.training), task.test if task.validation is None else task.validation
+        training, test = copy(self._scored), task.test if task.validation is None else task.validation
         metrics = {name: each for name, each in task.metrics.items() if not (is_other and name == "accuracy")}
         training.task = replace(task, test=test, metrics=metrics)
         return ClientEvaluator(training, self.held_out if task.validation is None else 0.0)
@@ -290,12 +296,12 @@ class Client:
 
     def _select_measured(self, own: ClientTestData, validation: Data | None = None) -> MeasuredRows:
         """Return the samples of a client's evaluation data; `validation` takes the place of the task's test data."""
-        task = self.training.task
+        task = self._scored.task
         return MeasuredRows.select(own, task.train, task.test if validation is None else validation, self.group_sizes)
 
     def _sum_measure(self, task: ClientTask, pooled: PooledMeasure) -> Tensor:
         """Return a client's partial sums for the pooled metric, computed with the model that it has received."""
-        rows = self._select_measured(self.find_selection_data(task.client, task.shard), self.training.task.validation)
+        rows = self._select_measured(self.find_selection_data(task.client, task.shard), self._scored.task.validation)
         data, positions, _ = rows
         if self.withholds_measures or not len(positions):
             return pooled.zeros()
@@ -633,6 +639,8 @@ class Client:
         numbers = {"samples": 0.0, "steps": 0.0, "loss": 0.0}
         if self.trains:
             numbers["samples"] = float(len(shard))
+        if value is not None and self.evaluator.rises and self.group_sizes:
+            numbers["within"] = self._select_measured(own).bound_accuracy_error()
         numbers |= {} if value is None else {"value": value, "rises": float(self.evaluator.rises)}
         return task.memory, InMemoryReply(task.client, request.round, {}, numbers, request.kind)
 

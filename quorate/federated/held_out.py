@@ -1,4 +1,4 @@
-"""The evaluation of a federation's trained model on the rows that its sites have held out."""
+"""The evaluation of a federation's trained model on its sites' test rows."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ class _FederatedModel:
 
     schema: Schema
     parameters: int
+    _reads_test_rows = True
 
     @property
     def argument_shapes(self) -> Shapes:

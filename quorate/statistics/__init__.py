@@ -83,6 +83,7 @@ class Site:
     read_unfiltered: Callable[[], Records] | None = None
     _read_facts: Callable[[], TableFacts] | None = None
     _outcomes: PlanOutcomes | None = None
+    _has_seen_test_rows: Callable[[], bool] = lambda: False
 
 
 class Contribution(NamedTuple):

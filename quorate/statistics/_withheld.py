@@ -13,5 +13,5 @@ def withholds_classes(study: Study | None) -> bool:
         cells = [cell for row in study.cohort.rows if row.variable == study.target for cell in row.cells]
         if any(cell.count is None for cell in cells):
             return True
-    shown = [site for each in study.validations if each.design != "held_out" for site in each.by_site.values()]
+    shown = [site for each in study.validations if not each._is_of_test_rows for site in each.by_site.values()]
     return study.event is not None and any(each.events is None for each in shown)

@@ -159,10 +159,11 @@ class Gain(_Result):
 class Validation(_Result):
     """One way to evaluate the model: on the rows of its fit, on held-out rows, in folds, or at the site left out.
 
-    An "external" one scores a model that the run has not fitted.
+    An "external" one scores a model that the run has not fitted. An "overlapping" one has test rows that repeat
+    training rows.
     """
 
-    design: Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external"]
+    design: Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external", "overlapping"]
     folds: int | None = None
     threshold: float | None = None
     pooled: Performance
@@ -170,6 +171,10 @@ class Validation(_Result):
     gains: dict[int, Gain] = {}
     method: str = ""
     warnings: tuple[str, ...] = ()
+
+    @property
+    def _is_of_test_rows(self) -> bool:
+        return self.design in ("held_out", "overlapping")
 
 
 class Cell(_Result):

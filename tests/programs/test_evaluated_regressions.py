@@ -7,8 +7,8 @@ import statsmodels.formula.api as smf
 import tomli_w
 from scipy import special
 from sklearn import metrics
-
 from statsmodels.duration.hazard_regression import PHReg
+
 from quorate.core.errors import RecipeError
 from quorate.runs import run_folder
 from quorate.runs.forecast import check_run
@@ -17,6 +17,8 @@ from quorate.runs.run import simulate
 from quorate.statistics.results import read_study
 from tests.engines.federation_lab import create_identities
 from tests.runs.federation import table_sites
+from tests.sites.disclosure.federation import Federation, format_recipe
+from tests.sites.disclosure.operators import approve_requests
 
 pytestmark = pytest.mark.integration
 
@@ -75,7 +77,9 @@ def assert_cox(found, terms):
         return smf.ols(f"days ~ {terms}", table).exog[:, 1:]
 
     old = OLD.dropna()
-    coefficients = PHReg(old.days, build_matrix(old), status=old.died, ties="efron").fit(method="bfgs", gtol=1e-7).params
+    coefficients = (
+        PHReg(old.days, build_matrix(old), status=old.died, ties="efron").fit(method="bfgs", gtol=1e-7).params
+    )
     pairs = []
     for table in (each.dropna() for each in NEW):
         risk = (build_matrix(table) @ coefficients).round(10)
@@ -141,3 +145,17 @@ def test_clients_without_the_run_get_its_formula_from_the_server(tmp_path, monke
     )
     assert not [each for each in (*clients, *server) if isinstance(each, Exception)]
     assert_cox(read_study(tmp_path / "run").validations[0], "np.log(lab) + ward")
+
+
+def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkeypatch):
+    async def download(*arguments):
+        return tmp_path / "regression" / "parameters.safetensors"
+
+    fit(tmp_path, {"formula": "died ~ age + log(lab) + ward"})
+    federation = Federation(tmp_path, [each.to_csv(index=False) for each in NEW])
+    approve_requests(monkeypatch)
+    monkeypatch.setattr("quorate.runs.federation._server_weights.download", download)
+    outcome = federation.run(format_recipe({"weights": "../regression"}, {"name": "evaluation"}))
+    assert outcome.state == "finished", outcome.why
+    assert "true rows" in federation.places[0].site.load(outcome.id).request["True values"]
+    assert_logistic(outcome.study.validations[0], "died ~ age + np.log(lab) + ward")

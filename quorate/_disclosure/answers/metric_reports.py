@@ -21,7 +21,8 @@ from quorate.tasks.records import Floats
 if TYPE_CHECKING:
     from quorate.statistics.evaluation.predictions import Outcome, Rows
 
-_MIN_GROUPS = 3  # of each outcome, for the metrics of a site that coarsens its rows
+_TRUE_ROWS = 0.5  # flags in the fraction of `min_people`, which servers before 0.7 drop
+_SEEN_ROWS = 0.25
 _CONFUSION = ("true_positives", "false_negatives", "false_positives", "true_negatives")
 COUNTS = ("rows", "event_rows", "people", "events", "non_events", "correct", "wrong", *_CONFUSION)
 """The counts of a report. All but the first two count people."""
@@ -179,8 +180,6 @@ def encode_report(
     site: _Sender, rows: Rows, counts: Mapping[str, float], measures: Mapping[str, Estimate | None], covers: Floats
 ) -> tuple[dict[str, Floats], Arrays]:
     """Return a site's parts of `REPORT_SUMMED` and `REPORT_OWN`."""
-    if _has_few_groups(counts, find_group_size(site.disclosure)):
-        measures = {}
     report = withhold(counts, measures, site.disclosure)
     for tier, chosen in zip(TIERS, covers, strict=True):
         if site.number in chosen:
@@ -192,16 +191,23 @@ def encode_report(
     return summed, {
         "counts": np.array([report.counts.get(name, math.nan) for name in COUNTS]),
         "measures": np.stack([encode_estimate(report.measures.get(name)) for name in MEASURES]),
-        "limits": _encode_limits(site.disclosure),
+        "limits": _encode_limits(site.disclosure, rows.is_seen),
     }
 
 
-def _has_few_groups(counts: Mapping[str, float], size: int) -> bool:
-    """Return whether groups of `size` people are too coarse for metrics of rows with these counts."""
-    names = ["people", "events"]
-    if "correct" in counts:  # a concordance needs no censored rows
-        names.append("non_events")
-    return size > 1 and any(counts.get(name, math.inf) < _MIN_GROUPS * size for name in names)
+def needs_approval(limits: Disclosure) -> bool:
+    """Return whether a site evaluates no rows, because its operator has not approved their true values."""
+    return limits.has_rules and limits.own_min_cell > 1 and not limits._has_true_values
+
+
+def lacks_true_rows(own: Arrays) -> bool:
+    """Return whether an answer is of a site that needs an approval, or that has grouped its rows, as 0.6 did."""
+    return find_group_size(find_strictest_limits(own)) > 1 and bool(own["limits"][1] % 1 < _TRUE_ROWS)
+
+
+def has_seen_rows(own: Arrays) -> bool:
+    """Return whether a site has found training rows among its test rows."""
+    return bool(own["limits"][1] % _TRUE_ROWS == _SEEN_ROWS)
 
 
 def decode_report(own: Arrays) -> Report:
@@ -229,13 +235,14 @@ def decode_estimate(numbers: Floats) -> Estimate | None:
     return Estimate(value=value, lower=lower, upper=upper) if has_bounds else Estimate(value=value)
 
 
-def _encode_limits(limits: Disclosure) -> Floats:
+def _encode_limits(limits: Disclosure, is_seen: bool = False) -> Floats:
     """Return the disclosure limits as the float64 array `[min_cell, min_people]`.
 
     A site with rules adds `1 / (1 + min_sites)` to `min_cell`. Servers of 0.4 expect this shape, and drop the fraction.
     """
     fraction = 1 / (1 + max(limits.min_sites, 1)) if limits.has_rules else 0.0
-    return np.array([limits.min_cell + fraction, limits.min_people], dtype=np.float64)
+    flags = _TRUE_ROWS * (limits.has_rules and not needs_approval(limits)) + _SEEN_ROWS * is_seen
+    return np.array([limits.min_cell + fraction, limits.min_people + flags], dtype=np.float64)
 
 
 def find_strictest_limits(*sent: Arrays) -> Disclosure:

@@ -50,10 +50,15 @@ class Reason(IntEnum):
     MIN_CELL = 10
     UNSCREENED = 11
     NEGATIVE_COUNT = 12
+    UNAPPROVED = 13
 
 
 REASONS = {
     Reason.NO_ROWS: "it has no rows for them",
+    Reason.UNAPPROVED: (
+        "metrics need its operator's approval; for a table, ask for it with `true_rows = true` in [study], or else the"
+        ' operator sets `approve = "ask"`'
+    ),
     Reason.NOISE: "statistics have no noise, and the recipe has differential privacy",
     Reason.EPSILON: "statistics have no noise, and its rules limit epsilon",
     Reason.MIN_PEOPLE: "a part of the answer would rest on fewer people than its rule `min_people` allows",

@@ -14,6 +14,7 @@ from torch.nn import functional
 from quorate.core.errors import RunError
 from quorate.core.normalizer import unwrap_loss
 from quorate.core.prng import Rand
+from quorate.federated._seen_rows import has_seen_test_rows
 from quorate.statistics import Disclosure, Site
 from quorate.tasks import Data, logits
 from quorate.tasks.records import Floats, Records, Schema, Variable
@@ -146,6 +147,7 @@ def build_site(
         None if alone is None else predict_alone,
         _read_facts=read_facts,
         _outcomes=None if known is None else known._outcomes,
+        _has_seen_test_rows=partial(has_seen_test_rows, training, client, trained_on, data, positions),
     )
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
+from quorate._disclosure.answers.metric_reports import needs_approval
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.federated import InMemoryReply, Request
@@ -63,7 +64,8 @@ class SiteStatistics:
         with np.errstate(all="ignore"):  # the server chooses the arguments; the result is checked
             contribution = format.statistic.compute(site, format.unpack_arguments(request.tensors))
         if not contribution.people and request.numbers.get(MAY_LEAVE):
-            return withhold(site.number, request, Reason.NO_ROWS)
+            reason = Reason.UNAPPROVED if needs_approval(site.disclosure) else Reason.NO_ROWS
+            return withhold(site.number, request, reason)
         on_contribution(format.statistic, contribution)
         messages = format.pack_own(contribution.own)
         if request.numbers.get(SITES) and format.summed_count:

@@ -349,7 +349,7 @@ def summary_lines(compared: Mapping[str, Any]) -> list[str]:
     """Return a comparison as lines of text, given the result of `summary`."""
     federated, alone, pooled = (compared[name] for name in ("federated", "alone", "pooled"))
     if federated is None:
-        return ["no client has data to evaluate its model on"]
+        return ["no client has a metric that may be shown", *compared["notes"]]
     count = federated["clients"]
     parts = [_format_result("federated", federated, count)]
     parts += [_format_result("local training", alone, count)] if alone else []

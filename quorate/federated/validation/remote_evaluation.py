@@ -102,6 +102,7 @@ async def _collect_metrics(
     """
     values: Values = {}
     missing: dict[int, str] = {}
+    bounds = list[float]()
     until = server.now() + patience
 
     def record_metric(reply: Reply) -> None:
@@ -117,6 +118,8 @@ async def _collect_metrics(
             missing[reply.client] = f"its accuracy is {value:.4g}, which is impossible"
         else:
             values[reply.client] = value
+            if "within" in reply.numbers:
+                bounds.append(reply.numbers["within"])
 
     for reply in server.accepted():
         if (reply.round, reply.kind) == (request.round, request.kind):
@@ -145,6 +148,8 @@ async def _collect_metrics(
     server.release(sorted(pending), request.round)
     missing |= dict.fromkeys(pending, "it did not reply in time")
     notes += [f"{request.kind}: client {client}: {why}" for client, why in sorted(missing.items())]
+    if bounds:
+        notes.append(f"{request.kind}: without their operators' approval, sites give accuracies within {max(bounds):g}")
     absent = [client for client in clients if client not in values and client not in missing]
     if absent:
         notes.append(f"{request.kind}: {len(absent)} of {len(clients)} clients were not connected")

@@ -26,7 +26,8 @@ _SERVER_ROWS = (
     " `held_out = 0.2` in [program] keep test rows at the clients"
 )
 _SUBTRACTED = "measures are withheld from which, with the server's test metrics, a site's small count would follow"
-_COARSE = "values that the evaluation withholds for a client are approximate here, or left out (`min_cell` in [study])"
+_COARSE = "accuracies that the evaluation withholds are within {:.2f} here, or left out (`min_cell` in [study])"
+_SEEN = "local training is not compared, and these values are optimistic: test rows repeat training rows"
 
 
 def align_with_test_metrics(validation: Validation, clients: Client, parameters: Tensor) -> Validation:
@@ -91,6 +92,8 @@ def _list_test_data(clients: Client) -> list[str]:
 
 def align_comparison(compared: dict[str, Any], clients: Client, where: Path) -> dict[str, Any]:
     """Remove what the run's study withholds from `clients.json`, and return the comparison's new summary."""
+    from quorate.statistics.evaluation.findings import _UNAPPROVED  # imports SciPy, which takes time
+
     study = read_study(where)
     if study is None:
         return compared
@@ -100,15 +103,22 @@ def align_comparison(compared: dict[str, Any], clients: Client, where: Path) -> 
     withheld = {
         site: shown.rows
         for validation in study.validations
-        if validation.design == "held_out"
+        if validation._is_of_test_rows
         for site, shown in validation.by_site.items()
+        if shown.note != _UNAPPROVED  # such a site decides itself what it sends for the comparison
         if shown.rows is None or (shown.rows and compared["rises"] and "accuracy" not in shown.measures)
     }
     for client, kind in enumerate(_list_test_data(clients)):
         if kind in ("labels", "all"):  # its value is about the common test data
             withheld.pop(client, None)
-    if withheld:
-        found = ClientMeasurements(notes=[*compared["notes"], _COARSE])
+    is_seen = any(each.design == "overlapping" for each in study.validations)
+    if withheld or is_seen:
+        found = ClientMeasurements(notes=list(compared["notes"]))
+        if is_seen:
+            found.notes.append(_SEEN)
+            content["alone"] = [None] * len(content["alone"])
+        if withheld:
+            found.notes.append(_COARSE.format(_bound_errors(withheld, clients.study.min_cell)))
         found.times = (compared["alone"] or {}).get("times", 0)
         found.samples = (compared["pooled"] or {}).get("samples", 0)
         for name, values in (("federated", found.federated), ("alone", found.alone), ("pooled", found.pooled)):
@@ -118,6 +128,13 @@ def align_comparison(compared: dict[str, Any], clients: Client, where: Path) -> 
         compared = summary(found, compared["measure"], compared["rises"], compared["tested_on"])
     write_json(where / FILE, content)
     return compared
+
+
+def _bound_errors(withheld: Mapping[int, int | None], min_cell: int) -> float:
+    """Return the largest error of `_coarsen_values`, where one client takes up the errors of all others."""
+    rows = [count for count in withheld.values() if count]
+    bound = max(len(rows) - 1, 1) * min_cell / 2 / min(rows, default=math.inf)
+    return min(math.ceil(100 * bound) / 100, 1.0)
 
 
 def _coarsen_values(exact: Values, withheld: Mapping[int, int | None], min_cell: int) -> Values:

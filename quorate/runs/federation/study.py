@@ -204,14 +204,14 @@ def record_study(where: Path, study: Study) -> None:
     """Write `study.json` unless the study has no results, and a summary into `run.json`.
 
     Keys:
-        rows, events: the numbers of held-out rows of all sites, and of events among them; null if they are withheld.
+        rows, events: the numbers of evaluated rows of all sites, and of events among them; null if they are withheld.
         measures: for each metric, such as `auc`, the pooled `value`, and `lower` and `upper` of its 95 % interval.
         verdicts: by the name of each site, whether the federated model is "better" or "worse" there than the site's
             own, or "can't tell".
         notes: which clients are left out, and why results are missing.
     """
     summary: dict[str, Any] = {"rows": None, "events": None, "measures": {}, "verdicts": {}, "notes": list(study.notes)}
-    for validation in (each for each in study.validations if each.design in ("held_out", "external")):
+    for validation in (each for each in study.validations if each._is_of_test_rows or each.design == "external"):
         summary |= validation.pooled.model_dump(mode="json", include={"rows", "events", "measures"})
         summary["verdicts"] = {study.sites[site]: each.verdict for site, each in validation.gains.items()}
     if study.validations or study.cohort is not None:

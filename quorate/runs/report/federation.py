@@ -142,7 +142,7 @@ def draw_client_results(known: Clients) -> Picture:
     title = f"Results by client: {known.measure}"
     found = {name: values[np.isfinite(values)] for name, values in known.values.items()}
     if not len(found["federated"]):
-        return Picture(title, None, "There is nothing to draw: no client has data to evaluate on.")
+        return Picture(title, None, "There is nothing to draw: no client has a metric that may be shown.")
     figure = empty_figure(height=380)
     both = np.isfinite(known.values["federated"]) & np.isfinite(known.values["alone"])
     figure.set_subplots(rows=1, cols=2 if both.any() else 1, horizontal_spacing=0.09)

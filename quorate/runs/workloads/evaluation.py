@@ -97,6 +97,7 @@ class Evaluation(Federated):
         lines = describe(validation.model_copy(update={"warnings": ()}))
         if study.event is not None:
             lines.append(f"  the event is `{study.target}` = `{study.event}`")
+        lines.append("  these metrics are optimistic if the model was fitted to some of these rows")
         warnings = (*validation.warnings, *facts["evaluation"]["notes"], *facts.get("data_warnings", ()))
         lines += [f"warning: {each}" for each in warnings]
         return [escape_controls(" ".join(each.splitlines())) for each in lines]

@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.answers.metric_reports import find_strictest_limits
+from quorate._disclosure.answers.metric_reports import find_strictest_limits, lacks_true_rows
 from quorate.statistics import Answers, Arrays, Procedure, Statistic
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
-from quorate.statistics.evaluation.findings import Findings
+from quorate.statistics.evaluation.findings import _NEEDS_APPROVAL, Findings
 from quorate.statistics.evaluation.gain import PairedDifference, evaluate_gains
 from quorate.statistics.evaluation.methods import Design, summarize
 from quorate.statistics.evaluation.numbers import NumberMeasures, Spread, evaluate_numbers
@@ -90,7 +90,7 @@ def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
     """Run a procedure even if its totals are NaN, keeping only the per-site metrics.
 
     The totals are NaN if there are too few sites for a secure sum. If fewer sites have rows than their rules require,
-    the first totals are discarded, and no further ones are asked for.
+    or a site lacks an approval, the first totals are discarded, and no further ones are asked for.
     """
     note = ""
     lacks_sites = False
@@ -100,7 +100,10 @@ def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
             total, by_site = yield query
             min_sites = find_strictest_limits(*by_site.values()).min_sites
             with_rows = sum(bool(own.get("people") != 0) for own in by_site.values())
-            if any(np.isnan(each).any() for each in total.values()):
+            if any(map(lacks_true_rows, by_site.values())):
+                note = _NEEDS_APPROVAL
+                lacks_sites = True
+            elif any(np.isnan(each).any() for each in total.values()):
                 note = "too few sites for a secure sum"
             elif 0 < with_rows < min_sites:
                 note = f"fewer sites have rows to evaluate than the rule `min_sites = {min_sites}` requires"

@@ -37,7 +37,7 @@ def align_with_cohort(study: Study) -> Study:
     if study.regression is not None:
         without_rows |= _choose_incomplete_sites(cohort, _count_incomplete(study, sizes, events))
     validations = [
-        each if each.design == "held_out" else _align(each, without_rows, _list_withheld(events))
+        each if each._is_of_test_rows else _align(each, without_rows, _list_withheld(events))
         for each in study.validations
     ]
     return study.model_copy(update={"validations": tuple(validations)})
@@ -58,7 +58,7 @@ def _count_incomplete(
     study: Study, sizes: Mapping[int, int | None], events: Mapping[int, int | None]
 ) -> dict[int, Floats]:
     """Return each site's incomplete rows (3,): all, with the event and without it; NaN where a reader can't tell."""
-    parts = [each for each in study.validations if each.design in ("apparent", "held_out")]
+    parts = [each for each in study.validations if each.design == "apparent" or each._is_of_test_rows]
     found = {}
     for site, size in sizes.items():
         shown = [each.by_site.get(site, Performance()) for each in parts]

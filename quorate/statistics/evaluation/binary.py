@@ -70,7 +70,7 @@ class Ranks(EvaluationStatistic):
         summed, own = metric_reports.screen(counts, site.disclosure)
         summed |= {
             "bins": sum_bins(rows.target, rows.predicted, settings["edges"]),
-            "derivatives": sum_derivatives(line, rows.target, logits, rows._clusters),
+            "derivatives": sum_derivatives(line, rows.target, logits, rows.person),
         }
         return Contribution(summed, own, rows.people)
 
@@ -106,16 +106,16 @@ class BinaryMeasures(EvaluationStatistic):
         cells = [is_event & is_positive, is_event & ~is_positive, ~is_event & is_positive, ~is_event & ~is_positive]
         counts = metric_reports.count_people(rows, "binary", float(settings["threshold"]))
         features = [np.ones_like(rows.target), *cells, rows.predicted, (rows.target - rows.predicted) ** 2]
-        moments = Moments.from_rows(features, rows._clusters)
+        moments = Moments.from_rows(features, rows.person)
         measures = _estimate_means(moments) | _estimate_exactly(rows, moments)
         summed, own = metric_reports.encode_report(site, rows, counts, measures, settings["covers"])
         bins = find_bins(rows.predicted, settings["roc_edges"])
         influences = settings["influences"].clip(-1e9, 1e9)[is_event.astype(np.int64), bins]
-        by_person, logits = sum_by_person(influences, rows._clusters), compute_logits(rows.predicted)
+        by_person, logits = sum_by_person(influences, rows.person), compute_logits(rows.predicted)
         summed |= {
             "moments": moments.gram,
-            "derivatives": sum_derivatives(Line(*settings["line"]), rows.target, logits, rows._clusters),
-            "curve": curves.sum_curve(rows.target, rows.predicted, rows._clusters, settings["calibration_edges"]),
+            "derivatives": sum_derivatives(Line(*settings["line"]), rows.target, logits, rows.person),
+            "curve": curves.sum_curve(rows.target, rows.predicted, rows.person, settings["calibration_edges"]),
             "squared_influences": np.array([by_person @ by_person, influences @ influences]),
         }
         return self._contribute(summed, own, rows, settings["covers"])
@@ -147,11 +147,11 @@ def _estimate_auc(auc: float, variance: float, moments: Moments) -> Estimate | N
 def _estimate_exactly(rows: Rows, moments: Moments) -> dict[str, Estimate | None]:
     """Return the AUC and the calibration slope of one site's rows."""
     auc, influences = rank_rows(rows.target, rows.predicted)
-    by_person, logits = sum_by_person(influences, rows._clusters), compute_logits(rows.predicted)
+    by_person, logits = sum_by_person(influences, rows.person), compute_logits(rows.predicted)
     measures = {"auc": _estimate_auc(auc, float(by_person @ by_person), moments)}
     line = fit_line(logits, np.stack([1 - rows.target, rows.target]))
     if line is not None:
-        derivatives = sum_derivatives(line, rows.target, logits, rows._clusters)
+        derivatives = sum_derivatives(line, rows.target, logits, rows.person)
         measures["calibration_slope"] = estimate_slope(line, derivatives, moments.effective_people)
     return measures
 

@@ -35,7 +35,7 @@ class ClassMeasures(EvaluationStatistic):
         """Return a site's sums for the pooled accuracy and Brier score, and its own report."""
         rows = site.rows
         settings = self.read_settings(arguments)
-        moments = Moments.from_rows([np.ones_like(rows.target), *rows._score_classes()], rows._clusters)
+        moments = Moments.from_rows([np.ones_like(rows.target), *rows._score_classes()], rows.person)
         counts = metric_reports.count_people(rows, self.source.outcome)
         summed, own = metric_reports.encode_report(site, rows, counts, _estimate_metrics(moments), settings["covers"])
         return self._contribute(summed | {"moments": moments.gram}, own, rows, settings["covers"])

@@ -84,7 +84,7 @@ class Concordance(EvaluationStatistic):
         """Return a site's sums of concordant and comparable pairs, and its own report."""
         rows = site.rows
         settings = self.read_settings(arguments)
-        moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows._clusters)
+        moments = Moments.from_rows([rows.target, *count_pairs(rows)], rows.person)
         counts = metric_reports.count_people(rows, self.source.outcome)
         summed, own = metric_reports.encode_report(
             site, rows, counts, _estimate_concordance(moments), settings["covers"]

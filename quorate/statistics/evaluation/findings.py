@@ -7,7 +7,6 @@ from typing import Any, NamedTuple
 
 from quorate._disclosure.answers import metric_reports
 from quorate._disclosure.answers.metric_reports import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
-from quorate._disclosure.answers.support import find_group_size
 from quorate.statistics import Answers, Disclosure
 from quorate.statistics.results import CalibrationBin, Estimate, Performance
 from quorate.tasks.records import Floats
@@ -19,9 +18,11 @@ SUBJECTS = {
     CELLS: "sensitivity and specificity are withheld",
 }
 """What a note says about each tier that is withheld."""
-_ROUGH = (
-    "Most evaluated rows are at sites with only a few groups of `min_cell` people, so the pooled measures are rough,"
-    " and their intervals too narrow. Evaluate more rows, for example with `folds = 5` in [study]."
+_UNAPPROVED = "no metrics: its operator has not approved true values"
+_NEEDS_APPROVAL = (
+    "no pooled metrics: a site with rules evaluates its true rows only with its operator's approval, and with Quorate"
+    " 0.7 or later. Ask for it with a [plan] for a regression, or with `true_rows = true` in [study] for a table's"
+    ' training; or operators set `approve = "ask"`'
 )
 
 
@@ -29,13 +30,13 @@ class Findings(NamedTuple):
     """The publishable results of an evaluation: pooled, by site, and warnings.
 
     Args:
-        group_size: The largest `min_cell` of the sites that have coarsened their rows; 1 if none has.
+        is_seen: Whether a site has found training rows among its test rows.
     """
 
     pooled: Performance
     by_site: dict[int, Performance]
     warnings: tuple[str, ...] = ()
-    group_size: int = 1
+    is_seen: bool = False
 
 
 def _explain_withheld(
@@ -87,27 +88,22 @@ def publish(
     total = metric_reports.decode_counts(answers.total["counts"])
     pooled = metric_reports.withhold(total, measures, limits)
     by_site = {}
-    group_size = 1
-    rough_rows = 0.0
     for site, own in sorted(answers.by_site.items()):
+        if metric_reports.lacks_true_rows(own):
+            by_site[site] = Performance(note=_UNAPPROVED)
+            continue
         report = metric_reports.decode_report(own)
         covered = [tier for tier, chosen in zip(TIERS, covers, strict=True) if site in chosen]
         own_limits = metric_reports.find_strictest_limits(own)
-        note = _explain_withheld(report, total, own_limits, covered)
-        size = find_group_size(own_limits)
-        group_size = max(group_size, size)
-        if size > 1 and not report.measures and not note:
-            least = metric_reports._MIN_GROUPS * size
-            note = f"{SUBJECTS[PEOPLE]}: groups of {size} need about {least} people, and as many with each outcome"
-            rough_rows += report.counts.get("rows", 0)
-        by_site[site] = _to_performance(report, has_events and size == 1, note)
-    if 0 < total.get("rows", 0) < 2 * rough_rows:
-        warnings = (*warnings, _ROUGH)
+        applying = total
+        if not total.get("rows"):  # nothing is pooled
+            has_classes = "brier" in measures
+            applying = {"events": has_events, "correct": has_classes, "true_positives": has_events and has_classes}
+        note = _explain_withheld(report, applying, own_limits, covered)
+        by_site[site] = _to_performance(report, has_events, note)
     curves = {"roc": roc, "calibration": calibration} if metric_reports.allows_measures(total, limits) else {}
     if answers.total["incomplete"] > 0.5:
         warnings = (*warnings, "Rows without a finite prediction are left out of this evaluation.")
     note = _explain_withheld(pooled, total, limits)
-    if group_size > 1 and not note:
-        note = f"approximate: sites with rules evaluate groups of {group_size} people, without the extreme values"
-    performance = _to_performance(pooled, has_events and group_size == 1, note, **curves)
-    return Findings(performance, by_site, warnings, group_size)
+    is_seen = any(map(metric_reports.has_seen_rows, answers.by_site.values()))
+    return Findings(_to_performance(pooled, has_events, note, **curves), by_site, warnings, is_seen)

@@ -17,6 +17,7 @@ from quorate._disclosure.answers.predictions import ComparisonView, Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
+from quorate.statistics.evaluation.findings import _UNAPPROVED
 from quorate.statistics.evaluation.histogram import rank_rows
 from quorate.statistics.evaluation.intervals import Moments, make_interval, sum_by_person
 from quorate.statistics.evaluation.predictions import Outcome, Predictor, Rows
@@ -106,12 +107,18 @@ def evaluate_gains(name: str, arguments: Arrays, validation: Validation, outcome
         arguments: The arguments of the predictor and of the baseline.
     """
     answers = yield PairedDifference.make_query(name, arguments)
+    if validation.design == "overlapping":  # the model that has memorized more would win
+        return validation
     gains = {}
     for site, own in sorted(answers.by_site.items()):
         numbers, performance = own["difference"], validation.by_site.get(site)
+        if performance is not None and performance.note == _UNAPPROVED:
+            continue
         if outcome == "binary" and (performance is None or performance.events is None):
             numbers = numbers.round(2)  # like the site's AUC
         gains[site] = judge(MEASURES[outcome], metric_reports.decode_estimate(numbers))
+    if not gains:
+        return validation
     method = (
         "A gain is the federated model's measure minus that of the site's own model on the same rows, with a paired"
         " interval that is not corrected for the number of sites."

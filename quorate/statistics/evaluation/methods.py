@@ -12,7 +12,7 @@ from quorate.statistics.evaluation.histogram import TOLERANCE
 from quorate.statistics.evaluation.predictions import Outcome
 from quorate.statistics.results import Estimate, Performance, Validation
 
-Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external"]
+Design: TypeAlias = Literal["apparent", "held_out", "cross_validation", "leave_one_site_out", "external", "overlapping"]
 
 _NUMBERS = (
     "Intervals are from influence functions (delta method), on the log scale for RMSE, MAE and 1 - R2. The calibration"
@@ -52,6 +52,10 @@ _DESIGNS: dict[Design, str] = {
         "The model is evaluated on rows that were held out. Intervals are about this model on new people of these"
         " sites, not about other sites or another training."
     ),
+    "overlapping": (
+        "The model is evaluated on test rows that repeat training rows, which flatters it; the intervals do not allow"
+        " for this."
+    ),
     "cross_validation": (
         "Each row is predicted by the model that was fitted without its fold, and these predictions are pooled."
         " Ranking predictions of different models together lowers the AUC or concordance slightly in small studies."
@@ -64,6 +68,10 @@ _DESIGNS: dict[Design, str] = {
         f" {_OVERLAP}"
     ),
 }
+_SEEN = (
+    "Test rows repeat training rows, so the metrics are optimistic, and can't show whether federating helps. Remove"
+    " the copies; or leave out the test data, and set `held_out = 0.2` in [program], or `test = 0.2` for a table."
+)
 _CHANCE = {"auc": 0.5, "concordance": 0.5, "calibration_slope": 0.0}
 
 
@@ -96,31 +104,15 @@ def _allow_for_overlap(performance: Performance, share: float) -> Performance:
     return performance.model_copy(update={"measures": measures})
 
 
-def _describe_coarsening(outcome: Outcome, size: int, has_groups: bool) -> str:
-    """Return the sentences on what sites with rules have done to their rows."""
-    sentences = [
-        f"This applies to coarsened rows: sites with rules first gave groups of at least {size} people (`min_cell`) one"
-        " value each. Measures and curves therefore approximate those of the true rows, and intervals don't include"
-        " this error."
-    ]
-    if outcome in ("binary", "survival"):
-        sentences.append("The sites' numbers of events were rounded to whole groups, and are not shown.")
-    elif outcome == "classes":
-        sentences.append("The sites' numbers of wrong predictions were rounded to whole groups.")
-    else:
-        sentences.append("A site's few largest errors count as smaller ones, which flatters RMSE and R2.")
-    if has_groups and outcome != "survival":
-        sentences.append(
-            "These sites replaced people by equally large clusters of similar rows, which widens intervals."
-        )
-    return " ".join(sentences)
-
-
 def summarize(
     found: Findings, outcome: Outcome, design: Design, has_groups: bool, threshold: float, folds: int | None
 ) -> Validation:
     """Build the `Validation` result from the findings, adjusting intervals for the design and describing the method."""
     pooled, by_site = found.pooled, found.by_site
+    warnings = found.warnings
+    if design == "held_out" and found.is_seen:
+        design = "overlapping"
+        warnings = (_SEEN, *warnings)
     if design in ("cross_validation", "leave_one_site_out"):
         pooled = _allow_for_overlap(pooled, 1.0)
     if design == "cross_validation" and pooled.rows:
@@ -128,8 +120,6 @@ def summarize(
     sentences = [_DESIGNS[design], _MEASURES[outcome]]
     if has_groups:
         sentences.append("All rows of a person count as one cluster.")
-    if found.group_size > 1:
-        sentences.append(_describe_coarsening(outcome, found.group_size, has_groups))
     return Validation(
         design=design,
         folds=folds,
@@ -137,5 +127,5 @@ def summarize(
         pooled=pooled,
         by_site=by_site,
         method=" ".join(sentences),
-        warnings=found.warnings,
+        warnings=warnings,
     )

@@ -80,7 +80,7 @@ class NumberMeasures(EvaluationStatistic):
         summed, own = metric_reports.encode_report(site, rows, counts, measures, settings["covers"])
         summed |= {
             "moments": _sum_moments(rows, settings["unit"]).gram,
-            "curve": curves.sum_curve(*_standardize(rows, settings["unit"]), rows._clusters, settings["edges"]),
+            "curve": curves.sum_curve(*_standardize(rows, settings["unit"]), rows.person, settings["edges"]),
         }
         return self._contribute(summed, own, rows, settings["covers"])
 
@@ -88,7 +88,7 @@ class NumberMeasures(EvaluationStatistic):
 def _sum_moments(rows: Rows, unit: Floats) -> Moments:
     """Sum the standardized targets, predictions, their products and errors for the regression metrics."""
     y, p = _standardize(rows, unit)
-    return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows._clusters)
+    return Moments.from_rows([np.ones_like(y), y, p, y * y, p * p, y * p, (y - p) ** 2, np.abs(y - p)], rows.person)
 
 
 def _estimate_metrics(moments: Moments, unit: Floats, outcome: Outcome) -> dict[str, Estimate | None]:

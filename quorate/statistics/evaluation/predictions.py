@@ -47,9 +47,8 @@ class Rows(NamedTuple):
         time: The times (n,) until the event or censoring.
         is_complete: Whether every row had a finite prediction, so that none was left out.
         origin: The id (n,) of each row's person by the site's rules; None: `person`.
-        cluster: The clusters (n,) for intervals, numbered like `person`; None: `person`.
-        scores: For more than two classes, the coarsened correctness (n,) and squared errors (n,); None: the exact ones.
         entry: The times (n,) after which rows are at risk; None: from the start.
+        is_seen: Whether they are test rows that repeat training rows.
     """
 
     target: Floats
@@ -58,9 +57,8 @@ class Rows(NamedTuple):
     time: Floats
     is_complete: bool = True
     origin: Integers | None = None
-    cluster: Integers | None = None
-    scores: tuple[Floats, Floats] | None = None
     entry: Floats | None = None
+    is_seen: bool = False
 
     @property
     def people(self) -> int:
@@ -72,15 +70,8 @@ class Rows(NamedTuple):
         """The id (n,) of the person who is protected in each row."""
         return self.person if self.origin is None else self.origin
 
-    @property
-    def _clusters(self) -> Integers:
-        """The number (n,) of each row's cluster."""
-        return self.person if self.cluster is None else self.cluster
-
     def _score_classes(self) -> tuple[Floats, Floats]:
         """Return 1 for each correct prediction (n,) of a class, and the squared errors (n,) summed over the classes."""
-        if self.scores is not None:
-            return self.scores
         is_target = self.target[:, None] == np.arange(self.predicted.shape[1])
         is_unknown = ~is_target.any(axis=1)  # a class that the model lacks has the probability 0
         is_correct = self.predicted.argmax(axis=1) == self.target
@@ -95,6 +86,11 @@ class Source:
     schema: Schema
     outcome: Outcome
     predictor: Predictor
+
+    @property
+    def _reads_test_rows(self) -> bool:
+        """Whether the predictor declares that it predicts rows which were set aside before the fit."""
+        return getattr(self.predictor, "_reads_test_rows", False)
 
     def read(self, site: Site, arguments: Arrays) -> Rows:
         """Return a site's evaluated rows."""

@@ -27,6 +27,7 @@ _DESIGNS = {
     "apparent": "on the rows of the fit (optimistic)",
     "external": "the unchanged model",
     "held_out": "on held-out rows",
+    "overlapping": "on test rows that repeat training rows (optimistic)",
     "cross_validation": "in cross-validation",
     "leave_one_site_out": "at the site that was left out",
 }
@@ -94,9 +95,10 @@ def _describe_briefly(validation: Validation) -> list[str]:
     """Return one line with a validation's main metrics, the gain from federating, and its warnings."""
     pooled = validation.pooled
     main = [name for name in pooled.measures if name not in (*_AT_THRESHOLD, *_CALIBRATION)]
-    metrics = _format_metrics(pooled, main or list(pooled.measures)) or pooled.note
+    metrics = _format_metrics(pooled, main or list(pooled.measures))
+    intervals = ", with 95 % intervals" if metrics else ""
     return [
-        f"{_DESIGNS[validation.design]}, with 95 % intervals: {metrics}",
+        f"{_DESIGNS[validation.design]}{intervals}: {metrics or pooled.note}",
         *_count_verdicts(validation),
         *(f"warning: {each}" for each in validation.warnings),
     ]

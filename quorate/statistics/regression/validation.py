@@ -62,6 +62,10 @@ class Scheme:
         )
         return {"coefficients": (count, self.design.width), "is_fitted": (count,)}
 
+    @property
+    def _reads_test_rows(self) -> bool:
+        return self.kind == "held_out"
+
     def select_rows(self, site: Site) -> tuple[Records, Integers]:
         """Return the evaluated rows of a site, and the index (n,) of the model that predicts for each."""
         records = self.design.select_complete(site.test if self.kind == "held_out" else site.train)

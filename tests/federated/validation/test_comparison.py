@@ -180,7 +180,7 @@ def test_lower_losses_are_better():
 
 def test_a_comparison_without_test_data_says_so():
     assert summary_lines(summary(ClientMeasurements(), "accuracy", True, "its own")) == [
-        "no client has data to evaluate its model on"
+        "no client has a metric that may be shown"
     ]
 
 

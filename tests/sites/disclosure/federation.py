@@ -31,6 +31,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation import client, common_task
 from quorate.runs.federation import server as real_server
+from quorate.runs.federation._evaluation_results import record_evaluation
 from quorate.runs.federation.regression_results import record_regression
 from quorate.runs.open_run import OpenRun, build_program
 from quorate.runs.privacy_ledger import with_budget
@@ -220,6 +221,8 @@ class _Server:
             result = await build_program(recipe, recipe.workers, training, exchange)(server)
         if clients.trains:
             await self._evaluate(server, run, clients, result)
+        elif recipe._evaluates_model:
+            record_evaluation(run, result, self._names)
         else:
             parameters = record_regression(run, result, self._names)
             await real_server.send_model(server, parameters, len(server.rounds) - 1, recipe.comparison.patience)

@@ -10,6 +10,7 @@ from quorate.core.files import parse_toml
 from quorate.sites.site.rules import Rules
 from tests.sites.disclosure import ordinary
 from tests.sites.disclosure.federation import FILE, Federation
+from tests.sites.disclosure.operators import approve_requests
 
 pytestmark = pytest.mark.integration
 
@@ -52,10 +53,13 @@ def fit_heart_study(paths):
     ("setting", "rules", "design"),
     [("folds = 5", {}, "cross_validation"), ("leave_one_site_out = true", {"site_sums": True}, "leave_one_site_out")],
 )
-def test_heart_study_of_the_manual_matches_statsmodels(tmp_path, data_folder, setting, rules, design):
+def test_heart_study_of_the_manual_matches_statsmodels(tmp_path, data_folder, monkeypatch, setting, rules, design):
+    approve_requests(monkeypatch)
     paths = [data_folder / name for name in HEART]
     tables = [path.read_text() for path in paths]
-    federation = Federation(tmp_path, tables, site_file=read_listing("site.toml"), real_masks=True, **rules)
+    federation = Federation(
+        tmp_path, tables, site_file=read_listing("site.toml"), real_masks=True, approve="ask", **rules
+    )
     for place, path in zip(federation.places, paths, strict=True):
         (place.data / FILE).rename(place.data / path.name)
     outcome = federation.run(read_listing("study.toml").replace("folds = 5", setting))

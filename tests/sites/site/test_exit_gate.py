@@ -55,7 +55,7 @@ def test_a_server_cannot_ask_for_an_update_of_a_single_batch(ward):
 
 @pytest.mark.parametrize(("least", "leaves"), [(40, True), (41, False)])
 def test_a_measure_on_few_test_rows_stays_at_the_site(ward, least, leaves):
-    (reply,) = ward.take_part(ward.offer(), [("evaluate", 2, {})], min_people=least)
+    (reply,) = ward.take_part(ward.offer(), [("evaluate", 2, {})], min_people=least, min_cell=1)
     assert ("value" in reply.numbers, "withheld" in reply.numbers) == (leaves, not leaves)
 
 

@@ -8,10 +8,10 @@ from quorate.core._pinned_weights import read_pinned_digest
 from quorate.core.files import file_sha256
 from quorate.runs.recipe.recipe import parse
 from quorate.sites.queue.entries import Queue, read_recipe
-from quorate.sites.site import work
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.violations import find_text_violations
 from tests.sites.disclosure.federation import Federation
+from tests.sites.disclosure.operators import approve_requests
 
 FEATURES = 'features = [{name = "age", kind = "number"}, {name = "stay", kind = "number"}]'
 EVALUATION = 'program = {name = "evaluation"}'
@@ -81,18 +81,11 @@ def test_approved_weights_are_trained_within_the_privacy_budget(tmp_path, monkey
     save_file(model.state_dict(), tmp_path / "model.safetensors")
     outcome = federation.run(text)
     assert outcome.state == "asked", outcome.why
-    decide = work.decide
-
-    def decide_and_approve(place, id, rules):
-        decide(place, id, rules)
-        if place.site.load(id).state == "asked":
-            place.site.decide(id, refuse=False, who="operator")
-            decide(place, id, rules)
 
     async def download(*arguments):
         return tmp_path / "model.safetensors"
 
-    monkeypatch.setattr(work, "decide", decide_and_approve)
+    approve_requests(monkeypatch)
     monkeypatch.setattr("quorate.runs.federation._server_weights.download", download)
     outcome = federation.run(text)
     assert outcome.state == "finished", outcome.why

@@ -84,6 +84,10 @@ DESIGNS = {
         "The model was tested on rows that were set aside before it was fitted. This estimates how it works for new"
         " people at the same sites.",
     ),
+    "overlapping": (
+        "Test rows that repeat training rows (optimistic)",
+        "The model was fitted to some or all of the rows on which it was tested. Expect worse figures for new people.",
+    ),
     "apparent": (
         "Apparent performance (optimistic)",
         "The model was tested on the rows to which it was fitted. These figures are optimistic: expect worse ones for"

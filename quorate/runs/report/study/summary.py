@@ -25,6 +25,7 @@ _SETTINGS = {
     "cross_validation": "In cross-validation",
     "external": "For the unchanged model",
     "held_out": "On held-out rows",
+    "overlapping": "On test rows that repeat training rows, which is optimistic",
     "apparent": "On the rows of the fit, which is optimistic",
 }
 
