@@ -13,6 +13,10 @@ _OF_STUDY = (
     " extreme value, more decimals or far more rows than all others, the analyst can work out that value from these"
     " sums, and also the person's outcome and other columns. Approve only if you trust the analyst not to."
 )
+_OF_METRICS = (
+    "Your approval lets the model be scored on the true rows. The sums and histograms behind its metrics can show the"
+    " outcome of a person with an unusual prediction or a very large error."
+)
 
 
 def describe_true_values(recipe: Recipe, rules: Rules) -> str:
@@ -20,5 +24,5 @@ def describe_true_values(recipe: Recipe, rules: Rules) -> str:
     if rules.min_cell == 1 or rules.limits_epsilon:
         return ""
     if recipe._fits_regression:
-        return _OF_STUDY
-    return ""
+        return f"{_OF_STUDY} {_OF_METRICS}"
+    return _OF_METRICS

@@ -128,6 +128,7 @@ class SiteGate(ExitGate):
         self._usage = self._rows
         self._counts_are_paid: bool | None = None  # None: the training's own task is loaded
         self._no_measures = ""  # why measures of a model's quality stay at the site
+        self._scores_true_rows = True
         self._queries = study_rules.AnsweredQueries(queries)
         self._overlaps = overlaps or OverlapChecks()
         self._has_true_values = False
@@ -175,10 +176,13 @@ class SiteGate(ExitGate):
         if separating := next(violations.find_study_violations(recipe, rules), ""):
             raise RuleBroken(separating)
         study_rules.require_allowed(clients, number, shard, rules)
+        if recipe._evaluates_model and rules.min_cell > 1:  # an approval of 0.6 covers only groups of people
+            self._overlaps.require_true_values()
         self.task_settings = recipe.tables["task"]
         require_reviewed_inputs(self._recipe, recipe, rules)
         update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
         self._has_true_values = self._overlaps.has_true_values()
+        unchanged = clients.training
         clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)
         self._overlaps.admit_task(clients, number, shard)
@@ -190,6 +194,9 @@ class SiteGate(ExitGate):
             on_contribution=self._note_contribution,
             complete_site=make_site_completion(recipe, self._data.rules, clients, shard),
         )
+        if self._has_true_values or rules.min_cell == 1:
+            clients = replace(clients, group_sizes=(), _unchanged=unchanged)
+        self._scores_true_rows = clients._scored.task is unchanged.task
         self._clients = clients = self._withhold_measures(clients, number, shard)
         return clients
 
@@ -403,12 +410,19 @@ class SiteGate(ExitGate):
         self.last = Passage()
         if "value" not in reply.numbers:
             return memory, reply
-        if self._counts_are_paid is None and not self._no_measures:
+        if self._counts_are_paid is None and not self._no_measures and self._scores_true_rows:
             self.last = Passage(self._count_tested(self._clients, task.client, task.shard))
             return memory, reply
         whose = "the trained model" if task.request.kind == "evaluate" else "a model trained here alone"
-        self._log(f"{self._clients.evaluator.name} of {whose} on this site's test data: {reply.numbers['value']:.4f}")
-        numbers: dict[str, Any] = {name: each for name, each in reply.numbers.items() if name not in ("value", "rises")}
+        line = f"{self._clients.evaluator.name} of {whose} on this site's test data: {reply.numbers['value']:.4f}"
+        if "within" in reply.numbers:
+            line += f", within {reply.numbers['within']:g}"
+        if not self._scores_true_rows:
+            line += ", with rare and extreme values replaced"
+        self._log(line)
+        numbers: dict[str, Any] = {
+            name: each for name, each in reply.numbers.items() if name not in ("value", "rises", "within")
+        }
         return memory, replace(reply, numbers=numbers | {WITHHELD: 1.0})
 
     def _require_people(self, people: int, subject: str, error: type[QuorateError] = RuleBroken) -> None:
