@@ -159,3 +159,10 @@ def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkey
     assert outcome.state == "finished", outcome.why
     assert "true rows" in federation.places[0].site.load(outcome.id).request["True values"]
     assert_logistic(outcome.study.validations[0], "died ~ age + np.log(lab) + ward")
+
+
+def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
+    OLD.to_csv(tmp_path / "old.csv", index=False)
+    plan = {"name": "deaths", "file": "old.csv", "outcomes": ["died"], "terms": ["sex", "ward", "log(lab)"]}
+    run(make_recipe(tmp_path, "regression", {"formula": "died ~ log(lab) + ward"}, 1, plan=plan))
+    assert_logistic(score(tmp_path), "died ~ np.log(lab) + ward")
