@@ -9,10 +9,9 @@ from quorate.runs.report.study.coefficients import EFFECTS, _name_step, _term_es
 from quorate.runs.report.study.measures import name_site
 from quorate.runs.report.study.numbers import (
     WITHHELD,
+    _format_share,
     format_amount,
-    format_estimate,
     format_p,
-    format_percent,
     format_ratio,
 )
 from quorate.runs.report.study.tables import Row, Table, Text
@@ -99,7 +98,7 @@ def _list_tests(tests: Sequence[HypothesisTest]) -> Section:
 
 
 def _list_risks(study: Study, regression: Regression) -> Section:
-    found = {(each.site, each.time): format_estimate(each.risk, format_percent) for each in regression.risks}
+    found = {(each.site, each.time): _format_share(each.risk) for each in regression.risks}
     times = sorted({time for _, time in found})
     rows = []
     for site in dict.fromkeys(site for site, _ in found):

@@ -6,12 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal
 
-from quorate.runs.report.study.numbers import (
-    format_amount,
-    format_estimate,
-    format_number,
-    format_percent,
-)
+from quorate.runs.report.study.numbers import _format_index, _format_share, format_amount
 from quorate.statistics.results import Estimate, Performance, Study, Validation
 
 
@@ -21,7 +16,7 @@ class Measure:
 
     Args:
         title: The metric's name inside a sentence.
-        form: "index" has three decimals, "ratio" at least two, "share" is a percentage,
+        form: "index" has up to three decimals, "ratio" usually two, "share" is a percentage,
             and "amount" has the outcome's unit.
         chance: The value of a model that knows nothing, which forest plots mark.
     """
@@ -39,9 +34,9 @@ class Measure:
     def format(self, estimate: Estimate) -> tuple[str, str]:
         """Return the texts of a value and of its interval."""
         if self.form == "index":
-            return format_estimate(estimate, lambda value: format_number(value, 3))
+            return _format_index(estimate)
         if self.form == "share":
-            return format_estimate(estimate, format_percent)
+            return _format_share(estimate)
         return format_amount(estimate, least_decimals=2 if self.form == "ratio" else 0)
 
 

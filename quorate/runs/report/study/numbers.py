@@ -12,6 +12,7 @@ MINUS = "\N{MINUS SIGN}"
 WITHHELD = "\N{DAGGER}"
 """What a table shows in place of a value that was suppressed."""
 _MOST_DECIMALS = 6
+_WIDE = 0.1  # width of an interval that supports no third decimal
 _LARGEST = 1e9  # written without an exponent
 
 
@@ -59,11 +60,40 @@ def format_estimate(estimate: Estimate, write: Callable[[float], str]) -> tuple[
 
 
 def format_amount(estimate: Estimate, least_decimals: int = 0) -> tuple[str, str]:
-    """Format an estimate of any size, with enough decimals for two digits of its interval's width."""
-    decimals = (
-        count_decimals(_interval_width(estimate), 2) if _interval_width(estimate) else count_decimals(estimate.value, 3)
-    )
-    return format_estimate(estimate, lambda value: format_number(value, max(decimals, least_decimals)))
+    """Format an estimate of any size, rounded to two digits of its interval's width."""
+    width = _interval_width(estimate)
+    decimals = count_decimals(width, 2) if width else count_decimals(estimate.value, 3)
+    if width < 10:
+        decimals = max(decimals, least_decimals)
+    return format_estimate(estimate, lambda value: format_number(_round_whole_digits(value, width), decimals))
+
+
+def _round_whole_digits(value: float, width: float, least_digits: int = 1) -> float:
+    """Round to the second digit of a width from 100 on. A value keeps `least_digits`, so no bound becomes 0."""
+    if width < 100 or not 1 <= abs(value) < math.inf:
+        return value
+    supported = 1 - math.floor(math.log10(width))
+    kept = least_digits - 1 - math.floor(math.log10(abs(value)))
+    return round(value, max(supported, kept))
+
+
+def _format_index(estimate: Estimate) -> tuple[str, str]:
+    """Format a metric such as the AUC with three decimals; with fewer if its interval is wide."""
+    if _interval_width(estimate) >= _WIDE:
+        return format_amount(estimate)
+    return format_estimate(estimate, lambda value: format_number(value, 3))
+
+
+def _format_share(estimate: Estimate) -> tuple[str, str]:
+    """Format a fraction as a percentage, without a decimal if its interval is wide."""
+
+    def write(share: float) -> str:
+        is_near_end = 0 < share < 0.01 or 0.99 < share < 1
+        if is_near_end or _interval_width(estimate) < _WIDE:
+            return format_percent(share)
+        return f"{format_number(100 * share, 0)}%"
+
+    return format_estimate(estimate, write)
 
 
 def format_ratio(estimate: Estimate) -> tuple[str, str]:
@@ -74,7 +104,7 @@ def format_ratio(estimate: Estimate) -> tuple[str, str]:
     def write(value: float) -> str:
         """Format a ratio or a bound with enough decimals for its magnitude and the interval's width."""
         usual = count_decimals(value, 3) if value >= 1 else max(2, count_decimals(value, 2))
-        return format_number(value, max(usual, narrow))
+        return format_number(_round_whole_digits(value, width, least_digits=3), max(usual, narrow))
 
     return format_estimate(estimate, write)
 

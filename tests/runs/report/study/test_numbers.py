@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from quorate.runs.report.study.measures import find_measure
 from quorate.runs.report.study.numbers import format_number, format_p, format_percent, format_ratio
 from quorate.statistics.results import Estimate
 
@@ -27,7 +28,23 @@ def test_value_rounded_to_zero_has_no_minus_sign():
         ((1.00312, 1.00041, 1.00583), ("1.0031", "1.0004 to 1.0058")),
         ((0.1234, 0.0456, 0.3321), ("0.12", "0.046 to 0.33")),
         ((12.345, 1.234, 123.45), ("12.3", "1.23 to 123")),
+        ((1234.5, 12.345, 123456.7), ("1,230", "12.3 to 123,000")),
     ],
 )
 def test_ratio_has_enough_digits_to_differ_from_its_interval_ends(numbers, expected):
     assert format_ratio(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "numbers", "expected"),
+    [
+        ("rmse", (23847.3, 21012.9, 26681.7), ("23,800", "21,000 to 26,700")),
+        ("rmse", (23847.3, 23840.1, 23854.6), ("23,847", "23,840 to 23,855")),
+        ("mean_error", (1234.5, 3.2, 2465.8), ("1,200", "3 to 2,500")),
+        ("auc", (0.6853, 0.5512, 0.8194), ("0.69", "0.55 to 0.82")),
+        ("auc", (0.6853, 0.6601, 0.7104), ("0.685", "0.660 to 0.710")),
+        ("sensitivity", (0.9312, 0.7234, 0.9971), ("93%", "72% to 99.7%")),
+    ],
+)
+def test_a_metric_is_rounded_to_two_digits_of_its_interval_width(name, numbers, expected):
+    assert find_measure(name).format(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected

@@ -88,7 +88,7 @@ def test_ratios_have_units_references_and_notes(page):
 def test_a_linear_regression_has_coefficients_instead_of_ratios(tmp_path):
     found = Coefficient(term="a", variable="a", estimate=-1300.4, lower=-1500.2, upper=-1100.6, p_value=0.5)
     text = text_of(report(tmp_path, with_terms(found, family="linear")))
-    assert "a per unit -1,300 (-1,500 to -1,101) 0.50" in text.replace("\N{MINUS SIGN}", "-")
+    assert "a per unit -1,300 (-1,500 to -1,100) 0.50" in text.replace("\N{MINUS SIGN}", "-")
 
 
 def test_an_interval_beyond_all_floats_is_cut_with_an_arrow(tmp_path):
