@@ -15,6 +15,7 @@ from quorate.runs.federation.common_task import is_settled
 from quorate.runs.recipe._definition import SETTINGS
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site import violations
+from quorate.sites.site._promise import PROMISE, describe_promise
 from quorate.sites.site._request import MODEL, _format_value, describe_settings
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
@@ -44,7 +45,7 @@ def describe_request(whole: Mapping[str, Any], recipe: Recipe, rules: Rules) -> 
         if isinstance(table, Mapping):
             shown[name] = {key: each for key, each in table.items() if each != defaults.get(key)}
     plan = find_plan(recipe)
-    first = dict[str, str]()
+    first = {PROMISE: str(describe_promise(rules))}
     dangers = list_dangers(recipe, rules)
     if dangers:
         first["Can expose a person"] = _format_value(" ".join(dangers))

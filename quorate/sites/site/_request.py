@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorate.core.files import parse_toml, quote_path
+from quorate.sites.site._promise import PROMISE, read_promise
 from quorate.sites.site.site import Site, Training
 
 MODEL = "Model from the server"
@@ -78,6 +79,9 @@ def read_request(site: Site, training: Training) -> dict[str, str]:
     except (OSError, ValueError):
         return {"Recipe": "this site's copy is missing or damaged"}
     main, others = describe_settings(whole)
+    promise = read_promise(site)
+    if training.is_waiting and promise:  # a recipe with custom code has no recorded request before its approval
+        main = {PROMISE: promise} | main
     return main | others
 
 
