@@ -116,12 +116,16 @@ def approve(
     ] = False,
 ) -> None:
     """Approve or refuse this site's participation in a training run that is waiting for manual approval."""
+    from quorate.sites.site._promise import read_promise
     from quorate.sites.site.site import Site
 
     if withdraw:
         write_output(f"studies in the plan of `{Site(home)._withdraw_plan(training, by).name}` wait for approval again")
         return
     decided = Site(home).decide(training, refuse, why, by)
+    promise = read_promise(Site(home))
+    if promise and not refuse:
+        write_output(promise)
     if decided.plan and not refuse:
         write_output(f"this site takes part in all studies within the analysis plan of `{decided.name}`")
         return

@@ -14,6 +14,7 @@ from quorate.sites.officer import page
 from quorate.sites.officer.page import Cell
 from quorate.sites.officer.processing import Processing, total_bytes, unrecorded_runs
 from quorate.sites.site import rules as rule_files
+from quorate.sites.site._promise import describe_promise
 from quorate.sites.site.account import Entry, compute_spent
 from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 from quorate.sites.site.rules import Rules
@@ -81,6 +82,12 @@ class Subject:
         if self.rules is None:
             return None
         return getattr(self.rules.report, key) or (self.rules.contact if key == "contact" else "") or None
+
+    def _describe_promise(self) -> str:
+        """Return the promise of the current rules; "" if they can't be read."""
+        if self.rules is None:
+            return ""
+        return f"By today's rules, which may not have applied to earlier trainings: {describe_promise(self.rules)}"
 
     def gaps(self) -> str:
         """Return warnings about damaged records, and entries that the site still has to fill in; "" if none."""

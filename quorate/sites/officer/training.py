@@ -14,6 +14,7 @@ from quorate.sites.officer._exposure import describe_uncovered
 from quorate.sites.officer.page import number
 from quorate.sites.officer.processing import AUDIT, Processing
 from quorate.sites.officer.site_sections import Subject, describe_message_kind, render_message_summary, who_refused
+from quorate.sites.site._promise import PROMISE, WITH_BUDGET
 from quorate.sites.site._request import read_request
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.exit_gate import DERIVABLE, OPENED, OWN_NOISE, SECURE_AGGREGATION, SERVER_NOISE
@@ -41,10 +42,14 @@ def training_page(subject: Subject, found: Processing, reference: str) -> str:
         reference: sentence that says where all messages are listed.
     """
     training = found.training
-    parts = [page.section("In short", page.paragraph(_outcome(found)), page.paragraph(_summary(found)))]
+    request = dict(read_request(subject.site, training))
+    promise = request.pop(PROMISE, "")
+    if WITH_BUDGET in promise:  # the budget may have been set during the run
+        promise = f"{promise} {describe_uncovered(found)}"
+    in_short = (_outcome(found), _summary(found), promise or subject._describe_promise())
+    parts = [page.section("In short", *map(page.paragraph, in_short))]
     parts += [subject.gaps(), subject.responsibility(training.purpose or "none is stated")]
-    request = list(read_request(subject.site, training).items())
-    parts.append(page.section("What was requested", page.table((), request, "facts")))
+    parts.append(page.section("What was requested", page.table((), list(request.items()), "facts")))
     if found.took_part:
         parts += [
             _data_section(found),

@@ -39,7 +39,7 @@ def year_page(subject: Subject, chosen: Sequence[Processing], year: int, referen
     if any(ENCRYPTED_ROWS in each.get("protection", ()) for each in messages):
         summary += " Among them were this site's rows, encrypted."
     parts = [
-        page.section("In short", page.paragraph(summary)),
+        page.section("In short", page.paragraph(summary), page.paragraph(subject._describe_promise())),
         subject.gaps(),
         subject.responsibility(),
         page.section("Trainings that used this site's data", *_register(subject, took_part)),

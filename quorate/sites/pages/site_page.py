@@ -13,6 +13,7 @@ from markupsafe import Markup
 from quorate._disclosure.requests.refusals import appears_to_wait
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
+from quorate.core.log import Problem
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.client import COUNTS
@@ -21,6 +22,7 @@ from quorate.sites.pages.alerts import expiry, is_recent, recent_problems
 from quorate.sites.pages.followed import Events, Followed
 from quorate.sites.pages.server import Page, require_field
 from quorate.sites.site import rules as rule_files
+from quorate.sites.site._promise import describe_promise
 from quorate.sites.site._request import read_request
 from quorate.sites.site.exit_gate import ENCRYPTED_ROWS
 from quorate.sites.site.rules import Rules
@@ -126,12 +128,15 @@ class _View:
         alerts = list(dict.fromkeys([*unknown, *unreported, *self._alerts(trainings, problems, invalid, budgets)]))
         charged = set() if unknown else {each.training for each in self.site.account().values()}
         asked = [each for each in trainings if each.is_waiting][::-1]
+        promise = "" if rules is None else describe_promise(rules)
         title = f"{identity.name} in {identity.federation}"
         return f"({len(alerts) + len(asked)}) {title}" if alerts or asked else title, markup.render_template(
             "site.html",
             identity=identity,
             connected=self.connected(),
             alerts=alerts,
+            promise=promise,
+            is_unattended=isinstance(promise, Problem),
             asked=asked,
             read_request=partial(read_request, self.site),
             running=[each for each in trainings if each.state == "training"],

@@ -26,6 +26,7 @@ from quorate.runs.federation.home import private_home
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work
+from quorate.sites.site._promise import describe_promise
 from quorate.sites.site._remedies import add_remedy
 from quorate.sites.site._request import format_approval
 from quorate.sites.site.account_copies import AccountCopies
@@ -106,6 +107,13 @@ class Attendant:
             self.site.note(text, "" if training is None else training.id)
         self._print(text if training is None else type(text)(f"{training.name}: {text}"))
 
+    def _log_promise(self, rules: Rules) -> None:
+        """Print what protects people. The event log keeps it as an ordinary line, since nothing has gone wrong."""
+        promise = describe_promise(rules)
+        with suppress_and_report("writing the site's log", self._print):
+            self.site.note(str(promise))
+        self._print(promise)
+
     async def run(self) -> None:
         """Stay connected and take part in training runs until the server rejects this client.
 
@@ -131,6 +139,8 @@ class Attendant:
             self.site.write_heartbeat()
             self._save_setup()
             self._check_home()
+            if rules is not None:
+                self._log_promise(rules)
             try:
                 await while_renewing(self._attend(), self._identity, FederationSettings(), self._log)
             finally:
@@ -189,6 +199,7 @@ class Attendant:
             self._rules_time = changed
             if not is_first and before != self._rules:
                 self._log("the rules have changed; they apply from now on, also to a running training run")
+                self._log_promise(self._rules)
                 self._save_setup()
                 self._reset_decisions()
         except QuorateError as error:
