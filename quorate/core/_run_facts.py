@@ -45,6 +45,7 @@ class RunFacts(TypedDict, total=False):
     test_targets_digest: str
     data_notes: list[str]
     data_warnings: list[str]
+    changed_rows: str
     skipped: dict[str, Any]
     self_check: dict[str, Any]
     hostile: list[int]

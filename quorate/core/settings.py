@@ -330,6 +330,8 @@ class StudySettings(_Settings):
         medians: The numeric columns whose medians and quartiles a regression's cohort table has; true for all.
         unadjusted: Whether each predictor of a regression is also fitted alone.
         risk_at: The times at which Cox regression estimates absolute risks, which it then also predicts.
+        true_rows: Whether sites with rules train on a table without replacing its rare and extreme values. Their
+            operators have to approve that.
     """
 
     folds: int = Field(default=0, ge=0, le=20)
@@ -343,6 +345,7 @@ class StudySettings(_Settings):
     medians: bool | tuple[str, ...] | None = None
     unadjusted: bool | None = None
     risk_at: tuple[float, ...] | None = None
+    true_rows: bool | None = None
 
     @model_validator(mode="after")
     def _require_valid_tables(self) -> Self:

@@ -114,12 +114,14 @@ def _describe_early_end(where: Path, facts: Mapping[str, Any]) -> list[str]:
 
 
 def _list_warnings(where: Path, facts: Mapping[str, Any]) -> list[str]:
-    """Return warnings of skipped samples, of a better baseline, and of metrics that are optimistic or missing."""
+    """Return warnings of skipped or changed samples, of a better baseline, and of optimistic or missing metrics."""
     texts = []
     if facts.get("skipped"):
         from quorate.tasks.data.damaged import format_skipped
 
         texts += [f"left out: {each}" for each in format_skipped(facts["skipped"])]
+    if facts.get("changed_rows"):
+        texts.append(facts["changed_rows"])
     if facts.get("selection_warning"):
         texts.append(facts["selection_warning"])
     compared = (facts.get("diagnosis") or {}).get("table_baselines") or {}

@@ -63,6 +63,8 @@ def _describe_training(final: Final, facts: Mapping[str, Any], recipe: Recipe) -
     task, program = (recipe.tables[kind]["name"].rpartition("/")[2] for kind in ("task", "program"))
     length = f"{facts['result']['steps']} {steps}" if facts["result"] else "unfinished"
     lines = [f"Task {task}, program {program}: {length}, {workers}: {facts['workers']}; Quorate {facts['quorate']}."]
+    if facts.get("changed_rows"):
+        lines.append(facts["changed_rows"])
     base = recipe.base_model
     if base is not None and base.weights:
         name = base.name if base.revision and not Path(base.name).is_absolute() else Path(base.name).name

@@ -317,7 +317,9 @@ async def run_with_task(
                 log(f"round {request.round + 1}: as the key holder, this client has answered {count:.0f} checks so far")
             if saves_model and request.kind == "evaluate":
                 try:
-                    where = save_model(folders[-1], recipe, clients, identity.number, data, memory, request)
+                    where = save_model(
+                        folders[-1], recipe, clients, identity.number, data, memory, request, gate._has_rules
+                    )
                     log(f"the trained model is in {where}; `quorate export` and `quorate predict` take this folder")
                 except (QuorateError, OSError) as error:
                     log(Problem(f"the trained model can't be saved: {error}"))

@@ -14,12 +14,20 @@ from quorate.federated import Request
 from quorate.federated.client import Client
 from quorate.runs import run_folder
 from quorate.runs._model.signature_file import save_signature
+from quorate.runs.federation._changed_rows import record_changed_rows
 from quorate.runs.federation.operators import ENGINE
 from quorate.runs.recipe.recipe import Recipe
 
 
 def save_model(
-    state: Path, recipe: Recipe, clients: Client, number: int, data: Path | None, memory: Tree, request: Request
+    state: Path,
+    recipe: Recipe,
+    clients: Client,
+    number: int,
+    data: Path | None,
+    memory: Tree,
+    request: Request,
+    _has_rules: bool = False,
 ) -> Path:
     """Write the model that a client uses, and return its folder.
 
@@ -29,6 +37,7 @@ def save_model(
         data: the folder of the client's data.
         memory: the client's persistent state.
         request: the server's evaluation request, with the final parameters.
+        _has_rules: whether the client is a site with rules.
     """
     training, folder = clients.training, state / "model"
     parameters = clients.personal(request.tensors["parameters"][0], memory)
@@ -40,4 +49,6 @@ def save_model(
     digest = run_folder.sha256(*training.layout.views(parameters).values())
     result = run_folder.build_result(folder, digest, {}, request.round, Trace(1).summary(), 0.0)
     run_folder.update(folder, {"status": "finished", "result": result})
+    if _has_rules:
+        record_changed_rows(folder, recipe)
     return folder

@@ -34,6 +34,8 @@ class ExitGate:
 
     pinned_keys: frozenset[bytes] | None = None
     """The only public keys that other clients may have in secure aggregation; None: any."""
+    _has_rules = False
+    """Whether the client is a site with rules."""
     _counts_rows = False
     """Whether the client has limits on people, but can only count rows."""
 

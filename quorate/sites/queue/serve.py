@@ -27,6 +27,7 @@ from quorate.network import background
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
 from quorate.runs import run_folder
+from quorate.runs.federation._changed_rows import record_changed_rows
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.operators import Ports, listening_log
 from quorate.runs.federation.server import serve_with_control_port
@@ -38,11 +39,6 @@ from quorate.sites.queue.entries import OVER, Queue, State, now
 from quorate.sites.queue.offers import Offers, OpenTraining
 from quorate.sites.queue.recipes import with_cohort
 
-_COARSENED = (
-    "sites with rules replace categories, classes and extreme numbers that fewer than `min_cell` of their people have,"
-    " in each fold if there are folds; only their logs say which. What all of them replace keeps untrained weights,"
-    " so predictions for rows with it are unreliable"
-)
 _LOOK = 0.5  # polling interval in seconds
 _GATHERING = 5.0  # seconds for which a training that need not wait for all decisions still waits for automatic ones
 _RETURNING = 40.0  # seconds after the start in which clients that were connected before are expected back
@@ -319,15 +315,15 @@ class QueueServer:
                 recipe = run_folder.read_run_recipe(where)
             elif "cohort" in recipe.program.keywords:
                 recipe = with_cohort(recipe, cohort)
-            is_coarsened = recipe.task_properties.reads_table and recipe.plan(recipe.workers).trains
-            if is_coarsened:
-                self._log_event(_COARSENED, name)
-            result = await serve_with_control_port(
-                recipe, self.identity, where, self.data, self.ports, log=lambda text: self._log_event(text, name)
-            )
-            if is_coarsened:
-                notes = [*run_folder.read(where).get("data_notes", ()), _COARSENED]
-                run_folder.update(where, {"data_notes": list(dict.fromkeys(notes))})
+            try:
+                result = await serve_with_control_port(
+                    recipe, self.identity, where, self.data, self.ports, log=lambda text: self._log_event(text, name)
+                )
+            finally:  # the model of an unfinished run can be exported, too
+                with background.suppress_and_report("noting the changed rows", self._log_event):
+                    warning = record_changed_rows(where, recipe)
+                    if warning:
+                        self._log_event(warning, name)
         except Stopped as error:
             return _Outcome("cancelled", error.problem, Problem(error.problem))
         except NoClientsLeft as error:

@@ -1,0 +1,50 @@
+"""The warning of a model whose rows sites with rules have changed.
+
+It follows from the recipe alone: whether a site has had an extreme value to replace must not leave that site.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from quorate.federated.private_updates import find_privacy, hides_losses
+from quorate.runs import run_folder
+from quorate.runs.recipe.recipe import Recipe
+from quorate.statistics.results import read_study
+
+_TRAINING = (
+    "The model was trained and scored on changed rows{exception}: sites with rules replace categories, classes and"
+    " extreme numbers that fewer than `min_cell` of their people have, also in the target. Predictions and errors can"
+    " be too small, and predictions for replaced categories are unreliable."
+)
+_SCORES = "The model was scored on changed rows{exception}: sites with rules replace rare and extreme test values."
+_REMEDY = "`true_rows = true` in [study] asks their operators to approve the true rows."
+
+
+def record_changed_rows(folder: Path, recipe: Recipe) -> str:
+    """Add the warning to the folder of a run at sites with rules, and return it; "" if they change no rows."""
+    if not recipe.task_properties.reads_table or not recipe.plan(recipe.workers).trains:
+        return ""
+    if recipe.study.true_rows or recipe.program.keywords.get("audits") or not (folder / "run.json").exists():
+        return ""
+    text = _TRAINING
+    exempt = []
+    if recipe.study.min_cell == 1:
+        exempt.append("`min_cell = 1`")
+    if recipe.privacy.example_clip_norm is not None:
+        study = read_study(folder)
+        if study is None or not study.validations:
+            return ""
+        text = _SCORES
+    elif hides_losses(find_privacy(recipe.exchange)):
+        exempt.append("an epsilon budget")
+    exception = f", except at sites with {' or '.join(exempt)}" if exempt else ""
+    warning = f"{text.format(exception=exception)} {_REMEDY}"
+    facts = run_folder.read(folder)
+    notes = list(dict.fromkeys([*facts.get("data_notes", ()), warning]))
+    warnings = list(dict.fromkeys([*facts.get("data_warnings", ()), warning]))
+    run_folder.update(folder, {"changed_rows": warning, "data_notes": notes, "data_warnings": warnings})
+    report = folder / "report.html"
+    if report.exists():
+        run_folder.write_report([folder], report)
+    return warning
