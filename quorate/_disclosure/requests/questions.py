@@ -10,6 +10,7 @@ from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate._disclosure.requests.true_values import TITLE, describe_true_values
 from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate._disclosure.training.sharp_inputs import describe_sharp_inputs
+from quorate._disclosure.training.update_rules import asks_for_true_rows
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site._request import MODEL
 from quorate.sites.site.rules import RuleBroken, Rules
@@ -30,6 +31,8 @@ _IN_UPDATES = "Without differential privacy, its update then holds that person's
 def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
     """Return sentences on each part of a recipe that can expose a person."""
     dangers = _list_dangerous_terms(recipe, rules)
+    if asks_for_true_rows(recipe, rules):
+        dangers.append("The recipe asks to train on rare and extreme values as they are (`true_rows`).")
     if "weights" in recipe.tables["task"]:
         dangers.append(_CHOSEN_WEIGHTS.format(_IN_METRICS if recipe._evaluates_model else _IN_UPDATES))
     elif sharp := describe_sharp_inputs(recipe, rules):

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from quorate._disclosure.training.update_rules import asks_for_true_rows
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site.rules import Rules
 
 TITLE = "True values"
 """The title of the question in a request, and the item of `Overlap.covers` that approves it."""
 
+_OF_TRAINING = (
+    "Your approval lets this site train and score the model on its true rows. The updates and the model can then show"
+    " the values of a person with a rare category or an extreme number. Approve only if you trust all who get the"
+    " model."
+)
 _OF_STUDY = (
     "Your approval lets exact sums of the true values leave, with nobody's value limited or rounded. If a person has an"
     " extreme value, more decimals or far more rows than all others, the analyst can work out that value from these"
@@ -19,6 +25,8 @@ def describe_true_values(recipe: Recipe, rules: Rules) -> str:
     """Return what can leave once a person has approved this recipe; "" if its approval does not cover true values."""
     if rules.min_cell == 1 or rules.limits_epsilon:
         return ""
+    if asks_for_true_rows(recipe, rules):
+        return _OF_TRAINING
     if recipe._fits_regression:
         return _OF_STUDY
     return ""

@@ -43,9 +43,16 @@ def find_min_cell(recipe: Recipe, rules: Rules) -> int:
     return raise_group_size(rules.min_cell, recipe.study.min_cell)
 
 
+def asks_for_true_rows(recipe: Recipe, rules: Rules) -> bool:
+    """Return whether a recipe turns off a repair that the site's own rules demand, which needs an approval."""
+    return bool(recipe.study.true_rows) and rules.min_cell > 1 and find_min_cell(recipe, rules) > 1
+
+
 def find_model_violations(recipe: Recipe, rules: Rules) -> Iterator[str]:
     """Yield the reasons, from the recipe alone, why the site could not keep `min_cell` for a model's inputs."""
     program = recipe.program.keywords
+    if rules.limits_epsilon and asks_for_true_rows(recipe, rules):
+        yield f"{rules.epsilon_rule}, and `true_rows` needs noise that this site adds, such as that of DP-SGD"
     if rules.min_cell == 1 or rules.limits_epsilon or uses_dp_sgd(recipe) or not trains_model(program):
         return
     rule = f"`min_cell = {rules.min_cell}`"

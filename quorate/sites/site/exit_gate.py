@@ -99,6 +99,8 @@ class SiteGate(ExitGate):
         overlaps: Compares the people behind messages with those of earlier runs; None: the site remembers none.
     """
 
+    _has_rules = True
+
     def __init__(
         self,
         rules: Rules,
@@ -178,6 +180,8 @@ class SiteGate(ExitGate):
         self.task_settings = recipe.tables["task"]
         require_reviewed_inputs(self._recipe, recipe, rules)
         update_rules.require_safe_model(recipe, rules, self._training, self._account.read().values(), self._usage)
+        if update_rules.asks_for_true_rows(recipe, rules):
+            self._overlaps.require_true_values()
         self._has_true_values = self._overlaps.has_true_values()
         clients = protect_inputs(clients, number, shard, recipe, rules, self._data.rules.folder, self._log)
         self._admitted(self._usage)
