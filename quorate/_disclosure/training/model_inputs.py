@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -42,24 +42,13 @@ def protect_inputs(
     features = _find_features(task)
     positions = clients.local(number, 0, shard, {}).shard
     trained_on = positions.numpy()
-    original = _read_rows(task.train)
-    coarsener = _Coarsener(original.select(trained_on), features, min_cell, log)
-    require_common_target(coarsener.reference, features[-1], min_cell)
-    rows = coarsener.coarsen(original)
-    if uses_dp_sgd(recipe):  # its accounting assumes that no person changes the rows of others
-        _assign_rows(rows, trained_on, coarsener.reference)
-    else:
-        for fold in _split_folds(clients, trained_on):
-            _assign_rows(rows, fold, repair_rows(original.select(fold), features, min_cell, rules.max_leverage))
-    coarsener.note_changes("training", original, rows)
-    if clients.protected is not None and not rules.site_sums and not uses_dp_sgd(recipe):
-        _require_no_site_column(rows.select(trained_on), features, read_whole_table(recipe, data))
-    task = replace(task, train=_write_rows(task.train, rows), test=coarsener.coarsen_data("test", task.test))
-    if task.validation is not None:
-        task = replace(task, validation=coarsener.coarsen_data("validation", task.validation))
-    clients = _replace_task(clients, task)
+    if not recipe.study.true_rows:  # for which the exit gate has required an approval
+        task = _repair_task(clients, trained_on, recipe, rules, log)
+        clients = _replace_task(clients, task)
     if uses_dp_sgd(recipe):
         return clients
+    if clients.protected is not None and not rules.site_sums:
+        _require_no_site_column(_read_rows(task.train).select(trained_on), features, read_whole_table(recipe, data))
     _require_moderate_weights(task, positions, min_cell)
     if clients.protected is not None and clients.protected.has_proofs:  # the verifier needs the batches
         return clients
@@ -68,35 +57,44 @@ def protect_inputs(
     return use_even_batches(clients, min_cell)
 
 
-@dataclass(frozen=True)
-class _Coarsener:
-    """Limits rows to the categories and ranges that are frequent among the training rows, `reference`."""
+def _repair_task(
+    clients: Client, trained_on: Integers, recipe: Recipe, rules: Rules, log: Callable[[str], None]
+) -> Task:
+    """Return the client's task without rare and extreme values."""
+    task = clients.training.task
+    features = _find_features(task)
+    min_cell = find_min_cell(recipe, rules)
+    reference = _read_rows(task.train).select(trained_on)
+    require_common_target(reference, features[-1], min_cell)
 
-    reference: Rows
-    features: Sequence[Feature]
-    min_cell: int
-    log: Callable[[str], None]
-
-    def coarsen(self, rows: Rows) -> Rows:
-        """Return the coarsened rows."""
-        return coarsen_columns(rows, self.reference, self.features, self.min_cell)
-
-    def coarsen_data(self, kind: str, data: Data) -> Data:
-        """Return the coarsened test or validation data, and log the changes."""
+    def change(kind: str, data: Data) -> Data:
+        """Limit rows to the frequent values of the training rows, repair those that are trained on, and log it."""
         original = _read_rows(data)
-        rows = self.coarsen(original)
-        self.note_changes(kind, original, rows)
+        rows = coarsen_columns(original, reference, features, min_cell)
+        if kind == "training":
+            for fold in _split_folds(clients, trained_on):
+                repaired = original.select(fold)
+                if not uses_dp_sgd(recipe):  # its accounting assumes that no person changes the rows of others
+                    repaired = repair_rows(repaired, features, min_cell, rules.max_leverage)
+                rows.x[fold] = repaired.x
+                rows.y[fold] = repaired.y
+        changes = _describe_changes(original, rows, features)
+        if changes:
+            log(f"`min_cell = {min_cell}`: rare or extreme values are replaced: {changes} of {len(data)} {kind} rows")
         return _write_rows(data, rows)
 
-    def note_changes(self, kind: str, before: Rows, after: Rows) -> None:
-        """Log the number of changed rows of each column."""
-        is_changed = before.x != after.x
-        counts = {each.name: is_changed[:, place].any(axis=1).sum() for each, place in locate_inputs(self.features)}
-        counts[self.features[-1].name] = (before.y != after.y).sum()
-        changes = ", ".join(f"`{name}` in {count}" for name, count in counts.items() if count)
-        if changes:
-            rule = f"`min_cell = {self.min_cell}`"
-            self.log(f"{rule}: rare or extreme values are replaced: {changes} of {len(before.y)} {kind} rows")
+    task = replace(task, train=change("training", task.train), test=change("test", task.test))
+    if task.validation is not None:
+        task = replace(task, validation=change("validation", task.validation))
+    return task
+
+
+def _describe_changes(before: Rows, after: Rows, features: Sequence[Feature]) -> str:
+    """Return the number of changed rows of each column; "" if there are none."""
+    is_changed = before.x != after.x
+    counts = {each.name: is_changed[:, place].any(axis=1).sum() for each, place in locate_inputs(features)}
+    counts[features[-1].name] = (before.y != after.y).sum()
+    return ", ".join(f"`{name}` in {count}" for name, count in counts.items() if count)
 
 
 def _find_features(task: Task) -> Sequence[Feature]:
@@ -154,12 +152,6 @@ def _read_rows(data: Data) -> Rows:
     """Return samples as arrays; without origins, each sample counts as a person."""
     people = np.arange(len(data)) if data.origins is None else data.origins.amax(dim=1).numpy()
     return Rows(data.x.double().numpy(), data.y.double().numpy(), people)
-
-
-def _assign_rows(rows: Rows, positions: Integers, values: Rows) -> None:
-    """Overwrite the inputs and targets of some rows."""
-    rows.x[positions] = values.x
-    rows.y[positions] = values.y
 
 
 def _write_rows(data: Data, rows: Rows) -> Data:

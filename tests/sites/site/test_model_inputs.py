@@ -8,7 +8,10 @@ import polars as pl
 import pytest
 import tomli_w
 
+from quorate.runs import run_folder
+from quorate.runs._result_text import describe_briefly
 from quorate.sites.site.exit_gate import SiteGate
+from tests.commands import call
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 
 pytestmark = pytest.mark.integration
@@ -59,11 +62,12 @@ def ask(ward, monkeypatch):
         updates.append(reply.messages["update"][0].double().numpy())
         return memory, reply
 
-    def run(table, recipe, requests=({},), **rules):
+    def run(table, recipe, requests=({},), before=lambda id: None, **rules):
         updates.clear()
         pl.DataFrame(table).write_csv(ward.place.data / FILE)
         id = ward.offer()
         ward.site.recipe(id).write_text(tomli_w.dumps(recipe | {"workers": 3}))
+        before(id)
         ward.take_part(
             id, [("train", round, numbers) for round, numbers in enumerate(requests)], similar_studies="allow", **rules
         )
@@ -89,6 +93,53 @@ def test_with_min_cell_1_the_weight_of_the_only_pilot_tells_the_diagnosis(ask):
     (update,) = ask(table, make_recipe([AGE, JOB, SICK], study={"min_cell": 1}), min_cell=1)
     assert update == pytest.approx(compute_gradient(table), abs=1e-6)
     assert update[3] * ROWS == pytest.approx(0.5)
+
+
+def test_true_rows_are_trained_on_only_after_an_approval_that_names_them(ask, ward):
+    table = make_table(job="pilot", age=97.0)
+    recipe = make_recipe([AGE, JOB, SICK], study={"true_rows": True})
+
+    def approve_without_the_question(id):
+        ward.site.save(ward.site.load(id).model_copy(update={"approved_by": "Jane", "decided_by": "Jane"}))
+
+    def approve(id):
+        assert "on its true rows" in ward.decide(id).warning
+        ward.site.decide(id, refuse=False)
+
+    assert not ask(table, recipe)
+    assert not ask(table, recipe, before=approve_without_the_question)
+    assert "has to approve" in ask.why
+    (update,) = ask(table, recipe, before=approve)
+    assert update == pytest.approx(compute_gradient(table), abs=1e-6)
+
+
+def test_a_budget_refuses_true_rows_if_only_the_server_adds_noise(ask):
+    recipe = make_recipe([AGE, JOB, SICK], study={"true_rows": True}, privacy=LOCAL_NOISE | {"noise": "central"})
+    assert not ask(make_table(), recipe, epsilon_total=2.0)
+    assert "`true_rows` needs noise" in ask.why
+
+
+@pytest.mark.parametrize(
+    ("tables", "is_changed"),
+    [
+        ({}, True),
+        ({"study": {"true_rows": True}}, False),
+        ({"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": 4.0}}, False),
+    ],
+)
+def test_summary_and_card_of_a_sites_model_say_whether_rows_were_changed(ward, monkeypatch, tables, is_changed):
+    pl.DataFrame(make_table()).write_csv(ward.place.data / FILE)
+    id = ward.offer()
+    ward.site.recipe(id).write_text(tomli_w.dumps(make_recipe([AGE, JOB, SICK], **tables) | {"workers": 3}))
+    ward.decide(id)
+    ward.site.decide(id, refuse=False)
+    assert ward.take_part(id, [("evaluate", 0, {})])
+    (model,) = ward.site.home.rglob("model")
+    facts = run_folder.read(model)
+    assert call(monkeypatch, "export", model, "--format", "torch-export", "--standalone") == 0
+    (card,) = model.glob("*.md")
+    for text in (card.read_text(), " ".join(describe_briefly(facts["result"] | {"run": model}, facts, None))):
+        assert ("on changed rows" in text) == is_changed
 
 
 @pytest.mark.parametrize("job", ["pilot", "diver", None])
