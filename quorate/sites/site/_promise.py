@@ -34,6 +34,7 @@ def describe_promise(rules: Rules) -> str:
                 "If a recipe leaves the noise to the server, the server reads updates or their sum, and the loss,"
                 " without noise; `trust_server_noise = false` refuses such recipes."
             )
+        sentences.append("Distributed noise relies on the other sites to add their parts.")
         if rules.exact_counts:
             sentences.append(f"Rows may be counted exactly by {', '.join(rules.exact_counts)} (`exact_counts`).")
         if not rules.person:

@@ -188,6 +188,7 @@ class Federation:
         training = place.site.load(id)
         training.state = "training"
         training.started = now()
+        training.accounted = True
         place.site.save(training)
         await work.take_part(place, id, self.rules[number])
 
