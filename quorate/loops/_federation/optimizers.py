@@ -48,3 +48,8 @@ def compare_optimizers(run: Mapping[str, str], own: Mapping[str, str]) -> str:
         names = [_KIND]
     parts = [f"the {name} {own[name]}, where the run has {run[name]}" for name in names[:_NAMED]]
     return escape_line(f"has {'; '.join(parts)}")[:1000] if parts else ""
+
+
+def is_adam(described: Mapping[str, str]) -> bool:
+    """Return whether a result of `describe_optimizers` is that of one Adam."""
+    return described.get(_KIND) in ("Adam", "AdamW")

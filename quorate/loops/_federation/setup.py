@@ -24,7 +24,7 @@ from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.aggregators import Aggregator, is_robust, max_byzantine, trusted_argument
 from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
-from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers
+from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
@@ -256,6 +256,7 @@ class Setup(BaseModel):
             tolerance=Tolerance(self.adaptive_rate, self.lookahead, self.has_fixed_length),
             is_adaptive=self.is_adaptive,
         )
+        method = replace(method, has_bounded_steps=self.is_adaptive or is_adam(self.optimizers))
         if settings.secure_aggregation:
             return replace(method, summed=FEWEST_SUMMED, may_coarsen=False)
         return method

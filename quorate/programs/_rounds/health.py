@@ -31,7 +31,7 @@ class Health:
     def __init__(self, method: Method, observer: Observer, members: Mapping[int, Member]) -> None:
         self._observer = observer
         self._members = members
-        self._is_adaptive = method.is_adaptive
+        self._has_bounded_steps = method.has_bounded_steps
         self._model_bytes = sum(each.nbytes for each in method.templates.values())
         ratio = None if method.is_robust else method.outlier_ratio
         self._outliers = {} if ratio is None else {part: Outliers(ratio) for part in _WHAT}
@@ -60,7 +60,7 @@ class Health:
             floor = largest if part == STATISTICS else float(numbers.square().mean().sqrt())  # less can't ruin a model
             # The first changes may dwarf the initial weights.
             guess = largest if is_continued or round.step > 2 * pace.cycle else 0.0
-            if not guess and self._is_adaptive and part == PARAMETERS:  # but Adam's are limited by its rate
+            if not guess and self._has_bounded_steps and part == PARAMETERS:
                 guess = max(largest, *(each.effort for each in sizes.values()))
             for worker, usual in outliers.find(sizes, floor, fragments, guess).items():
                 why = f"has changed {_WHAT[part]} by {sizes[worker].largest:.3g}, where {usual:.3g} is usual"

@@ -65,6 +65,7 @@ class Method:
         server: The number that stands for the server in a codec's context; the workers have the others.
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
         summed: The fewest changes in a sum, if the server can read only sums; otherwise 0.
+        has_bounded_steps: Whether no step moves a weight by much more than the learning rate, as with Adam.
     """
 
     layout: Layout
@@ -91,6 +92,7 @@ class Method:
     server: int = 0
     size: int = 0
     summed: int = 0
+    has_bounded_steps: bool = False
 
     @property
     def streams(self) -> bool:

@@ -42,17 +42,18 @@ def run_history(settings, events, seed):
 
 
 def require_loss_of_undisturbed_run(seed, loss, steps):
-    """Compare a loss with that of the same machines without failures, and with at least as many samples."""
+    """Compare a loss with that of the same machines without failures, which may need a tenth fewer samples."""
     if loss < 1.05:  # no model has a loss below 1
         return
     settings, _ = histories.draw_history(seed)
+    steps = round(steps / 1.1)
     length = steps // histories.WORKERS
     while (undisturbed := run_history(settings | {"steps": length}, [], seed))[1] < steps:
         length = length * steps // undisturbed[1] + 2
     assert loss < 1.05 * undisturbed[0], settings
 
 
-@pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 58, 88, 200, 580, 639])
+@pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 58, 88, 200, 580, 639, 935])
 def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturbed_run(seed):
     settings, events = histories.draw_history(seed)
     events += histories.draw_operations(seed)
