@@ -245,33 +245,14 @@ ORDER = (
 """The top of the package: each entry may import only those before it."""
 
 
-DISCLOSURE = {
-    **dict.fromkeys(("people", "tables"), "tasks"),
-    **dict.fromkeys(("screening", "answers"), "statistics"),
-    "measures": "federated",
-    "planned_recipes": "runs",
-    **dict.fromkeys(("requests", "overlaps", "training"), "sites"),
-}
-"""The layer of each part of `_disclosure`, which is one folder so that it can be audited."""
-
-
-def find_layer(parts) -> str:
-    """Return the layer of a module, given its path below `quorate`."""
-    if tuple(parts[:3]) == ("_disclosure", "requests", "language"):  # it reads only a formula, also for `check`
-        return "tasks"
-    if parts[0] == "_disclosure" and parts[1:] and parts[1] != "__init__":
-        return DISCLOSURE[parts[1]]
-    return parts[0]
-
-
 def imports_between_folders() -> set[tuple[str, str, str]]:
     """Return (file, its layer, the imported layer) for the imports of the package."""
     return {
         (file, own, other)
         for file, tree in TREES.items()
-        if (own := find_layer(Path(file).with_suffix("").parts)) in ORDER
+        if (own := Path(file).with_suffix("").parts[0]) in ORDER
         for module in imported(tree)
-        if module.startswith("quorate.") and (other := find_layer(module.split(".")[1:])) in ORDER
+        if module.startswith("quorate.") and (other := module.split(".")[1]) in ORDER
     }
 
 
@@ -341,7 +322,7 @@ def directly(tree: ast.AST, package: str, modules: set[str]) -> bool:
 def test_the_top_of_the_package_is_small():
     entries = {path.name for path in ROOT.iterdir() if path.name not in ("__pycache__", "bundled")}
     assert len(entries) <= 25
-    assert {name for name in entries if "." not in name} <= {*ORDER, "_disclosure"}
+    assert {name for name in entries if "." not in name} <= set(ORDER)
 
 
 FEATURES = (

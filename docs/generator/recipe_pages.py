@@ -14,10 +14,10 @@ import docstrings
 import pages
 from annotations import QUANTITIES, Field, default, fields_of, models_in, quantities, words
 
-from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.core import cluster, registry, tiers
 from quorate.exchange.codecs import Codec
 from quorate.runs.recipe import cluster_file, recipe, schema
+from quorate.tasks._disclosure.tables.plan import AnalysisPlan
 
 FOLDER = "recipes"
 _SHARED = "Shared settings"

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import torch
 from torch import Tensor
 
-from quorate._disclosure.measures import MeasuredRows
 from quorate.core.errors import QuorateError, RunError, _RunDiverged
 from quorate.core.messages import Message
 from quorate.core.prng import Rand, StepContext
@@ -65,6 +64,7 @@ from quorate.federated.statistics.site import OnContribution, SiteStatistics
 from quorate.federated.update_pieces import is_large_update
 from quorate.privacy.secure_aggregation import KINDS, Participant, Participants, Refused
 from quorate.statistics import Disclosure, Site
+from quorate.statistics._disclosure.measures import MeasuredRows
 from quorate.training.gradient import Gradient
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant

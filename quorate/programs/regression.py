@@ -17,7 +17,6 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import torch
 from torch import Tensor
 
-from quorate._disclosure.screening.plan_tests import build_scope
 from quorate.core.cluster import Seconds
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
@@ -29,6 +28,7 @@ from quorate.federated.statistics.rounds import StatisticsRounds, StatisticsUnav
 from quorate.programs import Plan, Traits, with_plan, with_traits
 from quorate.statistics import Procedure
 from quorate.statistics._details import OLD_SITES, Details
+from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._log_rank import describe_test
 from quorate.statistics._screening.notes import NOT_SCREENED, list_lost_groups, list_notes
 from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup

@@ -17,8 +17,8 @@ from quorate.core.prng import Rand
 from quorate.tasks.records import Floats, Records
 
 if TYPE_CHECKING:
-    from quorate._disclosure.tables.plan import PlanOutcomes
     from quorate.privacy.secure_aggregation import Participant
+    from quorate.tasks._disclosure.tables.plan import PlanOutcomes
     from quorate.tasks._table_facts import TableFacts
 
 T = TypeVar("T")

@@ -6,8 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
-from quorate._disclosure.answers.gate import drop_own
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, Statistic
+from quorate.statistics._disclosure.answers.gate import drop_own
 
 T = TypeVar("T")
 

@@ -8,9 +8,9 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from quorate._disclosure.people.counting import count_people_by_cell
-from quorate._disclosure.people.identities import get_origins, get_people, identify_records
 from quorate.statistics import Site
+from quorate.tasks._disclosure.people.counting import count_people_by_cell
+from quorate.tasks._disclosure.people.identities import get_origins, get_people, identify_records
 from quorate.tasks.records import Floats, Integers, Records, Schema, Variable
 
 MOST_OUTCOMES = 10

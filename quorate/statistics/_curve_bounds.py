@@ -2,7 +2,7 @@
 
 The estimate is the product of 1 - 1/n over the events in the order of time, also if they are tied. For event j, n is
 the number of earlier entries, minus the earlier censorings, minus j - 1. The counts bound the time of each event, and
-thus its n. `quorate._disclosure.answers.time_tree` explains slots and edges.
+thus its n. `quorate.statistics._disclosure.answers.time_tree` explains slots and edges.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
+from quorate.statistics._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import Mask
 from quorate.tasks.records import Floats, Integers

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from quorate._disclosure.answers.exits import Grid
 from quorate.core.errors import RecipeError
 from quorate.core.settings import StudySettings
 from quorate.statistics import Procedure, Statistic, cohort, survival
 from quorate.statistics._checks.findings import Finding, check_data
 from quorate.statistics._checks.query import Profiles
 from quorate.statistics._curve_bounds import TOLERANCE
+from quorate.statistics._disclosure.answers.exits import Grid
 from quorate.statistics._grid_counts import GridTests
 from quorate.statistics._log_rank import LogRankSums, compare_curves
 from quorate.statistics._screening.procedure import Screening

@@ -8,15 +8,15 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers import time_grid
-from quorate._disclosure.answers.exits import Grid, GridAnswer, GridCountsView, GridTestsView
-from quorate._disclosure.answers.gate import GatedStatistic
-from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT, KINDS, GridSearch
-from quorate._disclosure.answers.time_tree import build_tree
 from quorate.privacy._threshold_tests import decode_two_sided
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._curve_bounds import Bounds
+from quorate.statistics._disclosure.answers import time_grid
+from quorate.statistics._disclosure.answers.exits import Grid, GridAnswer, GridCountsView, GridTestsView
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
+from quorate.statistics._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT, KINDS, GridSearch
+from quorate.statistics._disclosure.answers.time_tree import build_tree
 from quorate.tasks.records import Floats
 
 _UNBOUNDED = 1e12  # rows; unlike infinity, it can be subtracted

@@ -6,8 +6,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT, GridSearch
-from quorate._disclosure.answers.time_tree import build_tree, find_slots
 from quorate.statistics._curve_bounds import (
     TOLERANCE,
     Bounds,
@@ -18,6 +16,8 @@ from quorate.statistics._curve_bounds import (
     estimate_survival,
     format_times,
 )
+from quorate.statistics._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT, GridSearch
+from quorate.statistics._disclosure.answers.time_tree import build_tree, find_slots
 from quorate.statistics._grid_counts import CountedGrid
 from quorate.statistics.results import SurvivalCurve
 from quorate.statistics.suppression import Mask

@@ -10,8 +10,6 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.exits import list_changes
-from quorate._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, survival
 from quorate.statistics._curve_bounds import (
@@ -22,6 +20,8 @@ from quorate.statistics._curve_bounds import (
     describe_withheld,
     estimate_survival,
 )
+from quorate.statistics._disclosure.answers.exits import list_changes
+from quorate.statistics._disclosure.answers.time_grid import CENSORED, ENTERED, EVENT
 from quorate.statistics.results import Estimate, SurvivalCurve
 from quorate.statistics.suppression import CellRule, Mask
 from quorate.tasks.records import Floats, Records, Schema

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
-from quorate._disclosure.answers.cohort_rows import (
+from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
+from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.cohort_rows import (
     RecordsView,
     UnscreenedView,
 )
-from quorate._disclosure.answers.gate import GatedStatistic
-from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
-from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
 from quorate.statistics._risk_sets import RiskSets
 from quorate.statistics.results import HypothesisTest
 from quorate.tasks.records import Records, Schema

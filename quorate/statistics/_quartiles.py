@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.cohort_rows import RanksView
-from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.cohort_rows import RanksView
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
 from quorate.statistics.cohort_counts import Layout
 from quorate.tasks.columns import ByName
 from quorate.tasks.records import Floats, Records

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from quorate._disclosure.answers.gate import GatedStatistic
-from quorate._disclosure.answers.left_out import Exclusions, ExclusionsView
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
+from quorate.statistics._disclosure.answers.left_out import Exclusions, ExclusionsView
 from quorate.statistics.cohort_counts import LEFT_OUT
 from quorate.statistics.results import Cohort, Exclusion
 from quorate.statistics.suppression import CellRule

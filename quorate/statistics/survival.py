@@ -22,8 +22,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.exits import ExactTimesView, Grid
-from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Statistic, _grid_curves
@@ -36,6 +34,8 @@ from quorate.statistics._curve_bounds import (
     bound_survival,
     describe_withheld,
 )
+from quorate.statistics._disclosure.answers.exits import ExactTimesView, Grid
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
 from quorate.statistics._grid_counts import GridCounts, GridTests, OwnGridCounts, count_on_grid
 from quorate.statistics.cohort_counts import weigh_people
 from quorate.statistics.results import SurvivalCurve

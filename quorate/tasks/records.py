@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 if TYPE_CHECKING:
-    from quorate._disclosure.tables.plan import PlannedStudy, PlanOutcomes
+    from quorate.tasks._disclosure.tables.plan import PlannedStudy, PlanOutcomes
     from quorate.tasks._formula.terms import Formula
     from quorate.tasks._table_facts import TableFacts
     from quorate.tasks.data.stratified import Splitter

@@ -17,11 +17,11 @@ from pydantic import ValidationError
 from torch import nn
 from torch.nn import functional
 
-from quorate._disclosure.tables.plan import PlannedStudy, read_plan
-from quorate._disclosure.tables.plan_outcomes import add_outcomes
 from quorate.core.errors import MissingFile, RecipeError
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
+from quorate.tasks._disclosure.tables.plan import PlannedStudy, read_plan
+from quorate.tasks._disclosure.tables.plan_outcomes import add_outcomes
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._signature import RANGES, get_fitted
 from quorate.tasks.columns import ByName, measures, normalize_name

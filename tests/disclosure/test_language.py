@@ -7,9 +7,9 @@ import polars as pl
 import pytest
 import torch
 
-from quorate._disclosure.requests.language import list_unsafe_terms
-from quorate._disclosure.screening.ranges import list_knot_ranges, list_threshold_ranges
-from quorate._disclosure.tables.undefined import blank_undefined, list_checked_atoms
+from quorate.statistics._disclosure.screening.ranges import list_knot_ranges, list_threshold_ranges
+from quorate.tasks._disclosure.language import list_unsafe_terms
+from quorate.tasks._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.tasks._formula.parsing import parse_formula
 from quorate.tasks._formula.splines import mark_intervals
 from quorate.tasks.columns import ByName

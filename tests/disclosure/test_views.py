@@ -7,18 +7,18 @@ import numpy as np
 import pytest
 
 import quorate.statistics
-from quorate._disclosure.answers.support import Support
-from quorate._disclosure.people.identities import identify_records
-from quorate._disclosure.requests.content_rules import find_support, judge_support
 from quorate.federated.statistics.messages import Reason
+from quorate.sites._disclosure.requests.content_rules import find_support, judge_support
 from quorate.sites.site.rules import Rules
 from quorate.statistics import Disclosure
 from quorate.statistics._base import Renamed
+from quorate.statistics._disclosure.answers.support import Support
 from quorate.statistics._log_rank import LogRankSums
 from quorate.statistics.regression._proportional_hazards import TimeTrends
 from quorate.statistics.regression.design import RegressionSettings, build_design
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import Moments, NewtonSums
+from quorate.tasks._disclosure.people.identities import identify_records
 from quorate.tasks.records import Variable
 from tests.disclosure.poisson_site import AT_ZERO, COUNTS, LIMITS, POISSON, make_site
 from tests.sites.disclosure.federation import Federation, format_recipe

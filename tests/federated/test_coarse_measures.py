@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import torch
 
-from quorate._disclosure.measures import MeasuredRows
 from quorate.federated.pooled_measures import list_pooled_measures
+from quorate.statistics._disclosure.measures import MeasuredRows
 from quorate.tasks.records import Schema, Variable
 
 ROWS = MeasuredRows(SimpleNamespace(origins=None), torch.arange(50), (5,))

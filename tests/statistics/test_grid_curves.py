@@ -6,12 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from quorate._disclosure.answers.exits import Grid
-from quorate._disclosure.answers.time_grid import CENSORED, EVENT, KINDS
-from quorate._disclosure.answers.time_tree import build_tree
-from quorate._disclosure.requests.content_rules import find_support
 from quorate.core.errors import Forbidden
+from quorate.sites._disclosure.requests.content_rules import find_support
 from quorate.statistics._curve_bounds import accumulate_counts, bound_survival
+from quorate.statistics._disclosure.answers.exits import Grid
+from quorate.statistics._disclosure.answers.time_grid import CENSORED, EVENT, KINDS
+from quorate.statistics._disclosure.answers.time_tree import build_tree
 from quorate.statistics._grid_counts import search_grid
 from tests.statistics.trials import RULES, Trial
 

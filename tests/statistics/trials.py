@@ -5,12 +5,12 @@ from functools import partial
 
 import numpy as np
 
-from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.prng import Rand
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._complete_sums import SURVIVED
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 from quorate.statistics import Disclosure, Site, _late_entry, run_locally, survival
+from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.tasks.records import Records, Schema, Variable
 
 RULES = Disclosure(has_rules=True, own_min_cell=5)

@@ -49,10 +49,10 @@ def _build_screened_statistics(
     schema: Schema, study: StudySettings, program: Mapping[str, Any], size: int
 ) -> list[Statistic]:
     """Return the statistics of a regression, of the cohort's description, and of their screening."""
-    from quorate._disclosure.screening.plan_tests import build_scope
-    from quorate._disclosure.screening.scope import Scope
-    from quorate._disclosure.screening.screened import add_screening
     from quorate.statistics import _details, cohort
+    from quorate.statistics._disclosure.screening.plan_tests import build_scope
+    from quorate.statistics._disclosure.screening.scope import Scope
+    from quorate.statistics._disclosure.screening.screened import add_screening
     from quorate.statistics.regression.plan import plan_regression
 
     of_cohort = [] if study.describe is False else cohort.build_statistics(schema, study, size)

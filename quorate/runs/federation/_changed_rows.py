@@ -10,14 +10,12 @@ from pathlib import Path
 from quorate.federated.private_updates import find_privacy, hides_losses
 from quorate.runs import run_folder
 from quorate.runs.recipe.recipe import Recipe
-from quorate.statistics.results import read_study
 
 _TRAINING = (
-    "The model was trained and scored on changed rows{exception}: sites with rules replace categories, classes and"
-    " extreme numbers that fewer than `min_cell` of their people have, also in the target. Predictions and errors can"
+    "The model was trained on changed rows{exception}: sites with rules replace categories, classes and"
+    " extreme numbers that fewer than `min_cell` of their people have, also in the target. Predictions can"
     " be too small, and predictions for replaced categories are unreliable."
 )
-_SCORES = "The model was scored on changed rows{exception}: sites with rules replace rare and extreme test values."
 _REMEDY = "`true_rows = true` in [study] asks their operators to approve the true rows."
 
 
@@ -27,19 +25,15 @@ def record_changed_rows(folder: Path, recipe: Recipe) -> str:
         return ""
     if recipe.study.true_rows or recipe.program.keywords.get("audits") or not (folder / "run.json").exists():
         return ""
-    text = _TRAINING
+    if recipe.privacy.example_clip_norm is not None:  # DP-SGD trains on the true rows
+        return ""
     exempt = []
     if recipe.study.min_cell == 1:
         exempt.append("`min_cell = 1`")
-    if recipe.privacy.example_clip_norm is not None:
-        study = read_study(folder)
-        if study is None or not study.validations:
-            return ""
-        text = _SCORES
-    elif hides_losses(find_privacy(recipe.exchange)):
+    if hides_losses(find_privacy(recipe.exchange)):
         exempt.append("an epsilon budget")
     exception = f", except at sites with {' or '.join(exempt)}" if exempt else ""
-    warning = f"{text.format(exception=exception)} {_REMEDY}"
+    warning = f"{_TRAINING.format(exception=exception)} {_REMEDY}"
     facts = run_folder.read(folder)
     notes = list(dict.fromkeys([*facts.get("data_notes", ()), warning]))
     warnings = list(dict.fromkeys([*facts.get("data_warnings", ()), warning]))

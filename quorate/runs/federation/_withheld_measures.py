@@ -11,7 +11,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from quorate._disclosure.people.grouping import coarsen_accuracy
 from quorate.core.files import write_json
 from quorate.federated.client import Client
 from quorate.federated.evaluation import ClientTestData
@@ -20,6 +19,7 @@ from quorate.federated.validation.comparison import FILE, ClientMeasurements, Va
 from quorate.statistics import Disclosure, run_locally
 from quorate.statistics._withheld import withholds_classes
 from quorate.statistics.results import Performance, Validation, read_study
+from quorate.tasks._disclosure.people.grouping import coarsen_accuracy
 
 _SERVER_ROWS = (
     "small pooled counts are shown, since these rows are the server's own test data; `test = 0` in [task] and"

@@ -65,10 +65,10 @@ async def conduct_study(
         where: The run's folder, which holds the log of the rounds.
         names: The names of the sites by their numbers.
     """
-    from quorate._disclosure.screening.scope import Scope
     from quorate.federated.held_out import compare_with_own_models, evaluate_model
     from quorate.runs.validation.federation import FederatedFolds
     from quorate.statistics import cohort
+    from quorate.statistics._disclosure.screening.scope import Scope
     from quorate.statistics._screening.procedure import screen_and_describe
 
     schema, notes, found = clients.schema, list[str](), dict[str, Any]()

@@ -17,7 +17,6 @@ from typing import Any, get_type_hints
 from pydantic import ConfigDict, TypeAdapter
 from pydantic.json_schema import GenerateJsonSchema
 
-from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.core import quantities, registry
 from quorate.core.errors import RecipeError
 from quorate.core.mesh import Mesh
@@ -28,6 +27,7 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.runs.recipe.builders import COMMON_TASK_SETTINGS
 from quorate.runs.recipe.recipe import SETTINGS, Recipe, Seed
 from quorate.runs.recipe.schema import DEFAULTS, OF_LISTS, PARTS, component_arguments
+from quorate.tasks._disclosure.tables.plan import AnalysisPlan
 from quorate.training.optimizer import known_optimizers
 
 Schema = dict[str, Any]

@@ -120,7 +120,7 @@ def resolve(whole: Mapping[str, Any], name: str, folder: Path) -> Recipe:
     if is_regression:
         whole = regression_recipe.add_defaults(whole, folder)
         if "plan" in whole or "plan" in whole["task"]:
-            from quorate._disclosure.planned_recipes import apply_plan
+            from quorate.runs.recipe._plans import apply_plan
 
             whole = apply_plan(whole, folder)
     else:
@@ -272,7 +272,7 @@ def check(recipe: Recipe) -> None:
             f'batching = "exact" in [simulator], or {instead}',
         )
     if "plan" in recipe.tables["task"]:
-        from quorate._disclosure.planned_recipes import require_known_settings
+        from quorate.runs.recipe._plans import require_known_settings
 
         require_known_settings(recipe)
     _try_components(recipe)

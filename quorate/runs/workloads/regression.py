@@ -8,8 +8,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from quorate._disclosure.requests.language import list_unsafe_terms
-from quorate._disclosure.screening.plan_tests import build_scope
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_controls
 from quorate.engines.trace import Trace
@@ -24,6 +22,7 @@ from quorate.runs.trace_sums import Forecast, NotForecast, forecast_from_trace
 from quorate.runs.workloads import Details
 from quorate.runs.workloads.federated import Federated
 from quorate.statistics import cohort
+from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._screening.plans import warn_of_subgroup
 from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.evaluation.text import describe as describe_validation
@@ -33,6 +32,7 @@ from quorate.statistics.regression.summary import describe_model, describe_predi
 from quorate.statistics.regression.text import _format_table, describe
 from quorate.statistics.results import read_study
 from quorate.tasks import Task
+from quorate.tasks._disclosure.language import list_unsafe_terms
 from quorate.tasks.columns._notes import drop_counts
 from quorate.tasks.tabular.regression_task import adapt_task
 from quorate.training.prepared import PreparedTask

@@ -10,13 +10,13 @@ from typing import Any
 
 from markupsafe import Markup
 
-from quorate._disclosure.requests.refusals import appears_to_wait
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.files import quote_path
 from quorate.core.log import Problem
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.client import COUNTS
+from quorate.sites._disclosure.requests.refusals import appears_to_wait
 from quorate.sites.pages import markup
 from quorate.sites.pages.alerts import expiry, is_recent, recent_problems
 from quorate.sites.pages.followed import Events, Followed

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from quorate._disclosure.requests.refusals import FIXED_TEXT
 from quorate.core.log import Problem
 from quorate.network.identity.client_registry import Registry
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
 from quorate.sites.protocol import WAIT, Decision, Notice, Offer, Report
 from quorate.sites.queue.entries import now
 

@@ -408,6 +408,6 @@ def _make_self_contained(path: Path, folder: Path) -> str:
         text = tomli_w.dumps(whole)
     if not isinstance(whole.get("plan"), str):
         return text
-    from quorate._disclosure.planned_recipes import load_plan  # imports torch
+    from quorate.runs.recipe._plans import load_plan  # imports torch
 
     return tomli_w.dumps(whole | {"plan": load_plan(whole["plan"], path.parent).to_table()})

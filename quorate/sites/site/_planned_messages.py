@@ -5,20 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from quorate._disclosure.planned_recipes import find_plan
-from quorate._disclosure.requests.questions import list_dangers
-from quorate._disclosure.tables.plan import AnalysisPlan
 from quorate.core._pinned_weights import read_pinned_digest
 from quorate.federated._fixed_model import SPLITS
 from quorate.federated.statistics.catalog import trains_model
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.recipe._definition import SETTINGS
+from quorate.runs.recipe._plans import find_plan
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites._disclosure.requests.questions import list_dangers
 from quorate.sites.site import violations
 from quorate.sites.site._promise import PROMISE, describe_promise
 from quorate.sites.site._request import MODEL, _format_value, describe_settings
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
+from quorate.tasks._disclosure.tables.plan import AnalysisPlan
 
 _TECHNICAL = ("cluster", "simulator", "processes", "record", "federation")
 """Tables whose many defaults would bury the request."""

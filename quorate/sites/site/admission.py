@@ -13,19 +13,19 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
-from quorate._disclosure.overlaps.guard import Held, OverlapGuard
-from quorate._disclosure.planned_recipes import find_plan
-from quorate._disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
-from quorate._disclosure.requests.questions import require_same_person, review_request
-from quorate._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.core.errors import DataError, Forbidden, QuorateError
 from quorate.core.files import parse_toml
 from quorate.federated.client import Client, make_client
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.handshake import load_federated_training
+from quorate.runs.recipe._plans import find_plan
 from quorate.runs.recipe.readers import MEASURES, readers
 from quorate.runs.recipe.recipe import Recipe, resolve
+from quorate.sites._disclosure.overlaps.guard import Held, OverlapGuard
+from quorate.sites._disclosure.requests.column_uses import find_use_violations, limit_selection, list_used_columns
+from quorate.sites._disclosure.requests.questions import require_same_person, review_request
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, conceal, refuse_selection
 from quorate.sites.site import violations
 from quorate.sites.site._planned_messages import describe_request
 from quorate.sites.site.account import compute_spent

@@ -8,7 +8,6 @@ from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from quorate._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
 from quorate.core import locks
 from quorate.core.devices import check_options, describe_unused_gpu, resolve_device
 from quorate.core.errors import QuorateError, RunError
@@ -23,6 +22,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.network.outage_log import OutageLog
 from quorate.runs.federation.handshake import Log, log_to_stderr
 from quorate.runs.federation.home import private_home
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
 from quorate.sites.protocol import Connection, Decision, Notice, Rejected, Report, _Unreachable
 from quorate.sites.site import rules as rule_files
 from quorate.sites.site import violations, work

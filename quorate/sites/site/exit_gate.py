@@ -15,17 +15,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from quorate._disclosure.measures import MeasuredRows
-from quorate._disclosure.overlaps.guard import OverlapChecks
-from quorate._disclosure.people.grouping import order_group_sizes
-from quorate._disclosure.requests.column_uses import describe_columns
-from quorate._disclosure.requests.content_rules import find_support, judge_support
-from quorate._disclosure.requests.refusals import conceal, refuse_selection
-from quorate._disclosure.requests.study_rows import make_site_completion
-from quorate._disclosure.screening.recoding import asks_for_true_values
-from quorate._disclosure.training import update_rules
-from quorate._disclosure.training.model_inputs import protect_inputs
-from quorate._disclosure.training.sharp_inputs import require_reviewed_inputs
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem
 from quorate.core.trees import Tree
@@ -44,6 +33,14 @@ from quorate.privacy.secure_aggregation import KINDS, Refused
 from quorate.runs.federation.common_task import is_counting
 from quorate.runs.federation.exit_gate import Compute, Describe, ExitGate
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites._disclosure.overlaps.guard import OverlapChecks
+from quorate.sites._disclosure.requests.column_uses import describe_columns
+from quorate.sites._disclosure.requests.content_rules import find_support, judge_support
+from quorate.sites._disclosure.requests.refusals import conceal, refuse_selection
+from quorate.sites._disclosure.requests.study_rows import make_site_completion
+from quorate.sites._disclosure.training import update_rules
+from quorate.sites._disclosure.training.model_inputs import protect_inputs
+from quorate.sites._disclosure.training.sharp_inputs import require_reviewed_inputs
 from quorate.sites.site import costs, study_rules, violations
 from quorate.sites.site._pinned_keys import compute_among_members
 from quorate.sites.site.account import Account, Entries, Entry, today
@@ -52,7 +49,10 @@ from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.statistics import Contribution, Disclosure, Statistic
+from quorate.statistics._disclosure.measures import MeasuredRows
+from quorate.statistics._disclosure.screening.recoding import asks_for_true_values
 from quorate.tasks import Data
+from quorate.tasks._disclosure.people.grouping import order_group_sizes
 from quorate.tasks.data_gate import DataGate
 
 if TYPE_CHECKING:

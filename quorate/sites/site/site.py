@@ -9,8 +9,8 @@ Files:
         `sha256`, the `numbers` that it holds besides, such as a loss, the `people` that it rests on, and its
         `protection`; of statistics, also their `content` in words.
     account.json: the privacy account; see `quorate.sites.site.account`.
-    people/: whom the site has answered about; see `quorate._disclosure.overlaps.memory`.
-    plans/: the approved analysis plans; see `quorate._disclosure.requests.plan_approvals`.
+    people/: whom the site has answered about; see `quorate.sites._disclosure.overlaps.memory`.
+    plans/: the approved analysis plans; see `quorate.sites._disclosure.requests.plan_approvals`.
     restorations.jsonl: the `time` of each start at which a copy of the account has shown that the home was older.
     attending: locked while a process attends.
 """
@@ -27,11 +27,16 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from quorate._disclosure.requests.plan_approvals import PlanApproval, read_approval, remove_approval, save_approval
 from quorate.core.errors import RecipeError
 from quorate.core.files import write_atomically
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.log import Problem
+from quorate.sites._disclosure.requests.plan_approvals import (
+    PlanApproval,
+    read_approval,
+    remove_approval,
+    save_approval,
+)
 from quorate.sites.site.records import Spent as Spent
 from quorate.sites.site.records import State as State
 from quorate.sites.site.records import Training as Training

@@ -11,7 +11,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorate._disclosure.training.update_rules import find_model_violations
 from quorate.core._pinned_weights import read_pinned_digest
 from quorate.core.errors import QuorateError
 from quorate.federated.private_updates import find_privacy
@@ -19,6 +18,7 @@ from quorate.federated.statistics.catalog import trains_model
 from quorate.privacy.secure_aggregation.encrypted_proofs import EncryptedProofs
 from quorate.runs.recipe.recipe import Recipe
 from quorate.runs.recipe.untrusted_recipe import files_outside, find_code_references
+from quorate.sites._disclosure.training.update_rules import find_model_violations
 from quorate.sites.site.costs import server_adds_noise
 from quorate.sites.site.rules import Rules
 from quorate.sites.site.site import Spent

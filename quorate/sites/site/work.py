@@ -12,8 +12,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quorate._disclosure.overlaps.guard import OverlapGuard
-from quorate._disclosure.requests.plan_approvals import read_approval
 from quorate.core.errors import QuorateError
 from quorate.core.log import Problem, log_to_stderr
 from quorate.core.version import VERSION
@@ -25,6 +23,8 @@ from quorate.runs.federation.client import run_client
 from quorate.runs.federation.common_task import is_settled
 from quorate.runs.federation.home import private_home
 from quorate.runs.recipe.recipe import Recipe
+from quorate.sites._disclosure.overlaps.guard import OverlapGuard
+from quorate.sites._disclosure.requests.plan_approvals import read_approval
 from quorate.sites.officer import report as officer_report
 from quorate.sites.site import violations
 from quorate.sites.site._request import describe_features

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, Checked, list_checked
-from quorate._disclosure.answers.profiles import LEAST_PEOPLE, Profile
 from quorate.statistics import Arrays, Procedure, Query
 from quorate.statistics._checks.query import Profiles
+from quorate.statistics._disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, Checked, list_checked
+from quorate.statistics._disclosure.answers.profiles import LEAST_PEOPLE, Profile
 from quorate.statistics.regression.labels import list_names
 from quorate.tasks.columns import normalize_name
 from quorate.tasks.records import Floats, Schema

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from quorate._disclosure.answers.data_checks import Descriptions, ProfilesView
-from quorate._disclosure.answers.gate import GatedStatistic
 from quorate.statistics import Arrays, Contribution, Shapes
 from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.data_checks import Descriptions, ProfilesView
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
 from quorate.statistics._selection import name_for_criteria
 from quorate.tasks.records import Schema
 

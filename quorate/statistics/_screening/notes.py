@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
+from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.results import Cohort, CohortRow
 from quorate.tasks.columns.settings import toml_key

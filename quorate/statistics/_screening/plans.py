@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping
 
 import numpy as np
 
-from quorate._disclosure.screening.plan_tests import SUBGROUP, PlanScope
-from quorate._disclosure.screening.recoding import DECIMALS, Recoding
-from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
-from quorate._disclosure.tables.plan import Subgroup
-from quorate._disclosure.tables.plan_outcomes import list_outcomes
 from quorate.core.errors import DataError
+from quorate.statistics._disclosure.screening.plan_tests import SUBGROUP, PlanScope
+from quorate.statistics._disclosure.screening.recoding import DECIMALS, Recoding
+from quorate.statistics._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.suppression import Mask
+from quorate.tasks._disclosure.tables.plan import Subgroup
+from quorate.tasks._disclosure.tables.plan_outcomes import list_outcomes
 from quorate.tasks.columns.encoding import format_value
 from quorate.tasks.records import Schema
 

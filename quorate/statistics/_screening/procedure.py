@@ -9,15 +9,15 @@ from typing import NamedTuple, TypeVar
 
 import numpy as np
 
-from quorate._disclosure.screening import queries
-from quorate._disclosure.screening.recoding import Recoding
-from quorate._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
-from quorate._disclosure.screening.screened import PREFIX
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
 from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
 from quorate.statistics._base import add_prefix
+from quorate.statistics._disclosure.screening import queries
+from quorate.statistics._disclosure.screening.recoding import Recoding
+from quorate.statistics._disclosure.screening.scope import CELLS, COMBINATIONS, Scope
+from quorate.statistics._disclosure.screening.screened import PREFIX
 from quorate.statistics._screening import notes
 from quorate.statistics._screening.plans import translate_verdicts
 from quorate.statistics._screening.remedies import LARGE, Remedies

@@ -9,9 +9,9 @@ from typing import TypeAlias
 
 import numpy as np
 
-from quorate._disclosure.screening.recoding import DECIMALS, Recoding
-from quorate._disclosure.screening.scope import CELLS, Scope
 from quorate.core.errors import DataError
+from quorate.statistics._disclosure.screening.recoding import DECIMALS, Recoding
+from quorate.statistics._disclosure.screening.scope import CELLS, Scope
 from quorate.statistics._screening.merging import Merges
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.suppression import Mask

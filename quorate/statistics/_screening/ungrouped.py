@@ -9,13 +9,13 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from quorate._disclosure.people.counting import count_people_in
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Site, cohort
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._screening.procedure import Screening
 from quorate.statistics.cohort_counts import join_records
 from quorate.statistics.suppression import CellRule
+from quorate.tasks._disclosure.people.counting import count_people_in
 from quorate.tasks.records import Schema
 
 

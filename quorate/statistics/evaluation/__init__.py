@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from quorate._disclosure.answers.metric_reports import find_strictest_limits, lacks_true_rows
 from quorate.statistics import Answers, Arrays, Procedure, Statistic
+from quorate.statistics._disclosure.answers.metric_reports import find_strictest_limits, lacks_true_rows
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance

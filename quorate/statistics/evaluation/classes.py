@@ -6,9 +6,9 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate._disclosure.answers import metric_reports
-from quorate._disclosure.answers.predictions import Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
+from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.predictions import Evaluated
 from quorate.statistics.evaluation.findings import Findings, publish
 from quorate.statistics.evaluation.intervals import Moments, transform
 from quorate.statistics.evaluation.predictions import Rows

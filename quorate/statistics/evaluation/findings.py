@@ -5,9 +5,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from quorate._disclosure.answers import metric_reports
-from quorate._disclosure.answers.metric_reports import CELLS, ERRORS, EVENTS, MEASURES, PEOPLE, TIERS, Report, Tier
 from quorate.statistics import Answers, Disclosure
+from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.metric_reports import (
+    CELLS,
+    ERRORS,
+    EVENTS,
+    MEASURES,
+    PEOPLE,
+    TIERS,
+    Report,
+    Tier,
+)
 from quorate.statistics.results import CalibrationBin, Estimate, Performance
 from quorate.tasks.records import Floats
 

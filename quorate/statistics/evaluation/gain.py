@@ -12,9 +12,9 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate._disclosure.answers import metric_reports
-from quorate._disclosure.answers.predictions import ComparisonView, Evaluated
 from quorate.statistics import Arrays, Contribution, Procedure, Shapes
+from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.predictions import ComparisonView, Evaluated
 from quorate.statistics.evaluation.classes import compute_brier_scores
 from quorate.statistics.evaluation.concordance import count_pairs
 from quorate.statistics.evaluation.findings import _UNAPPROVED

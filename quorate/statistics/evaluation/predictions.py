@@ -7,8 +7,8 @@ from typing import Literal, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 
-from quorate._disclosure.people.identities import get_people
 from quorate.statistics import Arrays, Shapes, Site
+from quorate.tasks._disclosure.people.identities import get_people
 from quorate.tasks.records import Floats, Integers, Records, Schema
 
 Outcome: TypeAlias = Literal["binary", "classes", "number", "count", "survival"]

@@ -7,13 +7,13 @@ from typing import ClassVar
 
 import numpy as np
 
-from quorate._disclosure.answers import metric_reports
-from quorate._disclosure.answers.gate import GatedStatistic, View
-from quorate._disclosure.answers.predictions import (
+from quorate.statistics import Arrays, Contribution, Query, Shapes
+from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.gate import GatedStatistic, View
+from quorate.statistics._disclosure.answers.predictions import (
     Evaluated,
     PredictionsView,
 )
-from quorate.statistics import Arrays, Contribution, Query, Shapes
 from quorate.statistics.evaluation.predictions import Rows, Source
 from quorate.tasks.records import Floats
 

@@ -12,20 +12,20 @@ from typing import NamedTuple
 
 import numpy as np
 
-from quorate._disclosure.answers.exits import Grid
-from quorate._disclosure.answers.gate import GatedStatistic, View
-from quorate._disclosure.answers.hazards import (
+from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
+from quorate.statistics._base import SingleQuery
+from quorate.statistics._curve_bounds import TOLERANCE, Bounds, Z
+from quorate.statistics._disclosure.answers.exits import Grid
+from quorate.statistics._disclosure.answers.gate import GatedStatistic, View
+from quorate.statistics._disclosure.answers.hazards import (
     ExactHazardsView,
     GridHazardsView,
     Hazards,
     find_enclosing_cuts,
     list_event_cuts,
 )
-from quorate._disclosure.answers.time_grid import GridSearch
-from quorate._disclosure.answers.time_tree import build_tree, find_slots
-from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
-from quorate.statistics._base import SingleQuery
-from quorate.statistics._curve_bounds import TOLERANCE, Bounds, Z
+from quorate.statistics._disclosure.answers.time_grid import GridSearch
+from quorate.statistics._disclosure.answers.time_tree import build_tree, find_slots
 from quorate.statistics._grid_counts import search_grid
 from quorate.statistics.regression._proportional_hazards import build_risk_sets
 from quorate.statistics.regression.design import Design

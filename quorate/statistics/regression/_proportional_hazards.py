@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
-from quorate._disclosure.answers.gate import GatedStatistic
-from quorate._disclosure.answers.model_rows import ModelRows, ModelView
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes
 from quorate.statistics._base import SingleQuery
+from quorate.statistics._disclosure.answers.gate import GatedStatistic
+from quorate.statistics._disclosure.answers.model_rows import ModelRows, ModelView
 from quorate.statistics._risk_sets import RiskSets
 from quorate.statistics.regression._joint_tests import compute_chi_square, group_by_term
 from quorate.statistics.regression.design import Design

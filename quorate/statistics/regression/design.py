@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from quorate._disclosure.screening.recoding import Recoding
 from quorate.core.errors import RecipeError, suggestion
+from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics.regression._formula_scales import estimate_product_scale, estimate_scale
 from quorate.tasks._formula.matrix import Matrix, Part
 from quorate.tasks._formula.terms import COMPARISONS, Atom, is_plain, name_term

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from quorate._disclosure.screening.recoding import RecodedSite
 from quorate.statistics import Site
+from quorate.statistics._disclosure.screening.recoding import RecodedSite
 from quorate.statistics.folds import assign_folds
 from quorate.tasks.records import Integers, Records, Schema
 

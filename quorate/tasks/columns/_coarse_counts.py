@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import polars as pl
 
-from quorate._disclosure.tables.stand_ins import MISSING, RARE, StandIns, find_stand_ins
+from quorate.tasks._disclosure.tables.stand_ins import MISSING, RARE, StandIns, find_stand_ins
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns.encoding import Feature, as_text
 from quorate.tasks.columns.kinds import Column

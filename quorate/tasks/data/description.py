@@ -14,8 +14,8 @@ import torch
 from pydantic import BaseModel, ConfigDict, Field
 from torch import Tensor
 
-from quorate._disclosure.tables.stand_ins import find_stand_ins
 from quorate.core.prng import Rand
+from quorate.tasks._disclosure.tables.stand_ins import find_stand_ins
 from quorate.tasks.data import Data
 from quorate.tasks.data_gate.people import select_origins
 

@@ -40,7 +40,7 @@ def fold_person(text: str) -> str:
 
 def count_distinct(origins: Tensor) -> int:
     """Return the number of different people in some origins (n, k); blank ones don't count."""
-    from quorate._disclosure.people.counting import count_people  # which only a site needs
+    from quorate.tasks._disclosure.people.counting import count_people  # which only a site needs
 
     return count_people(origins.cpu().numpy())
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 import numpy as np
 import torch
 
-from quorate._disclosure.tables import site_checks
 from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.tasks import Data
+from quorate.tasks._disclosure.tables import site_checks
 from quorate.tasks._table_facts import TableFacts
 from quorate.tasks.columns import ByName
 from quorate.tasks.columns._derived_choice import Distribution, add_derived, drop_derived

@@ -11,11 +11,11 @@ from pathlib import Path
 import numpy as np
 import polars as pl
 
-from quorate._disclosure.tables import site_checks
-from quorate._disclosure.tables.plan import PlannedStudy
-from quorate._disclosure.tables.plan_outcomes import require_readable
-from quorate._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.core.errors import DataError, RecipeError
+from quorate.tasks._disclosure.tables import site_checks
+from quorate.tasks._disclosure.tables.plan import PlannedStudy
+from quorate.tasks._disclosure.tables.plan_outcomes import require_readable
+from quorate.tasks._disclosure.tables.undefined import blank_undefined, list_checked_atoms
 from quorate.tasks._formula.terms import Formula
 from quorate.tasks.columns import ByName, normalize_name
 from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6

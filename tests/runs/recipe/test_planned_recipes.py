@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 import tomli_w
 
-from quorate._disclosure.planned_recipes import find_plan
-from quorate._disclosure.tables.plan import read_plan
 from quorate.core.errors import RecipeError
 from quorate.runs.recipe import recipe as recipes
+from quorate.runs.recipe._plans import find_plan
 from quorate.sites.queue.entries import Queue
+from quorate.tasks._disclosure.tables.plan import read_plan
 
 PLAN = {
     "name": "trial: part 1",

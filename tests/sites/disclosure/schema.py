@@ -28,7 +28,7 @@ from tests.sites.disclosure.grammar import Grammar
 from tests.sites.disclosure.population import CATEGORIES, MARKS, SCALES, SITES, Person, draw_others, lay_out
 from tests.sites.disclosure.rows import complete_task
 
-HAS_PLANS = (Path(quorate.__file__).parent / "_disclosure" / "tables" / "plan.py").exists()
+HAS_PLANS = any(Path(quorate.__file__).parent.glob("**/_disclosure/tables/plan.py"))
 _ATTEMPTS = 3
 
 
@@ -41,7 +41,7 @@ def list_keys(study):
     if study["program"]["name"] == "regression":
         owners["program"] = registry.find("program", "regression", Path())
     if "plan" in study:
-        owners["plan"] = importlib.import_module("quorate._disclosure.tables.plan").AnalysisPlan
+        owners["plan"] = importlib.import_module("quorate.tasks._disclosure.tables.plan").AnalysisPlan
     return {(table, key): hint for table, owner in owners.items() for key, hint in _list_types(owner).items()}
 
 

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate._disclosure.requests.refusals import FIXED_TEXT
 from quorate.core.errors import DataError, RunError
 from quorate.core.settings import FederationSettings
 from quorate.federated import NoClientsLeft
@@ -18,6 +17,7 @@ from quorate.network.identity import provisioning
 from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from quorate.runs import run_folder
 from quorate.runs.federation.operators import Ports
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
 from quorate.sites.protocol import Connection, Decision, Rejected, Report
 from quorate.sites.queue import board, offers, serve
 from quorate.sites.queue.entries import Queue

@@ -8,15 +8,15 @@ import numpy as np
 import pytest
 import torch
 
-from quorate._disclosure.overlaps.guard import Held, OverlapGuard
-from quorate._disclosure.overlaps.memory import SLOTS
-from quorate._disclosure.people.identities import IdentifiedRecords
-from quorate._disclosure.requests.refusals import FIXED_TEXT
 from quorate.core.errors import DataError
 from quorate.federated import Request
 from quorate.privacy.secure_aggregation._pairwise_graph import ABSENT, SURVIVED
+from quorate.sites._disclosure.overlaps.guard import Held, OverlapGuard
+from quorate.sites._disclosure.overlaps.memory import SLOTS
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT
 from quorate.sites.site._event_log import select_events
 from quorate.sites.site.admission import Attempt
+from quorate.tasks._disclosure.people.identities import IdentifiedRecords
 from quorate.tasks.records import Schema, Variable
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.sites.site.ward_site import FEATURES, make_rules, write_table

@@ -7,9 +7,6 @@ import asyncio
 import pytest
 import torch
 
-from quorate._disclosure.answers.cohort_rows import CohortView
-from quorate._disclosure.answers.gate import attach_support
-from quorate._disclosure.answers.support import Support
 from quorate.engines.grpc.client_runtime import compute_reply
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.federated import Request
@@ -21,6 +18,9 @@ from quorate.sites.officer import report
 from quorate.sites.site import work
 from quorate.sites.site.site import now
 from quorate.sites.site.study_rules import PeopleBound
+from quorate.statistics._disclosure.answers.cohort_rows import CohortView
+from quorate.statistics._disclosure.answers.gate import attach_support
+from quorate.statistics._disclosure.answers.support import Support
 from tests.federated.statistics.world import Parts
 from tests.sites.site.ward_site import CENTRAL, FEATURES, make_rules, write_table
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorate._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
+from quorate.sites._disclosure.requests.refusals import FIXED_TEXT, appears_to_wait
 from quorate.sites.site._approval import Overlap
 from quorate.sites.site._remedies import add_remedy
 from quorate.sites.site.rules import Rules

@@ -7,9 +7,9 @@ import pytest
 from scipy import special
 
 from benchmarks.support.simulated_studies import Sample, _Given, compute_measures, make_records, make_schema
-from quorate._disclosure.answers import metric_reports
 from quorate.core.prng import Rand
 from quorate.statistics import Disclosure, Site, evaluation, run_locally
+from quorate.statistics._disclosure.answers import metric_reports
 
 RULES = Disclosure(has_rules=True, min_sites=3, own_min_cell=5)
 OUTCOMES = ("binary", "classes", "number", "count", "survival")

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from benchmarks.support.simulated_cohorts import draw_rows
-from quorate._disclosure.answers.exits import Grid
+from quorate.statistics._disclosure.answers.exits import Grid
 from quorate.statistics._grid_counts import search_grid
 from quorate.statistics.regression._absolute_risk import BaselineBounds, bound_risks
 from quorate.statistics.regression.fit import fit_regression

@@ -5,8 +5,8 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
-from quorate._disclosure.screening.scope import COMBINATIONS
 from quorate.core.errors import DataError
+from quorate.statistics._disclosure.screening.scope import COMBINATIONS
 from quorate.statistics._screening import procedure
 from quorate.tasks._formula.parsing import parse_formula
 from tests.statistics.screening.wards import PILOT, ROWS, Wards

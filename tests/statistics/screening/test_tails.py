@@ -7,17 +7,17 @@ import numpy as np
 import pytest
 from sklearn.linear_model import LogisticRegression
 
-from quorate._disclosure.answers.exits import Grid, _Series
-from quorate._disclosure.screening import queries
-from quorate._disclosure.screening.plan_tests import build_scope
-from quorate._disclosure.screening.recoding import Recoding
-from quorate._disclosure.screening.scope import Scope
-from quorate._disclosure.screening.screened import add_screening
-from quorate._disclosure.screening.tails import count_tails
 from quorate.core.errors import DataError, Forbidden, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
 from quorate.statistics import cohort
+from quorate.statistics._disclosure.answers.exits import Grid, _Series
+from quorate.statistics._disclosure.screening import queries
+from quorate.statistics._disclosure.screening.plan_tests import build_scope
+from quorate.statistics._disclosure.screening.recoding import Recoding
+from quorate.statistics._disclosure.screening.scope import Scope
+from quorate.statistics._disclosure.screening.screened import add_screening
+from quorate.statistics._disclosure.screening.tails import count_tails
 from quorate.statistics._screening.procedure import screen_and_describe
 from quorate.statistics.regression.plan import plan_regression
 from quorate.statistics.results import Regression

@@ -15,7 +15,7 @@ from tests.sites.disclosure.transcript import Transcript
 try:
     from quorate.statistics._screening.recoding import Recoding  # release 0.5
 except ImportError:
-    from quorate._disclosure.screening.recoding import Recoding
+    from quorate.statistics._disclosure.screening.recoding import Recoding
 
 
 @dataclass(frozen=True)

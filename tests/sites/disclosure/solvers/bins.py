@@ -119,7 +119,7 @@ def _list_grids(seen):
     """Yield each query on a pooled grid, with its search, the time of each edge, and the series of all deaths."""
     for query in seen.transcript.queries:
         if query.statistic.name.endswith("survival.grid_counts"):
-            from quorate._disclosure.answers import time_grid, time_tree  # not in release 0.5
+            from quorate.statistics._disclosure.answers import time_grid, time_tree  # not in release 0.5
 
             times = time_tree.build_tree().times
             ends = np.array([0, *np.column_stack([times - 1e-9, times + 1e-9]).ravel(), np.inf])
