@@ -14,7 +14,18 @@ from quorate.core.messages import Message
 from quorate.federated import ClientFailure, Reply, Request, Server
 from quorate.federated.member_cards import MemberCards
 from quorate.federated.statistics import MASKS, is_query, is_study_request
-from quorate.federated.statistics.messages import CLEAR, MASKED, MAY_LEAVE, OWN, REASONS, SITES, WITHHELD, Format, Sums
+from quorate.federated.statistics.messages import (
+    CLEAR,
+    MASKED,
+    MAY_LEAVE,
+    OWN,
+    REASONS,
+    SITES,
+    WITHHELD,
+    Format,
+    Sums,
+    split_arrays,
+)
 from quorate.privacy.secure_aggregation import (
     KINDS,
     MEMBERS,
@@ -110,7 +121,7 @@ class Attempts:
         infinite = [site for site, each in own.items() if each.isinf().any()]
         _require_none_missing(missing | dict.fromkeys(infinite, Missing("error", "its own numbers are infinite")))
         on_complete()
-        if not has_sum:
+        if not has_sum or _is_void(format, own):  # whose masks are then never removed
             return torch.full((format.summed_count,), math.nan, dtype=torch.float64), own
         total = format.decode(await self._add_up(replies, format.words), len(sites))
         if total is None:
@@ -214,3 +225,11 @@ def _require_none_missing(missing: Mapping[int, Missing]) -> None:
     """Raise `Incomplete` if any site is missing."""
     if missing:
         raise Incomplete(missing)
+
+
+def _is_void(format: Format, own: Mapping[int, Tensor]) -> bool:
+    """Return whether the statistic rejects the sum, given what each site has said of itself."""
+    voids_sum = getattr(format.statistic, "_voids_sum", None)
+    return voids_sum is not None and any(
+        voids_sum(split_arrays(each, format.statistic.own_shapes)) for each in own.values()
+    )

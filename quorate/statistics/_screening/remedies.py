@@ -179,7 +179,7 @@ class Remedies:
         if failed["leverage"].any():
             self._drop_isolating(failed["leverage"])
             return
-        is_finer = failed["decimals"].reshape(-1, DECIMALS).any(axis=1)
+        is_finer = np.asarray(failed["decimals"].reshape(-1, DECIMALS).any(axis=1))
         remedy = "a study with the program `regression` asks the sites' operators for its true values"
         if is_finer[-2:].any():
             raise DataError(f"a few people's target or time has more decimals than all others'; {remedy}")

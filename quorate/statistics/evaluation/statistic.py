@@ -85,6 +85,10 @@ class EvaluationStatistic(GatedStatistic[Evaluated]):
     def _view(self) -> View[Evaluated]:
         return PredictionsView(self.source)
 
+    def _voids_sum(self, own: Arrays) -> bool:
+        """Return whether a site lacks an approval, so that the sum would be of fewer sites than the others expect."""
+        return metric_reports.lacks_true_rows(own)
+
     def _contribute(self, summed: Arrays, own: Arrays, rows: Rows, covers: Floats) -> Contribution:
         """Return the answer with a site's report; its sums are 0 if the server has found too few sites with rows."""
         if (covers == _NO_SUMS).all():

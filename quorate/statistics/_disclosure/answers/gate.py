@@ -1,7 +1,7 @@
 """A statistic gets no rows of a site. It names a view, and computes its answer from what that view hands out.
 
-The view also counts the people behind what it has handed out. `quorate.sites._disclosure.requests.content_rules` lists the
-views, and lets an answer leave only with such a count.
+The view also counts the people behind what it has handed out. `quorate.sites._disclosure.requests.content_rules`
+lists the views, and lets an answer leave only with such a count.
 """
 
 from __future__ import annotations
