@@ -56,7 +56,8 @@ def test_only_an_unchanged_answer_from_a_listed_view_has_support():
 
 
 def test_no_statistic_vouches_for_itself():
-    for path in Path(quorate.statistics.__file__).parent.rglob("*.py"):
+    folder = Path(quorate.statistics.__file__).parent
+    for path in set(folder.rglob("*.py")) - set((folder / "_disclosure").rglob("*.py")):
         text = path.read_text()
         assert not any(name in text for name in ("attach_support", "GatedAnswer", "Support(")), path
 

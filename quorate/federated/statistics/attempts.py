@@ -36,6 +36,7 @@ from quorate.privacy.secure_aggregation import (
     Upload,
     Words,
 )
+from quorate.statistics._base import Wrapper
 
 T = TypeVar("T")
 _NEXT_ROUND = "study round"  # the name of the server's note
@@ -229,7 +230,10 @@ def _require_none_missing(missing: Mapping[int, Missing]) -> None:
 
 def _is_void(format: Format, own: Mapping[int, Tensor]) -> bool:
     """Return whether the statistic rejects the sum, given what each site has said of itself."""
-    voids_sum = getattr(format.statistic, "_voids_sum", None)
+    statistic: object = format.statistic
+    while isinstance(statistic, Wrapper):
+        statistic = statistic.statistic
+    voids_sum = getattr(statistic, "_voids_sum", None)
     return voids_sum is not None and any(
         voids_sum(split_arrays(each, format.statistic.own_shapes)) for each in own.values()
     )

@@ -7,7 +7,6 @@ import pandas as pd
 import pytest
 
 from benchmarks.support.pooled_study import MAX_ERRORS, measure_errors
-from quorate.statistics.evaluation.statistic import EvaluationStatistic
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 
 pytestmark = pytest.mark.integration
@@ -119,6 +118,6 @@ def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, ro
     federation.rules[0] = federation.rules[0].model_copy(update={"min_cell": 1})  # which needs no approval
     outcome = federation.run(format_recipe({"formula": "died ~ age"}, {"name": "regression"}))
     assert outcome.state == "finished", outcome.why
-    queries = [each for each in outcome.transcript.queries if isinstance(each.statistic, EvaluationStatistic)]
+    queries = [each for each in outcome.transcript.queries if ".apparent." in each.statistic.name]
     assert queries
     assert all(np.isnan(total).all() for each in queries for total in each.total.values())
