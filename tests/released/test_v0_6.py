@@ -142,12 +142,5 @@ def test_a_stopped_fleet_with_auto_goes_on_learning_with_the_secret_of_0_6(scrip
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_outer_momentum_is_resumed_to_the_model_of_0_6(script):
     released = EXPECTED["fleets"]["fleet_diloco"]
-    # The workers of 0.6 took full steps with their fresh optimizers. What is compared here is the stored state.
-    loop = Path("recipes/fleet_loop.py")
-    as_in_0_6 = (
-        "from quorate.loops._federation.worker import fresh_optimizers, transport\n"
-        "transport.FreshOptimizers = lambda _: fresh_optimizers.FreshOptimizers(())\n"
-    )
-    loop.write_text(loop.read_text().replace("import quorate\n", f"import quorate\n{as_in_0_6}"))
     last = resume_fleet(script, "fleet_diloco", released["first"])
     require_close(last["model"], released["last"]["model"], 1e-9)

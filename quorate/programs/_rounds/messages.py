@@ -175,7 +175,7 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
-        inherits: Whether it reads a welcome's `cursor`, `scale` and `has_predecessor`, unlike the workers of 0.6.
+        inherits: Whether it reads a welcome's fields for newcomers, such as `cursor`, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
     """
@@ -323,6 +323,7 @@ class Welcome(State):
     same_samplers: bool = False
     replaces: bool = False
     has_predecessor: bool = False
+    warms_up: bool = False
     scale: Scale | None = None
 
 

@@ -27,6 +27,7 @@ class Record(BaseModel):
         returned_to: The step of the last such model.
         workers: The numbers of those that were connected at the end of the last round.
         suspects: Those that have evaded an audit, and `excluded` those that have failed one.
+        warms_up: Whether newcomers shorten their first steps; a run of an earlier release keeps its results.
     """
 
     training: int
@@ -40,6 +41,7 @@ class Record(BaseModel):
     scripts: Scripts = Scripts()
     suspects: list[int] = []
     excluded: list[int] = []
+    warms_up: bool = False
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""

@@ -34,6 +34,7 @@ class Recovered(NamedTuple):
             version=max(0, upload.version),
             step=upload.step,
             pace=pace,
+            warms_up=True,
         )
 
     def update_record(self, stored: Record) -> Record:
@@ -41,7 +42,7 @@ class Recovered(NamedTuple):
         # Updates for the server's model may be on their way. The new number drops them, so they leave again.
         pace = stored.pace.model_copy(update={"number": stored.pace.number + 1})
         record = self.make_record(stored.training, pace)
-        kept = ("workers", "scripts", "returned_to", "suspects", "excluded")
+        kept = ("workers", "scripts", "returned_to", "suspects", "excluded", "warms_up")
         return record.model_copy(update={name: getattr(stored, name) for name in kept})
 
 

@@ -76,7 +76,8 @@ def case_codecs_leave_the_same_model_everywhere(folder):
 
 def train_with_schedule(number, stop, pause=0.02, **settings):
     """Train until the file `stop` exists, and then quickly to the end."""
-    model, optimizer = create()
+    model, _ = create()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)  # a newcomer's Adam would warm its rate up
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / 1000)
     data = torch.randn(16000, 4)
     loader = DataLoader(data, 16, sampler=DistributedSampler(data, 1, 0))

@@ -108,7 +108,7 @@ def test_true_rows_are_trained_on_only_after_an_approval_that_names_them(ask, wa
 
     assert not ask(table, recipe)
     assert not ask(table, recipe, before=approve_without_the_question)
-    assert "has to approve" in ask.why
+    assert "operator approves" in ask.why
     (update,) = ask(table, recipe, before=approve)
     assert update == pytest.approx(compute_gradient(table), abs=1e-6)
 

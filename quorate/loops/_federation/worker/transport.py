@@ -175,9 +175,10 @@ class ServerTransport:
         self._end = ScriptEnd(self._team, self._now, stack)
         self._follow_worker()
         self._first_step = self.step
-        scale = None if self._worker is None else self._worker.averager.welcome.scale
-        (same_generator, same_samplers), scale = self._team.gather([repeats, scale])[0]
-        if self.step and not _count_optimizer_steps(self._optimizers[0]):
+        welcome = None if self._worker is None else self._worker.averager.welcome
+        inherited = welcome and (welcome.warms_up, welcome.scale)
+        (same_generator, same_samplers), (warms_up, scale) = self._team.gather([repeats, inherited])[0]
+        if self.step and warms_up and not _count_optimizer_steps(self._optimizers[0]):
             self._fresh.begin(self.step, scale)
         rand = Rand(self._settings.seed).fold("worker", number, self.step)
         self.has_new_seeds = bool(same_generator or same_samplers)

@@ -139,7 +139,10 @@ class OverlapGuard(OverlapChecks):
 
     def require_true_values(self) -> None:
         if self._true_values and not self.has_true_values():
-            raise self._ask(NEEDS_TRUE_VALUES, "it has medians, or a person at one of the sites stands out", set())
+            cause = "it needs this site's true rows"
+            if self._recipe._fits_regression:
+                cause = "it has medians, or a person at one of the sites stands out"
+            raise self._ask(NEEDS_TRUE_VALUES, cause, set())
         super().require_true_values()
 
     def require_approved_plan(self) -> None:
