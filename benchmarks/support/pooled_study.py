@@ -12,8 +12,8 @@ import statsmodels.formula.api as smf
 
 from quorate.statistics.results import Study
 
-MAX_ERRORS = {"coefficients": 1e-5, "dispersion": 1e-5, "cohort": 1e-5, "curves": 0.03}
-"""In standard errors, relative, in standard deviations (counts: in rows), and as the curves' note states."""
+MAX_ERRORS = {"coefficients": 1e-5, "p-values": 1e-5, "dispersion": 1e-5, "cohort": 1e-5, "curves": 0.03}
+"""In standard errors, absolute, relative, in standard deviations (counts: in rows), and as the curves' note states."""
 _SURVIVAL = re.compile(r"Surv\((\w+), (\w+)\)")
 
 
@@ -45,6 +45,7 @@ def measure_errors(study: Study, rows: Any, formula: str) -> dict[str, float]:
     errors = {"coefficients": np.inf, "cohort": max(_compare_cohort(study, rows, formula), default=0.0)}
     if ours.shape == theirs.shape and regression.rows == len(rows):
         errors["coefficients"] = (np.abs(ours - theirs) / theirs[:, [1]]).max()
+        errors["p-values"] = np.abs(np.sort([each.p_value for each in shown]) - np.sort(fit.pvalues)).max()
     if regression.dispersion is not None:
         excess = regression.dispersion * fit.df_resid / fit.pearson_chi2 - 1
         errors["dispersion"] = max(excess, 0) if regression.dispersion_is_lower_bound else abs(excess)

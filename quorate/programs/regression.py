@@ -178,6 +178,7 @@ async def regression(
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
     require_intact_subgroup(scope, recoding)
+    screening.require_named_predictors()
     design = replace(design, recoding=recoding)
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))

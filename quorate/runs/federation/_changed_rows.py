@@ -14,7 +14,8 @@ from quorate.runs.recipe.recipe import Recipe
 _TRAINING = (
     "The model was trained on changed rows{exception}: sites with rules replace categories, classes and"
     " extreme numbers that fewer than `min_cell` of their people have, also in the target. Predictions can"
-    " be too small, and predictions for replaced categories are unreliable."
+    " be too small, and predictions for replaced categories are unreliable. The losses of its rounds are those of the"
+    " changed rows; so is a metric of early stopping, unless the operators have approved the run."
 )
 _REMEDY = "`true_rows = true` in [study] asks their operators to approve the true rows."
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from quorate.core.errors import DataError
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
 from quorate.statistics._disclosure.screening.recoding import Recoding
@@ -38,6 +39,22 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
         hint = _suggest_merging(variable, schema._section)
         yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
+
+
+def refuse_model(schema: Schema, causes: Mapping[int, Sequence[str]]) -> DataError:
+    """Return the error of a model whose predictors, the keys of `causes`, can't be used."""
+    lost = [schema.predictors[index] for index in causes]
+    problems = [
+        f"`{variable.name}` can't be used, because {', and '.join(reasons)}"
+        for variable, reasons in zip(lost, causes.values(), strict=True)
+    ]
+    setting = "predictors" if schema._formula is None else "formula"
+    return DataError(
+        f"the model is withheld: {'; '.join(problems)}",
+        f"remove {list_names([each.name for each in lost])} from `{setting}`, select other `rows` in"
+        f" [{schema._section}], let the sites join categories with `values` in site.toml, or lower the limit that is"
+        " named",
+    )
 
 
 def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -37,12 +37,30 @@ class Screening:
     Args:
         recoding: The recoding that has passed; None if the study is not screened.
         warnings: Sentences on the predictors that were changed, and on results that are left out.
+        causes: Why each changed predictor was changed.
     """
 
     scope: Scope
     recoding: Recoding | None = None
     proof: tuple[float, ...] = ()
     warnings: tuple[str, ...] = ()
+    causes: Mapping[int, Sequence[str]] = field(default_factory=dict)
+
+    def require_named_predictors(self) -> None:
+        """Withhold a model that has lost a column which its recipe names, since its other estimates would change.
+
+        Raises:
+            DataError: With the cause and the remedy for each lost column.
+        """
+        schema = self.scope.schema
+        if self.recoding is None or self.scope.design is None or not schema._has_named_predictors:
+            return
+        matrix = self.scope.design._matrix
+        # Within a plan, the schema also has columns that the formula does not use.
+        used = range(len(schema.predictors)) if matrix is None else matrix.indices.values()
+        lost = {index: self.causes[index] for index in used if self.recoding.is_dropped(index)}
+        if lost:
+            raise notes.refuse_model(schema, lost)
 
     def run(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure on the recoded rows."""
@@ -217,8 +235,4 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
             f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
             "include more rows or other `predictors`, or lower the limit that is named",
         )
-    matrix = None if scope.design is None else scope.design._matrix
-    if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):
-        problem = f"the offset of `formula` would reveal a small count. {' '.join(warnings[:3])}"
-        raise DataError(problem.removesuffix("."), "leave it out, or lower the limit that is named")
-    return Screening(scope, recoding, tuple(verdicts.proof), warnings)
+    return Screening(scope, recoding, tuple(verdicts.proof), warnings, remedies.causes)

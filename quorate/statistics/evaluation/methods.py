@@ -50,7 +50,7 @@ _DESIGNS: dict[Design, str] = {
     ),
     "held_out": (
         "The model is evaluated on rows that were held out. Intervals are about this model on new people of these"
-        " sites, not about other sites or another training."
+        " sites, not about other sites or another training. It is assumed that no person is at two sites."
     ),
     "overlapping": (
         "The model is evaluated on test rows that repeat training rows, which flatters it; the intervals do not allow"

@@ -121,3 +121,18 @@ def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, ro
     queries = [each for each in outcome.transcript.queries if ".apparent." in each.statistic.name]
     assert queries
     assert all(np.isnan(total).all() for each in queries for total in each.total.values())
+
+
+@pytest.mark.parametrize("task", [{"formula": "died ~ age + rare"}, {"target": "died", "predictors": ["age", "rare"]}])
+def test_model_is_withheld_instead_of_losing_a_named_predictor(tmp_path, rows, task):
+    federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
+    outcome = federation.run(format_recipe(task, {"name": "regression"}))
+    assert outcome.study is None
+    assert "the model is withheld: `rare` can't be used" in outcome.why
+
+
+def test_dropped_column_of_a_plan_withholds_no_model_without_it(tmp_path, rows):
+    federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
+    recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN | {"terms": ["age", "rare"]})
+    decide(federation, federation.run(recipe))
+    assert_exact(federation.run(recipe), rows, "died ~ age")

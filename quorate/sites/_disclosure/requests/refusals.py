@@ -14,7 +14,7 @@ FIXED_TEXT = (
 )
 NEEDS_TRUE_VALUES = (
     "exact results need true values that can expose a person, so they are withheld until this site's operator approves;"
-    " or exclude extreme and unusually precise values with `rows`, and leave out `medians`"
+    " a regression can instead exclude extreme and unusually precise values with `rows`, and leave out `medians`"
 )
 
 
