@@ -12,7 +12,7 @@ def make_case(route, group, seed=None, is_guarded=True):
     return Case(Group(group, route, is_guarded, has_any_keys=False), group * VARIATIONS if seed is None else seed)
 
 
-@pytest.mark.parametrize(("route", "number"), [("Columns", 0), ("Columns", 2), ("Plans", 18)])
+@pytest.mark.parametrize(("route", "number"), [("Columns", 2), ("Columns", 5), ("Plans", 18)])
 def test_analyst_with_any_keys_finds_nothing_although_studies_finish(route, number):
     group = Group(number, route)
     results = [Case(group, seed).play() for seed in range(3)]
