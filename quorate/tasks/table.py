@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn import functional
 
 from quorate.core.errors import MissingFile, RecipeError
+from quorate.core.log import Problem
 from quorate.core.registry import ADDED
 from quorate.tasks import Task, TaskProperties
 from quorate.tasks._disclosure.tables.plan import PlannedStudy, read_plan
@@ -28,7 +29,7 @@ from quorate.tasks.columns import ByName, measures, normalize_name
 from quorate.tasks.columns._derived_choice import compute_extra_decay
 from quorate.tasks.columns._earlier_runs import began_before_0_6
 from quorate.tasks.columns._trained import TrainedColumns, measure_ranges
-from quorate.tasks.columns.encoding import Feature
+from quorate.tasks.columns.encoding import Feature, list_surprises
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.tables import _describe_reading, find_files, find_trained_mapping
 from quorate.tasks.data.absent import require_wanted
@@ -192,6 +193,9 @@ def table(
     schema = replace(schema, _has_named_predictors=bool(predictors or formula))
     if regression is not None:
         schema = replace(schema, _scored_family=regression["family"])
+        if not loaded.train.absent:  # a site may spell a category otherwise than those that fitted the model
+            categorical = [each for each in loaded.features[:-1] if each.kind == "category"]
+            notes += map(Problem, list_surprises(selected.columns, categorical))
     if answer.merged:
         notes.append(f"`{answer.name}` has more than two classes: {answer.categories[0]} counts as no event")
     inputs = choose_inputs(loaded.features, roles._formula)

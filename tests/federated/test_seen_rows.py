@@ -22,6 +22,13 @@ def test_independent_rows_pass_and_a_copy_does_not(kinds):
         assert exceeds_chance(Counter(rows), Counter(rows))
 
 
+def test_each_copy_of_a_training_row_counts_as_a_match():
+    train = Counter(range(300))
+    new_rows = Counter(range(300, 340))
+    copies = Counter({0: 30, 1: 30})  # 60 % of the test rows, although no training row equals another
+    assert exceeds_chance(train, new_rows + copies)
+
+
 @pytest.mark.integration
 @pytest.mark.parametrize("program", [TRAINING, REGRESSION], ids=["training", "regression"])
 @pytest.mark.parametrize(

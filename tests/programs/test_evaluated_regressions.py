@@ -166,3 +166,12 @@ def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
     plan = {"name": "deaths", "file": "old.csv", "outcomes": ["died"], "terms": ["sex", "ward", "log(lab)"]}
     run(make_recipe(tmp_path, "regression", {"formula": "died ~ log(lab) + ward"}, 1, plan=plan))
     assert_logistic(score(tmp_path), "died ~ np.log(lab) + ward")
+
+
+def test_evaluation_names_its_complete_cases_and_unknown_categories(tmp_path):
+    fit(tmp_path, {"formula": "died ~ lab + ward", "rows": {"lab": {"missing": False}}})
+    validation = score(tmp_path, [NEW[0], NEW[1].replace({"ward": {"a": "first"}})])
+    facts = run_folder.read(tmp_path / "evaluation")
+    assert facts["scored"] == "the complete cases among all their rows"
+    assert f"`ward`: unknown categories in {(NEW[1].ward == 'a').sum()} of 480 rows" in facts["data_warnings"][0]
+    assert not any("fitted with `rows`" in each for each in validation.warnings)

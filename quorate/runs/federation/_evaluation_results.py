@@ -34,8 +34,12 @@ def record_evaluation(run: OpenRun, study: Study, names: Mapping[int, str]) -> N
     study = study.model_copy(update={"validations": (validation.model_copy(update={"warnings": warnings}),)})
     record_study(run.where, study)
     rows = SPLITS[recipe.program.keywords["split"]]
+    if recipe.tables["task"].get("regression"):
+        rows = f"the complete cases among {rows}"
     run_folder.update(run.where, {"scored": rows})
     scope = f"The sites scored the model `{recipe.tables['task']['weights']}` on {rows}. Nothing was trained."
+    if recipe.tables["task"].get("formula"):
+        scope += f" The model's formula is `{recipe.tables['task']['formula']}`."
     write_study(run.where, study.model_copy(update={"notes": (scope, *study.notes)}))
 
 
@@ -52,7 +56,10 @@ def _compare_with_fit(recipe: Recipe, pooled: Performance) -> Iterator[str]:
             " it was fitted: the metrics are optimistic, and no external validation."
         )
     if not task.get("rows"):
-        for key in filter(tables["task"].get, ("rows", "subgroup")):
+        # A plan adds the criterion "not missing" for each of its columns.
+        criteria = [each for each in tables["task"].get("rows", {}).values() if each != {"missing": False}]
+        selections = {"rows": criteria, "subgroup": tables["task"].get("subgroup")}
+        for key in filter(selections.get, selections):
             yield (
                 f"The regression was fitted with `{key}`, but all rows are scored. To select the same kind of people,"
                 " write `rows` in [task]."

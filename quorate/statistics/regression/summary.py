@@ -134,7 +134,8 @@ def _describe_changes(design: Design) -> Iterator[str]:
     if recoding is None:
         return
     may_have_unlisted = False
-    for index in sorted({each for column in range(design.width) for each in design._list_predictors(column)}):
+    used = {each for column in range(design.width) for each in design._list_predictors(column)}
+    for index in sorted(used - {-1}):  # -1 stands for the intercept and the sites
         variable = design.schema.predictors[index]
         unlisted = len(variable.categories)
         if recoding.is_dropped(index):

@@ -38,6 +38,12 @@ def test_only_unattended_sites_without_a_budget_get_the_warning_and_both_remedie
         assert (words in text) == warns
 
 
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_only_a_site_that_trusts_server_noise_says_that_the_server_reads_updates(is_trusted):
+    text = describe_promise(make_rules(epsilon_total=1.0, trust_server_noise=is_trusted))
+    assert ("the server reads updates" in text) == is_trusted
+
+
 def test_the_manual_quotes_both_promises():
     page = " ".join((DOCS / "disclosure.md").read_text().replace("**", "").split())
     assert WITH_BUDGET in page

@@ -135,4 +135,6 @@ def test_dropped_column_of_a_plan_withholds_no_model_without_it(tmp_path, rows):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
     recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN | {"terms": ["age", "rare"]})
     decide(federation, federation.run(recipe))
-    assert_exact(federation.run(recipe), rows, "died ~ age")
+    outcome = federation.run(recipe)
+    assert_exact(outcome, rows, "died ~ age")
+    assert "rare`" not in outcome.study.regression.method

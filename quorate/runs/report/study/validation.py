@@ -139,6 +139,7 @@ def build_gains(study: Study, validation: Validation) -> tuple[Forest, list[str]
     title = f"Gain from federating, {name_design(validation).lower()}"
     forest = Forest(title, heads, rows, axis, "Federated minus own model", 0.0)
     notes = [_WITHOUT_THE_SITE] * (validation.design == "leave_one_site_out")
+    notes.append("Differences are the federated model's metric minus the own model's; for an error, lower is better.")
     return forest, notes + group_notes([(site, gain.note) for site, gain in named])
 
 

@@ -80,7 +80,10 @@ def _repair_task(
                 rows.y[fold] = repaired.y
         changes = _describe_changes(original, rows, features)
         if changes:
-            log(f"`min_cell = {min_cell}`: rare or extreme values are replaced: {changes} of {len(data)} {kind} rows")
+            where = f"{changes} of {len(data)} {kind} rows"
+            if kind != "training":
+                where += ", unless you have approved this run"
+            log(f"`min_cell = {min_cell}`: rare or extreme values are replaced: {where}")
         return _write_rows(data, rows)
 
     task = replace(task, train=change("training", task.train), test=change("test", task.test))
