@@ -13,6 +13,7 @@ from torch import Tensor
 from quorate.exchange.redundancy_codes.cyclic import Cyclic
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.exchange.replica_votes import digest
+from quorate.programs.redundancy._sliced_decoding import count_committees
 
 
 def seconds(work: Callable[[], object], repeats: int = 3) -> float:
@@ -26,12 +27,13 @@ def seconds(work: Callable[[], object], repeats: int = 3) -> float:
     return statistics.median(times)
 
 
-def combining_seconds(how: Repetition | Cyclic | Callable[[Tensor], Any], rows: Tensor) -> float:
+def combining_seconds(how: Repetition | Cyclic | Callable[[Tensor], Any], rows: Tensor, digests: bool = True) -> float:
     """Return the seconds that a worker takes in a step.
 
     Args:
         how: a redundancy code, or an aggregator with its settings.
         rows: (n, d), updates like those of a step.
+        digests: the setting of `coded_sgd`, for the cyclic code.
     """
     if not isinstance(how, Repetition | Cyclic):
         return seconds(lambda: how(rows))
@@ -41,7 +43,10 @@ def combining_seconds(how: Repetition | Cyclic | Callable[[Tensor], Any], rows: 
     if isinstance(how, Repetition):
         won = list(rows[: n // how.r])
         return encode + seconds(lambda: ([digest(each) for each in (rows[0], *won)], how.mean(won)))
-    answers = [how.encode([rows[j] for j in how.batches(n, rank)], n, rank) for rank in range(n)]
+    committees = count_committees(how, n) if digests else 1
+    own = rows.tensor_split(committees, dim=1)[0]
+    answers = [how.encode([own[j] for j in how.batches(n, rank)], n, rank) for rank in range(n)]
     for rank in range(how.s):
         answers[rank * n // how.s] = torch.full_like(answers[0], -100.0)
-    return encode + seconds(lambda: how.decode(answers, rows[0]), 2)
+    vote = seconds(lambda: (digest(own[0]), digest(rows[0]))) if committees > 1 else 0.0
+    return encode + seconds(lambda: how.decode(answers, own[0])) + vote

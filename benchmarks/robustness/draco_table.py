@@ -2,18 +2,20 @@
 
 DRACO's comparison: MNIST, a fully connected network of a million parameters and LeNet, 45 workers, 720 samples a step.
 1, 3 or 5 workers, other ones in every step, send -100 in every entry, or -100 times their gradients. The time to 80,
-85, 88 and 90 % test accuracy is that of a simulated cluster with links of 1 Gbit/s, `clusters/draco.toml`, with the
+85 and 88 % test accuracy is that of a simulated cluster with links of 1 Gbit/s, `clusters/draco.toml`, with the
 measured seconds of a sample, and of encoding, decoding and aggregation, each on one thread.
 
 `repetition` has groups of the least size that withstands all attackers in one group and divides 45: 3, 9 and 15. Under
 a code, the parameters are those of a run without an attack. So that run is done once, as one worker with all samples of
 a step, and the attacked ones are compared with it for two steps. In DRACO's experiments, one server gathered float64
-gradients, and the geometric median was slower and layer by layer.
+gradients, and their network ended in a sigmoid. The paper's median is timed as in `layer_median.py`, on attacked
+gradients; its steps are counted with our solver, which finds the same points.
 
 `--minutes` ends it in time; cheap settings come first. `--quick` trains a smaller network to 80 %.
 
-Reading: 45 workers train on MNIST. Time is simulated, from links of 1 Gbit/s and measured CPU times. The paper (Chen et
-al. 2018) had a slower geometric median; `cyclic` does not reach its speed-ups here.
+Reading: 45 workers train on MNIST. Time is simulated, from links of 1 Gbit/s and measured CPU times. The paper's
+median is computed layer by layer, in float64. For both medians, every worker gathers all gradients. So it does for
+`cyclic` with `digests = false`, which has the traffic of the paper's server; otherwise, committees decode slices.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +34,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.robustness.combining import combining_seconds, seconds
+from benchmarks.robustness.layer_median import aggregate_layers, iterate_weiszfeld
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.paths import ROOT
 from quorate.attacks import Adversary
@@ -57,21 +61,18 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
 WORKERS, BATCH, RAND = 45, 16, Rand(428)
-MARKS = (0.80, 0.85, 0.88, 0.90)
-SHOWN = 0.88  # the highest that all rules reach
+MARKS = (0.80, 0.85, 0.88)  # up to the highest that all rules reach
 MODELS = {"fc": "fully connected", "lenet": "LeNet", "2nn": "2NN"}
-ENTRIES = {"constant": "sending -100 in every entry", "reversed": "sending -100 times the gradient"}
 ATTACKS = {"constant": Constant(-100.0), "reversed": ReversedGradient(100.0)}
 RULES: dict[str, Any] = {"multi_krum": multi_krum, "trimmed_mean": trimmed_mean, "median": median}
 GROUPS = {1: 1, 3: 4, 5: 7}  # Byzantine workers that a group of `repetition` withstands, for so many in all
-REAL = "cyclic with real numbers"
-COLUMNS = {"repetition": "`repetition`", "cyclic": "`cyclic`, complex numbers", REAL: "`cyclic`, real numbers"}
-PUBLISHED = {
-    ("constant", 1): ((3.4, 2.7), (3.5, 2.8), (4.8, 3.9), (4.1, 3.1)),
-    ("constant", 5): ((2.9, 2.2), (4.8, 3.7), (6.1, 4.7), (5.3, 3.8)),
-    ("reversed", 1): ((2.2, 1.9), (2.4, 2.2), (4.1, 3.7), (3.2, 2.9)),
-    ("reversed", 5): ((2.7, 2.3), (3.0, 2.6), (3.1, 2.7), (3.1, 2.6)),
+BASELINES = {"geometric_median": "our median", "paper": "the paper's median"}
+CYCLIC = {
+    "`cyclic`": ("complex", True),
+    "`cyclic`, real numbers": ("real", True),
+    "`cyclic`, `digests = false`": ("complex", False),
 }
+GOAL = 1.5  # the speed-up of `cyclic` over our median
 
 
 class Enough(Exception):
@@ -148,6 +149,15 @@ class Bench:
             Simulator(size, self.cluster, recorder=noted).run(bound)
         return noted
 
+    def draw_attacked(self, attack: str, f: int) -> Tensor:
+        """Return the updates (n, d) of the first step, on which the iterations of a median depend."""
+        parameters = self.training.initial()
+        rows = torch.empty_like(self.rows)
+        for rank in range(WORKERS):
+            rows[rank] = self.training.gradient(parameters, self.training.batch(rank, 0, BATCH))[1]
+        rows[:f] = -100.0 if attack == "constant" else -100.0 * rows[:f]
+        return rows
+
     def step_of(self, program: Any, exchange: Exchange, steps: int = 2, **more: Any) -> tuple[float, float, Tensor]:
         """Return virtual seconds and bytes of a step, and the parameters after some."""
         bound = partial(
@@ -164,66 +174,81 @@ class Bench:
         return simulator.clock / steps, simulator.trace.bytes / steps, parameters
 
 
+def time_codes(bench: Bench, adversary: Adversary, f: int, title: str) -> Iterator[tuple[str, float]]:
+    """Yield each code with the seconds of its step, and record that the attack leaves its parameters unchanged."""
+    codes: dict[str, Any] = {"`repetition`": (Repetition(GROUPS[f]), True)}
+    codes |= {name: (Cyclic(f, numbers=numbers), digests) for name, (numbers, digests) in CYCLIC.items()}
+    _, _, honest = bench.step_of(coded_sgd, Exchange(), code=Repetition(GROUPS[f]))
+    for name, (code, digests) in codes.items():
+        step, sent, attacked = bench.step_of(coded_sgd, Exchange(adversary=adversary), code=code, digests=digests)
+        extra = combining_seconds(code, bench.rows, digests)
+        figure(
+            f"{title}, {name}: largest difference from a run without attack",
+            float((attacked - honest).abs().max()),
+            1e-5 if name in CYCLIC else 0.0,
+            at_least=False,
+            step_s=step,
+            combining_s=extra,
+            bytes_a_step=sent,
+        )
+        yield name, step + extra
+
+
 def cases(bench: Bench, rules: list[str], attacks: list[str], counts: list[int]) -> Iterator[None]:
     """Measure a network, a setting at a time."""
     honest = bench.marks(synchronous_sgd, 1, Exchange(), WORKERS * BATCH)
-    for f in counts:
-        for name in attacks:
-            adversary = Adversary(ATTACKS[name], RAND, f, resample_each_step=True, knowledge="own")
-            times: dict[str, dict[float, float]] = {}
-            codes = {"repetition": Repetition(GROUPS[f]), "cyclic": Cyclic(f), REAL: Cyclic(f, numbers="real")}
-            for kind, code in codes.items():
-                of, sent, attacked = bench.step_of(coded_sgd, Exchange(adversary=adversary), code=code)
-                _, _, plain = bench.step_of(coded_sgd, Exchange(), code=code)
-                extra = combining_seconds(code, bench.rows)
-                apart, most = float((attacked - plain).abs().max()), 0.0 if kind == "repetition" else 1e-5
-                title = f"{bench.model}, {name}, {f} Byzantine, {kind}: largest difference from a run without attack"
-                figure(title, apart, most, at_least=False, step_s=of, combining_s=extra, bytes_a_step=sent)
-                times[kind] = {mark: step * (of + extra) for mark, step in honest.reached.items()}
-                yield
-            for rule, made in {"geometric_median": geometric_median, **{each: RULES[each] for each in rules}}.items():
-                bound = partial(made, f=f)
-                exchange = Exchange(aggregator=bound, adversary=adversary)
-                of, _, _ = bench.step_of(synchronous_sgd, exchange)
-                extra = combining_seconds(bound, bench.rows)
-                found = bench.marks(synchronous_sgd, WORKERS, exchange, BATCH)
-                times[rule] = {mark: step * (of + extra) for mark, step in found.reached.items()}
-                yield
-            compared(bench, name, f, times)
+    by_layer = partial(aggregate_layers, layers=list(bench.training.layout.entries.values()))
+    for f, attack in product(counts, attacks):
+        adversary = Adversary(ATTACKS[attack], RAND, f, resample_each_step=True, knowledge="own")
+        title = f"{bench.model}, {attack}, {f} Byzantine"
+        times: dict[str, dict[float, float]] = {}
+        for name, step in time_codes(bench, adversary, f, title):
+            times[name] = {mark: steps * step for mark, steps in honest.reached.items()}
+            yield
+        aggregators = {"geometric_median": partial(geometric_median, f=f)}
+        aggregators["paper"] = partial(by_layer, rule=aggregators["geometric_median"])
+        aggregators |= {name: partial(RULES[name], f=f) for name in rules}
+        for name, aggregator in aggregators.items():
+            exchange = Exchange(aggregator=aggregator, adversary=adversary)
+            step, _, _ = bench.step_of(synchronous_sgd, exchange)
+            timed = partial(by_layer, rule=iterate_weiszfeld) if name == "paper" else aggregator
+            extra = combining_seconds(timed, bench.draw_attacked(attack, f))
+            reached = bench.marks(synchronous_sgd, WORKERS, exchange, BATCH).reached
+            figure(f"{title}, {name}: seconds of a step", step + extra, combining_s=extra, steps=reached)
+            times[name] = {mark: steps * (step + extra) for mark, steps in reached.items()}
+            yield
+        record_speed_ups(bench, attack, f, times)
 
 
-def compared(bench: Bench, attack: str, f: int, times: dict[str, dict[float, float]]) -> None:
-    """Compare the time to each accuracy with that of the geometric median, and with the published ratio."""
-    shown = SHOWN if SHOWN in bench.accuracies else bench.accuracies[-1]
-    published = PUBLISHED.get((attack, f)) if bench.model == "fc" else None
-    for place, mark in enumerate(bench.accuracies):
-        seconds = {name: each[mark] for name, each in times.items() if mark in each}
-        for column, kind in enumerate(COLUMNS):
-            if kind not in seconds:
-                continue
-            what = f"{kind} to {100 * mark:g} %, times as fast as the geometric median"
-            title = f"{bench.model}, {attack}, {f} Byzantine: {what}"
-            row = f"{MODELS[bench.model]}, {f} Byzantine, {ENTRIES[attack]}" if mark == shown else ""
-            cell = {"table": f"speed-up to an accuracy of {100 * mark:g} %", "row": row}
-            ratio = seconds["geometric_median"] / seconds[kind] if "geometric_median" in seconds else None
-            text = "" if ratio else "the median does not reach it"
-            figure(title, ratio, unit="x", text=text, column=COLUMNS[kind], seconds=seconds, **cell)
-            if published and kind != REAL:
-                there = published[place][column]
-                figure(f"{title}, as published", there, unit="x", column=f"{kind}, published", **cell)
+def record_speed_ups(bench: Bench, attack: str, f: int, times: dict[str, dict[float, float]]) -> None:
+    """Compare each code's time to the last accuracy with that of both medians."""
+    mark = bench.accuracies[-1]
+    for code, (baseline, label) in product(("`repetition`", *CYCLIC), BASELINES.items()):
+        ratios = {each: time / times[code][each] for each, time in times[baseline].items() if each in times[code]}
+        figure(
+            f"{bench.model}, {attack}, {f} Byzantine: {code} over {label}",
+            ratios.get(mark),
+            GOAL if (code, baseline) == ("`cyclic`", "geometric_median") else None,
+            unit="x",
+            text="" if mark in ratios else "not reached",
+            table=f"speed-up to {100 * mark:g} % accuracy: {MODELS[bench.model]}, {f} Byzantine",
+            row=code,
+            column=f"{attack} attack, over {label}",
+            by_accuracy=ratios,
+        )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=data_folder(), help="folder of data sets")
-    parser.add_argument("--models", nargs="+", choices=sorted(MODELS), default=["fc", "lenet"])
-    parser.add_argument("--rules", nargs="*", choices=sorted(RULES), default=["multi_krum", "trimmed_mean"])
+    parser.add_argument("--models", nargs="+", choices=sorted(MODELS), default=["fc"])
+    parser.add_argument("--rules", nargs="*", choices=sorted(RULES), default=[])
     parser.add_argument(
         "--liars",
         nargs="+",
         type=int,
         choices=sorted(GROUPS),
-        default=sorted(GROUPS),
+        default=[5],
         help="numbers of Byzantine workers",
     )
     parser.add_argument("--minutes", type=float, default=60.0)

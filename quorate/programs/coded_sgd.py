@@ -3,7 +3,8 @@
 Every worker can read all data. The batches of a step are drawn by all workers from one stream. Each worker computes the
 gradients of those that the code assigns to it, and sends one encoded result to all others. All workers decode all
 results; there is no server. Under a code that votes, the workers send digests of 32 bytes first. Then each winning
-result is sent once, in pieces, by the workers of the majority.
+result is sent once, in pieces, by the workers of the majority. Under `cyclic`, committees of 2s + 1 workers
+each decode a slice of the results, and vote on it in the same way.
 
 With at most `s` wrong results, in each group or in all, as the code counts, the parameters are those of a run without
 Byzantine workers: to the bit under `repetition`. There is no equivocation: an all-gather delivers the same messages to
@@ -14,7 +15,7 @@ the other workers that compute them, so that the parameters stay the same. The n
 the code withstands falls accordingly.
 
 Source: Chen, Wang, Charles and Papailiopoulos, "DRACO: Byzantine-resilient distributed training via redundant
-gradients", ICML 2018, algorithm 1, there with a server; the digests and the exclusion are ours.
+gradients", ICML 2018, algorithm 1, there with a server; the digests, the committees and the exclusion are ours.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from quorate.exchange.outlier_scores import verdict
 from quorate.exchange.redundancy_codes import Code
 from quorate.exchange.redundancy_codes.repetition import Repetition
 from quorate.programs import ExchangeUse, Plan, Traits, with_plan, with_traits
+from quorate.programs.redundancy._sliced_decoding import count_committees, decode_in_slices
 from quorate.programs.redundancy.adversary import Forges, forged_results
 from quorate.programs.redundancy.coded_exchange import (
     VotingCode,
@@ -57,6 +59,11 @@ def _plan(
         robust = 'leave out [aggregator] and [[pre_aggregator]], or name = "detox" in [code]'
         require_plain(exchange, excludes=exclude, without="exclude = false in [program]", instead=robust)
     votes = digests and isinstance(code, VotingCode) and code.by_digest
+    results = "every worker sends its result to all others"
+    if votes:
+        results = "digests of all, and one copy of each winning result"
+    elif digests and count_committees(code, size) > 1:
+        results = f"{count_committees(code, size)} committees each decode a slice; if they disagree, {results}"
     idle: dict[str, str] = {}
     if exchange is not None and exchange.adversary is None:
         idle["program.forges"] = "the recipe has no [attack]"
@@ -70,12 +77,7 @@ def _plan(
                 f"{name_in_recipes(code)}: every worker computes {held} gradients per step, each batch is computed by"
                 f" {held} workers",
             ),
-            (
-                "results",
-                "digests of all, and one copy of each winning result"
-                if votes
-                else "every worker sends its result to all others",
-            ),
+            ("results", results),
             ("data", "every worker reads all of it, whatever the partition"),
             *([] if exchange is None else _outvoting_warning(code, exchange, size)),
         ),
@@ -123,8 +125,8 @@ async def coded_sgd(
         code: the redundancy code.
         steps: the number of steps, at least 1.
         batch: samples per batch; there are as many batches as workers. "full": all batches together are all samples.
-        digests: under a code that votes, vote by digests, and send each winning result once; else every worker sends
-            its result to all.
+        digests: vote by digests, on the results or, under `cyclic`, on their decoded slices, and send each winner once;
+            else every worker sends its result to all.
         exclude: exclude faulty workers from all later steps.
         forges: what Byzantine workers forge in a simulated attack. "gradients": each gradient, before encoding;
             "answer": the encoded result; "upload": the result that they send after an honest vote.
@@ -151,6 +153,7 @@ async def coded_sgd(
         excluded = frozenset(fault_counts.nonzero().flatten().tolist()) if exclude else frozenset()
         batches = replicas.batches(step, size, batch)
         loss, result, upload = nan, None, None
+        is_byzantine = adversary is not None and node.rank in adversary.byzantine(step, size)
         if node.rank not in excluded:
             coming = [
                 node.compute(replicas.gradient, parameters, batches, number, samples=batches[number].size)
@@ -159,16 +162,20 @@ async def coded_sgd(
             computed = [await each for each in coming]
             loss = sum(value * batches[number].size for number, (value, _) in zip(held, computed, strict=True))
             loss /= sum(batches[number].size for number in held)
-            if adversary is not None and node.rank in adversary.byzantine(step, size):
+            if is_byzantine:
                 result, upload = await node.compute(
                     forged_results, adversary, forges, code, replicas, parameters, batches, held, at
                 )
             else:
                 gradients = [gradient for _, gradient in computed]
                 result = upload = await node.compute(code.encode, gradients, size, node.rank)
+        decoded = None
         if digests and isinstance(code, VotingCode) and code.by_digest:
             decoded = await vote_and_decode(node, code, result, upload, emits, len(held), excluded)
-        else:
+        elif digests and count_committees(code, size) > 1:
+            votes = not is_byzantine and node.rank not in excluded
+            decoded = await decode_in_slices(node, code, upload, emits, initial, excluded, votes)
+        if decoded is None:
             decoded = await gather_and_decode(node, code, upload, emits, initial, excluded)
         if node.rank == 0 and exchange.on_scores is not None:
             exchange.on_scores(verdict(at, excluded, decoded.faulty))

@@ -141,3 +141,13 @@ def test_real_processes_under_attack_have_the_bits_of_simulated_honest_workers(s
     one, other = (metrics(tmp_path / name) for name in ("simulated", "real"))
     assert [each.get("excluded") for each in one] == [each.get("excluded") for each in other]
     assert {each["excluded"] for each in other if "excluded" in each} == {len(ranks)}
+
+
+@pytest.mark.processes
+def test_real_committees_of_the_cyclic_code_have_the_bits_and_bytes_of_simulated_ones(tmp_path):
+    changes = {"workers": 6, "code": {"name": "cyclic", "s": 1}, "adversary": {"ranks": [3]}}
+    recipe = recipe_of(tmp_path, changes)
+    simulated = runs.simulate(recipe, 6, tmp_path / "simulated")
+    real = runs.processes(recipe, 6, tmp_path / "real")
+    assert real["parameters_sha256"] == simulated["parameters_sha256"]
+    assert real["bytes"] == simulated["bytes"]

@@ -104,6 +104,11 @@ class Cyclic:
         return Decoded(mean, tuple(rank for rank in range(n) if _circle_position(n, rank) in malformed | faulty))
 
     @property
+    def _decodes_slices(self) -> bool:
+        """Whether workers can decode a range of coordinates alone, and get the same bits from the same results."""
+        return self.tolerance == 0
+
+    @property
     def _dtype(self) -> torch.dtype:
         """The dtype that `transport` selects: float32 for "single", otherwise float64."""
         return torch.float32 if self.transport == "single" else torch.float64

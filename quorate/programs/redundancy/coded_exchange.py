@@ -129,7 +129,7 @@ async def vote_and_decode(
         code,
     )
     groups, received = len(outcome.majorities), dict[Piece, Tensor]()
-    attempts = max(map(len, outcome.majorities))
+    attempts = max(map(len, outcome.majorities), default=1)
     mean: Tensor | None = None
     for attempt in range(attempts):
         requests = _assign_missing_pieces(outcome.majorities, pieces, received, attempt)

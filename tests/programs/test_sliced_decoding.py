@@ -1,0 +1,91 @@
+"""Committees decode the cyclic code in slices: the model is that of whole results, whatever Byzantine workers send."""
+
+from functools import partial
+
+import pytest
+import torch
+
+from quorate.attacks.constant import Constant
+from quorate.attacks.crash import Crash
+from quorate.attacks.not_finite import NotFinite
+from quorate.attacks.reversed_gradient import ReversedGradient
+from quorate.core.messages import Ragged
+from quorate.exchange.exchange import Exchange
+from quorate.exchange.redundancy_codes.cyclic import Cyclic
+from quorate.programs.coded_sgd import coded_sgd
+from quorate.programs.synchronous_sgd import synchronous_sgd
+from tests.programs.catalog import assert_same
+from tests.programs.coded_runs import SGD, attacked_by, run
+from tests.programs.recorders import StepMetrics
+from tests.tiny import simulate, train, training
+
+SETTINGS = {"optimizer": SGD, "steps": 1, "batch": 3}
+
+
+@pytest.mark.parametrize("numbers", ["complex", "real"])
+@pytest.mark.parametrize("attack", [ReversedGradient(), NotFinite(), Crash()], ids=str)
+def test_slices_give_the_bits_of_whole_results(attack, numbers):
+    given = {"code": Cyclic(1, numbers=numbers), "adversary": attacked_by(attack, [2]), "steps": 1}
+    assert_same(run(7, **given), run(7, digests=False, **given))
+
+
+def test_under_attack_a_worker_receives_its_slice_of_each_result_and_the_mean():
+    size, committees = 9, 3
+    made = training(size=size)
+    exchange = Exchange(adversary=attacked_by(Constant(), [4]))
+    _, trace = train(coded_sgd, made, exchange, code=Cyclic(1, numbers="real"), **SETTINGS)
+    lengths = 8 * size
+    slices = 4 * made.layout.numel * size // committees
+    votes = (size - 1) * 3 * 32
+    reports = 4 * committees * (size + -(-made.layout.numel // committees))
+    assert trace.bytes == (size - 1) * (lengths + slices + votes + reports)
+
+
+@pytest.mark.usefixtures("shared_tensors")
+def test_simulation_decodes_each_slice_once(monkeypatch):
+    calls = []
+    decode = Cyclic.decode
+    monkeypatch.setattr(Cyclic, "decode", lambda *arguments: calls.append(1) or decode(*arguments))
+    run(9, code=Cyclic(1), steps=1)
+    assert len(calls) == 3
+
+
+class Lying:
+    """A node that changes the slices for some workers, or the mean that it has decoded."""
+
+    def __init__(self, node, victims, change):
+        self._node = node
+        self._victims = victims
+        self._change = change
+
+    def __getattr__(self, name):
+        return getattr(self._node, name)
+
+    def send(self, dst, message, tag):
+        if dst in self._victims:
+            message = Ragged((self._change(message[0]),))
+        return self._node.send(dst, message, tag)
+
+    def compute(self, function, *arguments, **settings):
+        is_decoding = not arguments
+        return self._node.compute(partial(self._forge, function) if is_decoding else function, *arguments, **settings)
+
+    def _forge(self, decode):
+        report = decode().clone()
+        report[self.size :] += 1
+        return report
+
+
+@pytest.mark.parametrize(
+    ("victims", "change"),
+    [((), None), ([2], torch.neg), ([1, 3, 5], torch.neg), (range(6), lambda each: each[:-1])],
+    ids=["only its vote", "one member", "one committee", "short slices"],
+)
+def test_lying_member_neither_changes_the_model_nor_convicts_others(victims, change):
+    recorder = StepMetrics()
+    program = partial(coded_sgd, training=training(size=6), exchange=Exchange(), code=Cyclic(1), **SETTINGS)
+    ends = simulate(lambda node: program(node if node.rank else Lying(node, victims, change)), 6, recorder=recorder)
+    (alone,), _ = train(synchronous_sgd, training(size=1), optimizer=SGD, steps=1, batch=18)
+    assert_same(ends, [ends[1]] * 6)
+    torch.testing.assert_close(ends[1], alone)
+    assert not recorder.kept[1, 1][0]["convictions"][1:].any()
