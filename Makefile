@@ -1,9 +1,11 @@
-# Needs Linux, Python 3.11 or later, and nothing else: each target installs what it uses. `make demo` is the first command.
+# Needs Linux, Python 3.11 to 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
 
 PYTHON ?= python3
+# `CONSTRAINTS=/dev/null` installs the newest version of every package into a new environment.
+CONSTRAINTS ?= constraints.txt
 VENV = .venv
 BIN = $(VENV)/bin
-INSTALL = $(BIN)/pip install --quiet --disable-pip-version-check --constraint constraints.txt --editable
+INSTALL = $(BIN)/pip install --quiet --disable-pip-version-check --constraint $(CONSTRAINTS) --editable
 DEMO = $(VENV)/.demo
 READY = $(VENV)/.ready
 FLOWER = .venvs/flower
@@ -22,9 +24,11 @@ $(DEMO): pyproject.toml constraints.txt
 	@case $$(uname -s) in Linux|Darwin) ;; *) \
 		echo "error: Quorate does not run on Windows; type this in WSL 2 (wsl --install)" >&2; exit 1;; esac
 	@command -v $(PYTHON) > /dev/null || { \
-		echo "error: there is no $(PYTHON) here; install Python 3.11 or later, or name it: make demo PYTHON=python3.12" >&2; exit 1; }
+		echo "error: there is no $(PYTHON) here; install Python 3.11 to 3.14, or name it: make demo PYTHON=python3.12" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 		echo "error: Quorate needs Python 3.11 or later, and $(PYTHON) is older; name another one: make demo PYTHON=python3.12" >&2; exit 1; }
+	@test "$(CONSTRAINTS)" != constraints.txt || $(PYTHON) -c 'import sys; sys.exit(sys.version_info >= (3, 15))' || { \
+		echo "error: the tested packages have no wheels for a Python after 3.14; name another one: make demo PYTHON=python3.14" >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' 2> /dev/null || { \
 		echo "error: $(PYTHON) has no module venv; install it first (Debian and Ubuntu: apt install python3-venv)" >&2; exit 1; }
 	test -x $(BIN)/python -a -x $(BIN)/pip || $(PYTHON) -m venv $(VENV)

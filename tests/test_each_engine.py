@@ -67,6 +67,8 @@ def train_plainly(task_file):
 @pytest.mark.usefixtures("new_interpreters")
 @pytest.mark.parametrize("engine", ENGINES)
 def test_a_run_ends_with_the_parameters_of_a_plain_loop(engine, tmp_path):
+    if engine == "elastic":
+        pytest.importorskip("torchft")
     program, *flags = ENGINES[engine]
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE + program)

@@ -24,7 +24,7 @@ from torch.distributed.distributed_c10d import PrefixStore, Store
 
 from quorate.core._library_versions import require_supported
 from quorate.core.errors import RunError
-from quorate.core.extras import install_command
+from quorate.core.extras import package_install_command
 from quorate.engines.elastic.store_client import REPLY_TIMEOUT, Unreachable, connect, duration, with_timeout
 from quorate.engines.processes.links import Endpoint, Links, require_valid
 
@@ -364,5 +364,5 @@ def _import_torchft() -> Any:
     try:
         from torchft import coordination
     except ImportError as error:
-        raise RunError("elastic runs need the package torchft", install_command("elastic")) from error
+        raise RunError("elastic runs need the package torchft", package_install_command("torchft")) from error
     return coordination
