@@ -3,6 +3,22 @@
 A client is idle for hours between two rounds, so it is not a process that waits but a function: `(memory, request) ->
 (memory, reply)`. Only the server runs a program, over `Server`. A reply has no effect until the server accepts it: the
 client keeps its old memory until it is notified of that.
+
+Follow a round:
+
+1. `runs/federation/server.py` and `runs/federation/client.py` start the two sides.
+2. `programs/federated.py` is the server's loop over rounds. `federated/client_manager.py` selects clients and collects
+   their replies.
+3. `engines/grpc/server.py` and `engines/grpc/client.py` carry the messages.
+4. A client trains as `federated/algorithms/fed_avg.py` says, and `federated/server_model.py` applies the aggregate.
+
+A study uses the same connections, but sends queries for sums:
+
+1. `programs/regression.py` runs the fit of `statistics/regression/fit.py`, which yields the queries.
+2. `federated/statistics/rounds.py` sends each query to the sites, and adds up their answers.
+3. `federated/statistics/site.py` answers it with `statistics/regression/site_sums.py`, which gets its rows from
+   `statistics/_disclosure/answers/gate.py`.
+4. At a site with rules, `sites/site/exit_gate.py` decides whether the answer may leave.
 """
 
 from __future__ import annotations

@@ -69,6 +69,8 @@ def test_modules_that_a_page_names_have_their_path_of_today(page):
 
 def test_the_paths_in_the_design_exist():
     text = (ROOT / "docs" / "design.md").read_text()
+    for package in ("loops", "federated", "runs"):  # whose docstrings continue the page
+        text += (ROOT / "quorate" / package / "__init__.py").read_text()
     folders = "|".join(path.name for path in (ROOT / "quorate").iterdir() if (path / "__init__.py").is_file())
     paths = re.findall(rf"`((?:{folders})/[\w/]*(?:\.py|\.html|/))`", text)
     assert len(paths) > 100

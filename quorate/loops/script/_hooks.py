@@ -1,4 +1,22 @@
-"""Hooks and replaced attributes that a loop attaches to a user's objects, and that their copies don't get."""
+"""Hooks and replaced attributes that a loop attaches to a user's objects, and that their copies don't get.
+
+The end of the loop undoes these changes, except those that are said to stay:
+
+- optimizers: hooks around `step`, `state_dict` and `load_state_dict`; the program's state and the clock, which stay in
+  the first parameter group.
+- parameters: a gradient hook; a subclass for gradients that are not exchanged yet.
+- modules: hooks before calls, `state_dict` and loads; `train` and `__getstate__`.
+- `DistributedDataParallel`: `_pre_forward` and `_post_forward`, so that it does not communicate; a global hook for new
+  wrappers.
+- the class `Join`: `__enter__`, `__exit__`, `notify_join_context`.
+- `accelerator=`: `save_state`, `save_model`, `load_state`.
+- Lightning's trainer: `save_checkpoint`, a first callback and the handler of Slurm's signal, which stay; its check for
+  SIGTERM.
+- transformers' `Trainer`: its methods that train, evaluate, save and load, and Accelerate's `prepare_model`, which
+  stay.
+- in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,
+  `__next__` of loaders.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Chooses the derived inputs of numbers and dates, from one table's values or from the counts of all sites."""
+"""Chooses the derived inputs of numbers and dates, from one table's values or from the counts of all sites.
+
+- `reach`, `spread`: the distance from the median, nearly linear over the whole training range, if clipping would bend
+  it.
+- `knots`: ramps between quantiles, if there are enough rows for each.
+- `season`: sines and cosines of the year, if the dates span 300 days.
+- `hours`: sines and cosines of the time of day, if a date has a time; always in a federation.
+- `weekday`: one-hot, if the dates span a week, and their weekdays differ.
+"""
 
 from __future__ import annotations
 
