@@ -1,4 +1,4 @@
-"""The recipes and the model of `docs/parallel.md` are valid."""
+"""The recipe and the model of `docs/parallel.md` are valid."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ def blocks(language):
     return re.findall(rf"```{language}\n(.*?)```", PAGE, re.DOTALL)
 
 
-def test_the_recipes_of_the_page_need_an_optimizer_only(tmp_path):
-    pipeline, nopeek = blocks("toml")
-    read = recipe.parse(pipeline + nopeek + '[optimizer]\nname = "sgd"\nlr = 0.1\n', "page", tmp_path)
+def test_the_recipe_of_the_page_needs_an_optimizer_only(tmp_path):
+    (pipeline,) = blocks("toml")
+    read = recipe.parse(pipeline + '[optimizer]\nname = "sgd"\nlr = 0.1\n', "page", tmp_path)
     assert (read.tables["program"]["name"], read.tables["activation_codec"][0]["name"]) == ("pipeline", "int8")
 
 

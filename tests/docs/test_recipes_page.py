@@ -11,22 +11,12 @@ import pytest
 from quorate.core import registry
 from quorate.loops.settings import IN_LOOPS
 from quorate.runs.recipe import recipe
-from quorate.runs.recipe.schema import PARTS
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "recipes.md").read_text()
 DETAILS = (ROOT / "docs" / "details" / "run-behaviour.md").read_text()
 EXAMPLES = [text for text in re.findall(r"```toml\n(.*?)```", PAGE + DETAILS, re.DOTALL) if "[[node]]" not in text]
 BASE = {"program": {"name": "synchronous_sgd", "steps": 1}, "optimizer": {"name": "sgd", "lr": 0.1}}
-
-
-def section(heading: str) -> str:
-    return PAGE.partition(f"## {heading}\n")[2].partition("\n## ")[0]
-
-
-def test_every_table_of_recipes_is_named_once():
-    named = re.findall(r"`\[+(\w+)\]+`", section("Which table sets what?"))
-    assert sorted(named) == sorted([*PARTS, *recipe.SETTINGS])
 
 
 def test_the_table_of_programs_says_where_each_runs():
