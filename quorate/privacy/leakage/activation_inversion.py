@@ -24,12 +24,17 @@ from quorate.core.prng import Rand
 from quorate.training.optimizer import Optimizer
 
 _BATCH = 64
+_MAX_FEATURES = 1024  # more are only standardised, because whitening takes cubic time
 
 
 def train_decoder(
     activations: Tensor, x: Tensor, rand: Rand, *, epochs: int = 8, width: int = 32, lr: float = 2e-3
 ) -> Callable[[Tensor], Tensor]:
     """Train an inverse network on public samples; it maps activations (n, ...) to inputs (n, ...).
+
+    The activations are whitened first, so that a few large ones can't hide the others. Unless the network is
+    convolutional, it learns the residual of a ridge regression. With more than 1,024 units or channels, or too few
+    samples to estimate their covariance, each is only standardised.
 
     Args:
         activations: (m, ...), activations of the public samples, after any codecs and noise.
@@ -48,9 +53,17 @@ def train_decoder(
             " samples",
             "apply the first layers to the public samples",
         )
-    given = _Standardised.fit(activations)
+    convolutional = activations.dim() == 4 and x.dim() == 4
+    whiten = _Whitening(activations, convolutional)
+    features = whiten(activations)
     network = _inverse_network(activations[:1], x[:1], width, rand.fold("weights"))
     level, spread = x.mean(dim=0), x.std().clamp_min(1e-12)
+    targets = (x - level) / spread
+    regression = None
+    if whiten.matrix is not None and not convolutional:
+        # Whitening has already inverted the covariance matrix of the normal equations.
+        regression = features.T @ targets.reshape(len(x), -1) / len(x)
+        targets = targets - (features @ regression).view_as(targets)
     parameters = list(network.parameters())
     optimizer, steps = Optimizer("adam", {"lr": lr}).build(parameters), epochs * math.ceil(len(x) / _BATCH)
     step = 0
@@ -58,8 +71,7 @@ def train_decoder(
         order = torch.randperm(len(x), generator=rand.fold("order", epoch).generator())
         for rows in order.split(_BATCH):
             optimizer.param_groups[0]["lr"] = lr * (1 + math.cos(math.pi * step / steps)) / 2
-            found = network(given(activations[rows]))
-            loss = functional.mse_loss(found, (x[rows] - level) / spread)
+            loss = functional.mse_loss(network(features[rows]), targets[rows])
             for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters), strict=True):
                 parameter.grad = gradient
             optimizer.step()
@@ -68,7 +80,11 @@ def train_decoder(
     @torch.no_grad()
     def decode(activations: Tensor) -> Tensor:
         """Reconstruct inputs from activations with the trained network, in batches and in the inputs' scale."""
-        return torch.cat([network(given(part)) for part in activations.split(_BATCH)]) * spread + level
+        whitened = whiten(activations)
+        found = torch.cat([network(part) for part in whitened.split(_BATCH)])
+        if regression is not None:
+            found += (whitened @ regression).view_as(found)
+        return found * spread + level
 
     return decode
 
@@ -111,20 +127,41 @@ def _total_variation(x: Tensor) -> Tensor:
     return (x.diff(dim=2).abs().mean(dim=(1, 2, 3)) + x.diff(dim=3).abs().mean(dim=(1, 2, 3))).sum()
 
 
-class _Standardised:
-    """A transform that centres each entry of the activations and scales them to an overall variance of 1."""
+class _Whitening:
+    """A transform that standardises and decorrelates the features of activations.
 
-    def __init__(self, mean: Tensor, deviation: Tensor) -> None:
-        self.mean, self.deviation = mean, deviation
+    Args:
+        activations: (m, ...), from which the moments are estimated.
+        by_channel: whether the features are the channels of (m, c, h, w); otherwise, activations are flattened.
+    """
 
-    @classmethod
-    def fit(cls, activations: Tensor) -> _Standardised:
-        """Estimate the mean and standard deviation from activations (n, ...)."""
-        mean = activations.mean(dim=0)
-        return cls(mean, (activations - mean).square().mean().sqrt().clamp_min(1e-12))
+    def __init__(self, activations: Tensor, by_channel: bool) -> None:
+        self.by_channel = by_channel
+        self.mean = activations.mean(dim=0)
+        rows = self._centre(activations).flatten(0, -2)
+        count, features = rows.shape
+        self.limit = rows.abs().amax(dim=0)
+        self.deviation = rows.square().mean(dim=0).sqrt().clamp_min(1e-12)
+        self.matrix: Tensor | None = None
+        if features < count and features <= _MAX_FEATURES:
+            rows = rows / self.deviation
+            variances, directions = torch.linalg.eigh((rows.T @ rows).double() / count)
+            # The fewer samples there are, the less reliable are the directions of small variance.
+            ridge = 0.1 * features / count
+            scaled = directions * (variances.clamp_min(0) + ridge).rsqrt()
+            self.matrix = (scaled @ directions.T).to(rows.dtype)
+
+    def _centre(self, activations: Tensor) -> Tensor:
+        """Subtract the mean, and move the features to the last dimension."""
+        centred = activations - self.mean
+        return centred.movedim(1, -1) if self.by_channel else centred.flatten(1)
 
     def __call__(self, activations: Tensor) -> Tensor:
-        return (activations - self.mean) / self.deviation
+        # Without the limit, a unit that the public samples hardly activate could become arbitrarily large.
+        features = self._centre(activations).clamp(-self.limit, self.limit) / self.deviation
+        if self.matrix is not None:
+            features = features @ self.matrix
+        return features.movedim(-1, 1)
 
 
 def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> nn.Module:
@@ -149,15 +186,12 @@ def _inverse_network(activation: Tensor, x: Tensor, width: int, rand: Rand) -> n
             _uninitialised_layer(nn.Linear, hidden, x[0].numel()),
             nn.Unflatten(1, x.shape[1:]),
         ]
-    generator = rand.generator()
-    with torch.no_grad():
-        for layer in layers:
-            if isinstance(layer, nn.Conv2d | nn.Linear):
-                fan_in = layer.weight[0].numel()
-                layer.weight.copy_(torch.randn(layer.weight.shape, generator=generator) * (2 / fan_in) ** 0.5)
-                if layer.bias is not None:
-                    layer.bias.zero_()
-    return nn.Sequential(*layers)
+    network = nn.Sequential(*layers)
+    # The last layer starts at zero, so that no steps are spent on unlearning random outputs.
+    for parameter in network.parameters():
+        nn.init.zeros_(parameter)
+    nn.init.kaiming_normal_(next(network.parameters()), generator=rand.generator())
+    return network
 
 
 def _uninitialised_layer(kind: type[nn.Module], *args: Any, **settings: Any) -> nn.Module:

@@ -60,3 +60,29 @@ def test_the_layers_themselves_are_inverted_by_descent(images):
 def test_unequal_numbers_of_activations_and_samples_are_refused():
     with pytest.raises(DataError, match="got 3 activations and 4 samples"):
         train_decoder(randn(3, 2), randn(4, 2), Rand(0))
+
+
+@pytest.mark.parametrize("images", [True, False])
+@pytest.mark.parametrize("inflated", [slice(1), slice(None)], ids=["one feature", "all features"])
+def test_a_large_unrelated_component_does_not_hide_the_inputs(images, inflated):
+    x = smooth(450) if images else randn(450, 6)
+    activations = layers(images)(x)
+    activations[:, inflated] += 10 * randn(*activations[:, :1].shape, seed=2)
+    decode = train_decoder(activations[:400], x[:400], Rand(0), width=16, lr=1e-2)
+    assert relative_error(decode(activations[400:]), x[400:]) < 0.2
+
+
+def test_a_unit_that_no_public_sample_activates_is_ignored():
+    x = randn(200, 6)
+    silent = nn.functional.pad(x, (0, 1))
+    active = nn.functional.pad(x, (0, 1), value=5.0)
+    decode = train_decoder(silent, x, Rand(0), epochs=1)
+    assert torch.equal(decode(active), decode(silent))
+    assert relative_error(decode(active), x) < 0.01
+
+
+def test_a_decoder_learns_from_fewer_samples_than_features():
+    x = randn(100, 3)
+    activations = x @ randn(3, 80, seed=1)
+    decode = train_decoder(activations[:60], x[:60], Rand(0), epochs=30, width=8)
+    assert relative_error(decode(activations[60:]), x[60:]) < 0.2
