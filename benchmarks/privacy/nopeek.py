@@ -1,39 +1,35 @@
 """NoPeek in split learning: quality of reconstructed inputs, and accuracy.
 
-Split learning at several weights of distance correlation. Two clients in turn train a model whose first two layers are
-theirs (`split_learning`, cut = 2): the CNN of `cifar10`, and the 2NN of `mnist`. Then, on test images that the training
-has not seen:
+Two clients in turn train the CNN of `cifar10` on 10,000 images, as in `recipes/papers/nopeek_2020_*.toml`: 1,200 steps
+of 64 samples, by Adam with weight decay and a cosine schedule. Cut 2 follows the first convolution, and cut 9 the
+hidden layer. Each run with NoPeek is compared with one of weight 0 at the same cut, with the same noise and seed.
 
-- distance correlation (unbiased, squared) between images and activations, mean over batches of 64;
-- SSIM and PSNR of images that a decoder recovers from their activations. The decoder was trained on 1,600 other test
-  images: more than a server has that knows neither the clients' layers nor such images. The mean image needs no
-  activation;
-- accuracy on all test images.
+The attacker has training images with their activations, and reconstructs 500 test images. Its gain is their SSIM minus
+that of the mean image. The better of `train_decoder` and its ridge regression alone counts. Both whiten the
+activations: NoPeek mostly rescales them, which hides little unless noise covers the small ones. Accuracy is measured on
+all test images, with the noise.
 
-300 steps of 64 samples, SGD with learning rate 0.05 and momentum 0.9, means of three seeds. `--quick` has MNIST, two
-weights, one seed and 100 steps.
+Figures are means of seeds 0 to 2; the settings were chosen on seed 100. `--quick` has one comparison, one seed and 100
+steps, which are too few to show the claim.
 
 Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reduction to share activations in distributed
-deep learning", ICDM workshops 2020, section IV. One torch thread a run, two runs at once.
+deep learning", ICDM workshops 2020. Their CIFAR-10 notebook (github.com/tremblerz/nopeek) cuts a ResNet after the
+eighth of nine blocks, adds no noise, and minimises the biased, unsquared distance correlation for 100 epochs.
 
-Reading: SSIM measures how well a decoder recovers inputs from activations; lower is more private. "Mean image" is an
-attacker who sees no activations.
+Reading: A decoder reconstructs inputs. Its gain in SSIM over the mean image halves only with noise and a deep cut.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
-import time
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
-from multiprocessing import get_context
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from benchmarks.support.figures import data_folder, figure, run, skip
 from quorate.core.cluster import Cluster
@@ -42,97 +38,145 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.exchange import Exchange
 from quorate.privacy.leakage.activation_inversion import train_decoder
 from quorate.privacy.leakage.distance_correlation import distance_correlation
-from quorate.privacy.leakage.image_quality import psnr, ssim
+from quorate.privacy.leakage.image_quality import ssim
 from quorate.programs.split_learning import split_learning
+from quorate.tasks import Task
 from quorate.tasks.cifar10 import cifar10
-from quorate.tasks.mnist import mnist
 from quorate.tasks.partitions.iid import iid
+from quorate.training.lr_schedules.cosine import cosine
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
-CLIENTS, BATCH, PUBLIC, PRIVATE = 2, 64, 1_600, 300
-WEIGHTS = (0.0, 0.1, 0.3, 1.0, 3.0)
-TASKS: dict[str, Any] = {
-    "mnist": {"make": mnist, "title": "MNIST, 2NN", "image": (1, 28, 28)},
-    "cifar10": {"make": cifar10, "title": "CIFAR-10, CNN", "image": (3, 32, 32)},
-}
-COLUMNS = {"distance_correlation": "distance correlation", "ssim": "SSIM", "psnr": "PSNR, dB", "accuracy": "accuracy"}
+
+class Setting(NamedTuple):
+    """The clients' number of layers, the noise's standard deviation, NoPeek's weight, and the attacker's images."""
+
+    cut: int
+    noise: float
+    weight: float
+    leaked: int = 10_000
 
 
-def train_and_attack(name: str, weight: float, seed: int, data: Path, steps: int) -> dict[str, float]:
-    """Train once, and attack the activations."""
-    torch.set_num_threads(1)
-    began, rand = time.perf_counter(), Rand(seed)
-    task = replace(TASKS[name]["make"](data=data), distance_correlation={"1": weight} if weight else {})
+CLIENTS = 2
+PRIVATE = 500
+TABLE = "CIFAR-10, CNN"
+CLAIM = Setting(cut=9, noise=1.0, weight=1.0)
+# At cut 2, each image gives the convolutional decoder 256 patches to learn from.
+SETTINGS = (CLAIM._replace(cut=2, noise=0.0, leaked=2_000), CLAIM._replace(noise=0.0), CLAIM)
+
+
+def train(task: Task, setting: Setting, steps: int, rand: Rand) -> nn.Sequential:
+    """Train by split learning, and return the whole model."""
+    if setting.weight:
+        task = replace(task, distance_correlation={str(setting.cut - 1): setting.weight})
     training = Training(task, iid, CLIENTS, rand)
     program = partial(
         split_learning,
         training=training,
         exchange=Exchange(),
-        optimizer=Optimizer("sgd", {"lr": 0.05, "momentum": 0.9}),
+        optimizer=Optimizer("adam", {"lr": 2e-3, "weight_decay": 2e-3}),
+        learning_rate=partial(cosine, steps=steps),
         steps=steps,
-        batch=BATCH,
+        batch=64,
+        cut=setting.cut,
+        noise=setting.noise,
     )
     parameters = Simulator(CLIENTS + 1, Cluster(), rand=rand).run(program)[0]
-    measured = training.evaluate(parameters)
-    first, x = training.gradient.objective.model[:2], task.test.x  # type: ignore[index]
-    order = torch.randperm(len(x), generator=rand.fold("attack").generator())
-    public, private = x[order[:PUBLIC]], x[order[PUBLIC : PUBLIC + PRIVATE]]
-    with torch.no_grad():
-        seen, held_out = first(public), first(private)
-        pairs = zip(public.split(64), seen.split(64), strict=True)
-        leakage = [float(distance_correlation(inputs, z)) for inputs, z in pairs if len(z) == 64]
-    decode = train_decoder(seen, public, rand.fold("decoder"))
-    low, high = float(x.min()), float(x.max())
+    model = task.model()
+    assert isinstance(model, nn.Sequential)
+    nn.utils.vector_to_parameters(parameters, model.parameters())
+    return model.requires_grad_(False)
 
-    def image(values: Tensor) -> Tensor:
-        return ((values.clamp(low, high) - low) / (high - low)).reshape(-1, *TASKS[name]["image"])
 
-    true, found = image(private), image(decode(held_out))
+def measure(task: Task, model: nn.Sequential, setting: Setting, rand: Rand) -> dict[str, float]:
+    """Attack a model's activations as the server receives them, and classify the test images from them."""
+    generator = rand.fold("noise").generator()
+    low = float(task.train.x.min())
+    high = float(task.train.x.max())
+    leaked = task.train.x[torch.randperm(len(task.train), generator=generator)[: setting.leaked]]
+    rows = torch.randperm(len(task.test), generator=generator)[:PRIVATE]
+    private = task.test.x[rows]
+
+    def send(x: Tensor) -> Tensor:
+        activations = torch.cat([model[: setting.cut](part) for part in x.split(256)])
+        return activations + setting.noise * torch.randn(activations.shape, generator=generator)
+
+    def score(found: Tensor) -> float:
+        return float(ssim(found.clamp(low, high) - low, private - low, peak=high - low).mean())
+
+    known = send(leaked)
+    received = send(task.test.x)
+    decoders = [train_decoder(known, leaked, rand.fold("decoder"), epochs=epochs, width=16) for epochs in (0, 3)]
+    predictions = model[setting.cut :](received).argmax(dim=1)
     return {
-        "accuracy": measured["accuracy"],
-        "distance_correlation": statistics.mean(leakage),
-        "ssim": float(ssim(found, true).mean()),
-        "psnr": float(psnr(found, true).mean()),
-        "blind": float(ssim(image(public.mean(dim=0)).expand_as(true), true).mean()),
-        "seconds": time.perf_counter() - began,
+        "distance correlation": float(distance_correlation(private, received[rows])),
+        "SSIM": max(score(decode(received[rows])) for decode in decoders),
+        "accuracy": float((predictions == task.test.y).float().mean()),
+        "mean image": score(task.train.x.mean(dim=0).expand_as(private)),
     }
 
 
+def compare(plain: dict[str, float], protected: dict[str, float]) -> tuple[float, float]:
+    """Return the share of the attack's gain that remains with NoPeek, and the points of accuracy lost."""
+    share = (protected["SSIM"] - plain["mean image"]) / (plain["SSIM"] - plain["mean image"])
+    return share, 100 * (plain["accuracy"] - protected["accuracy"])
+
+
+def report_row(setting: Setting, results: list[dict[str, float]]) -> None:
+    """Record the means over seeds as a row of the table."""
+    row = f"cut {setting.cut}, noise {setting.noise:g}, weight {setting.weight:g}"
+    for column in ("distance correlation", "SSIM", "accuracy"):
+        values = [round(result[column], 4) for result in results]
+        mean = round(statistics.mean(values), 4)
+        figure(f"{row}: {column}", mean, table=TABLE, row=row, column=column, text=f"{mean:.3f}", seeds=values)
+
+
 def main() -> None:
-    """Run all weights, and print a line for each."""
+    """Run each setting with and without NoPeek."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=data_folder(), help="folder of data sets")
-    parser.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
-    parser.add_argument("--weights", nargs="+", type=float, default=WEIGHTS)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=300, help="of each run")
-    parser.add_argument("--processes", type=int, default=2)
+    parser.add_argument("--steps", type=int, default=1200, help="of each run")
     parser.add_argument("--quick", action="store_true")
     given = parser.parse_args()
+    settings = list(SETTINGS)
     if given.quick:
-        given.tasks, given.weights, given.seeds, given.steps = ["mnist"], [0.0, 1.0], 1, 100
-    if missing := [f"{name}/" for name in given.tasks if given.data is None or not (given.data / name).is_dir()]:
-        skip(f"no folder with {' and '.join(missing)}: name it by QUORATE_DATA or --data")
-    with ProcessPoolExecutor(given.processes, get_context("spawn")) as pool:
-        runs = {
-            (name, weight): [
-                pool.submit(train_and_attack, name, weight, seed, given.data, given.steps)
-                for seed in range(given.seeds)
-            ]
-            for name in given.tasks
-            for weight in given.weights
-        }
-        for (name, weight), each in runs.items():
-            results = [one.result() for one in each]
-            means = {key: round(statistics.mean(result[key] for result in results), 4) for key in results[0]}
-            spread = {key: round(statistics.pstdev(result[key] for result in results), 4) for key in results[0]}
-            place = {"table": "data, model: weight of the NoPeek loss", "row": f"{TASKS[name]['title']}: {weight:g}"}
-            for key, column in COLUMNS.items():
-                figure(f"{name}, weight {weight:g}: {column}", means[key], column=column, spread=spread[key], **place)
-            if weight == given.weights[-1]:
-                place["row"] = f"{TASKS[name]['title']}: mean image"
-                figure(f"{name}, mean image: SSIM", means["blind"], column="SSIM", **place)
+        settings = [CLAIM._replace(leaked=2_000)]
+        given.seeds = 1
+        given.steps = 100
+    if given.data is None or not (given.data / "cifar10").is_dir():
+        skip("no folder with cifar10/: name it by QUORATE_DATA or --data")
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)  # weight decay makes the weights of dead units subnormal, which is slow
+    task = cifar10(data=given.data)
+    models: dict[tuple[Setting | None, int], nn.Sequential] = {}
+
+    def run_seeds(setting: Setting) -> list[dict[str, float]]:
+        # Without noise and NoPeek, every cut trains the same model.
+        key = setting if setting.noise or setting.weight else None
+        results = []
+        for seed in range(given.seeds):
+            if (key, seed) not in models:
+                models[key, seed] = train(task, setting, given.steps, Rand(seed))
+            results.append(measure(task, models[key, seed], setting, Rand(seed)))
+        report_row(setting, results)
+        return results
+
+    for setting in settings:
+        plain = run_seeds(setting._replace(weight=0.0))
+        protected = run_seeds(setting)
+        shares, points = zip(*map(compare, plain, protected), strict=True)
+        is_claim = setting == settings[-1]
+        prefix = "claim" if is_claim else f"cut {setting.cut}, noise {setting.noise:g}"
+        for name, values, goal in (
+            ("share of the attack's gain that remains", shares, 0.5),
+            ("points of accuracy lost", points, 2.0),
+        ):
+            target = goal if is_claim and not given.quick else None
+            by_seed = [round(value, 3) for value in values]
+            figure(f"{prefix}: {name}", round(statistics.mean(values), 3), target, at_least=False, seeds=by_seed)
+    blind = round(statistics.mean(result["mean image"] for result in plain), 4)
+    figure("mean image: SSIM", blind, table=TABLE, row="mean image", column="SSIM", text=f"{blind:.3f}")
 
 
 if __name__ == "__main__":
