@@ -1,186 +1,103 @@
-"""Published results that the recipes in `recipes/papers/` reproduce.
+"""The table of claims: whether each method does what its source says.
 
-The recipes of FedAvg, SCAFFOLD and ByzFL are run with several seeds; `--only fedavg` runs those of one paper, and
-`--only` none. The figures of ADPSGD are taken from the stored results of
-`periods.py`. Intervals are by Student's t at 97 %; differences are taken seed by seed. `--quick` has FedAvg
-with two seeds. Runs are kept in `runs/trials`, so that an interrupted benchmark goes on.
+`benchmarks/claims/` has each claim's measurement and criterion. A full run simulates recipes with three seeds, and
+reads expensive figures from the stored results of other benchmarks. `--only draco nopeek` renews some rows, and the
+count.
 
-Reading: The recipes of `recipes/papers/` run in the simulator. Here, brackets hold the confidence interval of the mean
-over seeds; other figures are single runs. See also [FedAvg](federations.md) and [DRACO](robustness.md).
+`--quick` reads no stored figure, but runs a small form of every claim, whose verdict may differ. A claim is skipped,
+with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning, deep leakage and NoPeek
+need MNIST or CIFAR-10.
+
+Reading: Verdicts are computed by the criteria in `benchmarks/claims/`; "faster" means at least 1.2x. Claims without
+numbers are paraphrased. Models are smaller than the papers', mostly MLPs on digits, and networks are simulated; each
+recipe lists its deviations. ADPSGD's links are fitted to its published speed-up. SCAFFOLD runs 30 rounds on MNIST, not
+1,000 on EMNIST. Here, brackets hold confidence intervals. The last column names recipes, or with a dot, a benchmark.
+`--quick` runs a small form of every claim. Not run, for lack of time or data: FedAvg on CIFAR-10, Shakespeare or with a
+non-IID CNN, ADPSGD on ImageNet, and DRACO with ResNet-18. ByzFL's heat maps have no numbers to compare.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
+from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from functools import partial
 
 import torch
 
-from benchmarks.support.figures import data_folder, figure, run, skip
-from benchmarks.support.paths import RESULTS, ROOT
-from quorate.analyses.experiments.experiment import Options, Row, run_variants
-from quorate.analyses.experiments.measure import Measure, parse_metric_options
-from quorate.analyses.experiments.statistics import interval
-from quorate.analyses.experiments.variants import Variant
-from quorate.runs.recipe.given import build_recipe_source
+from benchmarks.claims import communication, convergence, inference, leakage, untrusted_workers
+from benchmarks.claims.claim import Claim, NotMeasured
+from benchmarks.claims.measuring import read_stored
+from benchmarks.support.figures import PRINT_ONLY, figure, run
+from benchmarks.support.paths import RESULTS
 
-RECIPES = ROOT / "recipes" / "papers"
-
-
-@dataclass(frozen=True)
-class Result:
-    """A published figure that recipes reproduce.
-
-    Args:
-        row: what it is.
-        published: as the table shows it.
-        differs: how our data and sizes differ.
-        recipes: one; or two, whose difference it is.
-        metric, target: see `wanted`.
-    """
-
-    row: str
-    published: str
-    differs: str
-    recipes: tuple[str, ...]
-    metric: str | None = None
-    target: str | None = None
-
-
-@dataclass(frozen=True)
-class Stored:
-    """A published figure that another benchmark has compared.
-
-    Args:
-        benchmark: whose results are stored.
-        figures: their names there; several are those of several seeds.
-    """
-
-    row: str
-    published: str
-    differs: str
-    benchmark: str
-    figures: tuple[str, ...]
-
-
-RATE = "one learning rate, not the best of many"
-BYZFL = "2NN, not a CNN; Dirichlet(0.5); 200 steps, not 800; one attack"
-LOSS = "{}: loss of ADPSGD over constant period, median of seeds"
-SPEED = "cifar10, {} Gbit/s, ratio {}: speed-up over every step"
-PAPERS: dict[str, Sequence[Result]] = {
-    "fedavg": [
-        Result(
-            "FedAvg, 2NN on MNIST, IID: rounds to an accuracy of 97 %",
-            "87",
-            RATE,
-            ("fedavg_2017_fed_avg",),
-            "steps",
-            "accuracy=0.97",
-        ),
-    ],
-    "scaffold": [
-        Result(
-            "SCAFFOLD: accuracy gain over FedAvg",
-            "1.4 points",
-            "MNIST, not EMNIST; Dirichlet(0.1), not 10 % similar; 30 rounds, not 1,000",
-            ("scaffold_2020_scaffold", "scaffold_2020_fed_avg"),
-        ),
-    ],
-    "byzfl": [
-        Result(f"ByzFL, {name}: accuracy", "a colour", BYZFL, (f"byzfl_2025_{name.replace(' ', '_')}",))
-        for name in ("trimmed mean", "geometric median", "mean")
-    ],
+CLAIMS = {
+    each.name: each
+    for topic in (convergence, communication, inference, untrusted_workers, leakage)
+    for each in topic.CLAIMS
 }
-STORED = [
-    *(
-        Stored(
-            f"ADPSGD, {label}: loss relative to a constant period", "below 1", differs, "periods", (LOSS.format(name),)
+VERDICTS = ("yes", "under conditions", "no", "not measured")
+
+
+def record_claim(claim: Claim, quick: bool) -> str:
+    """Measure a claim, record its row, and return its verdict."""
+    try:
+        outcome = claim.measure(quick)
+    except NotMeasured as reason:
+        print(json.dumps({"skipped": f"{claim.method}: {reason}"}), flush=True)
+        if not quick:
+            record_row(claim, "", "not measured")
+        return "not measured"
+    if quick:
+        figure(
+            claim.method,
+            None,
+            claim=claim.statement,
+            text=outcome.text,
+            verdict=outcome.verdict,
+            condition=outcome.condition,
         )
-        for name, label, differs in (
-            ("cifar10", "CIFAR-10", "ResNet of 8 layers, not GoogLeNet; a fifth of the images"),
-            ("mnist", "MNIST", "2NN, not GoogLeNet on CIFAR-10"),
-        )
-    ),
-    *(
-        Stored(
-            f"ADPSGD, {link} Gbit/s: speed-up over averaging every step",
-            f"{published}x",
-            "simulated, with the ratio of communication to computation that the published figure implies",
-            "periods",
-            (SPEED.format(link, ratio),),
-        )
-        for link, ratio, published in ((100, 0.32, 1.27), (10, 1.26, 1.95))
-    ),
-]
-MISSING = {
-    "FedAvg's CNN where clients have two digits each": "350 rounds take an hour of one core",
-    "FedAvg on CIFAR-10 and Shakespeare, SCAFFOLD on EMNIST": (
-        "the data sets, or the papers' partitions, were not available"
-    ),
-    "ADPSGD on ImageNet, DRACO with ResNet-18": "a CPU would take weeks",
-    "ByzFL's heat maps": "they show accuracies as colours, without numbers",
-}
+    else:
+        record_row(claim, outcome.text, outcome.verdict, outcome.condition)
+    return outcome.verdict
+
+
+def record_row(claim: Claim, text: str, verdict: str, condition: str = "") -> None:
+    """Record the cells of a claim."""
+    cell = partial(figure, value=None, table="method", row=claim.method)
+    shown = f"only {condition}" if verdict == "under conditions" else verdict
+    cell(f"{claim.name}: claim", column="claim", text=claim.statement)
+    cell(f"{claim.name}: figure", column="Quorate", text=text)
+    cell(f"{claim.name}: verdict", column="reproduces?", text=shown, verdict=verdict)
+    cell(f"{claim.name}: run", column="run", text=f"`{claim.run}`")
+
+
+def record_count(verdicts: Sequence[str]) -> None:
+    """Record how many claims have each verdict."""
+    counts = Counter(verdicts)
+    text = ", ".join(f"{counts[each]} {each}" for each in VERDICTS if counts[each])
+    row = f"**All {len(verdicts)} claims**"
+    figure("claims that reproduce", counts["yes"], table="method", row=row, column="reproduces?", text=text)
 
 
 def main() -> None:
-    """Run the recipes, and compare all results with the published ones."""
+    """Measure the chosen claims, and count the verdicts."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--data", type=Path, default=data_folder(), help="the folder of data sets")
-    parser.add_argument("--only", nargs="*", choices=list(PAPERS), default=list(PAPERS))
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--processes", type=int, help="runs at once; default: one for each core")
+    parser.add_argument("--only", nargs="+", choices=[*CLAIMS, "draco", "gaussiank"], help="default: all")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
-    if options.data is None:
-        skip("MNIST is needed: --data FOLDER")
     torch.set_num_threads(1)
-    chosen = Options(2 if options.quick else options.seeds, data=options.data, processes=options.processes)
-    for name in ["fedavg"] if options.quick else options.only:
-        for result in PAPERS[name]:
-            record(result, reproduced(result, chosen))
-    if options.quick:
-        return
-    for each in STORED:
-        record(each, stored(each))
-    for row, why in MISSING.items():
-        figure(f"not reproduced: {row}", None, text=why, table="not reproduced", row=row, column="why")
-
-
-def reproduced(result: Result, options: Options) -> list[float]:
-    """Run recipes, and return the result of each seed; [] if one has none."""
-    variants = [Variant(name, build_recipe_source(RECIPES / f"{name}.toml", {})) for name in result.recipes]
-    rows = [Row(variant, each) for variant, each in zip(variants, run_variants(variants, options), strict=True)]
-    measure = Measure.from_outcomes(
-        parse_metric_options(result.target, result.metric), [each for row in rows for each in row.outcomes.values()]
-    )
-    first, *others = (row.values(measure) for row in rows)
-    scale = 100 if measure.name == "accuracy" else 1
-    return [scale * (value - sum(each[seed] for each in others)) for seed, value in first.items()]
-
-
-def stored(result: Stored) -> list[float]:
-    """Return the figure of another benchmark, for each seed if it has several."""
-    runs = json.loads((RESULTS / f"{result.benchmark}.json").read_text())
-    known = {each["figure"]: each.get("ratios") or [each["value"]] for run in runs for each in run["figures"]}
-    return [value for name in result.figures for value in known[name]]
-
-
-def record(result: Result | Stored, values: Sequence[float]) -> None:
-    """Record a row of the table."""
-    cell: dict[str, Any] = {"table": "published results", "row": result.row}
-    figure(f"{result.row}, published", None, text=result.published, column="published", **cell)
-    text, mean = "not reached by all seeds", None
-    if values:
-        own = interval(values)
-        mean, text = own.mean, f"{own.mean:.3g}"
-        if len(values) > 1:
-            text += f" [{own.low:.3g}, {own.high:.3g}]"
-    figure(result.row, mean, text=text, seeds=values, column="Quorate", **cell)
-    figure(f"{result.row}, what differs", None, text=result.differs, column="differences from the paper", **cell)
+    verdicts = []
+    for name, claim in CLAIMS.items():
+        if not options.only or name.startswith(tuple(options.only)):
+            verdicts.append(record_claim(claim, options.quick))
+        elif not options.quick:
+            verdicts.append(read_stored("papers")[f"{name}: verdict"]["verdict"])
+    record_count(verdicts)
+    if not (options.only or options.quick or os.environ.get(PRINT_ONLY)):
+        (RESULTS / "papers.json").unlink(missing_ok=True)  # earlier runs of single rows would set the rows' order
 
 
 if __name__ == "__main__":

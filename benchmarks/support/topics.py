@@ -80,13 +80,13 @@ TOPICS = (
     Topic(
         "Accuracy",
         "accuracy.md",
-        "The default table model is close to boosted trees on most tables. Sparse codecs and long averaging periods"
-        " cost accuracy in short runs.",
+        "Most methods reproduce their papers' claims. The default table model is close to boosted trees on most tables."
+        " Sparse codecs and long averaging periods cost accuracy in short runs.",
         (
+            Section("papers", "Does Quorate reproduce published results?"),
             Section("default_tables", "How good is the default model for tables?"),
             Section("accuracy", "How much accuracy does a codec cost?"),
             Section("periods", "Does an adaptive averaging period (ADPSGD) help?"),
-            Section("papers", "Does Quorate reproduce published results?"),
             Section(
                 "comparisons",
                 "Can I trust the intervals of `quorate compare`?",
@@ -164,7 +164,7 @@ TOPICS = (
             Section(
                 "fedavg_table",
                 "How fast does a federation learn, and does it beat training alone?",
-                omit=("test accuracy, labels*", "*E = 5"),
+                omit=("test accuracy, labels*", "*E = 5", "2NN, IID, E = 1"),
             ),
             Section("language_sites", "Do sites adapt a language model better together?"),
             Section("federated_speed", "How fast is a simulated round, compared with other simulators?", digits=2),
