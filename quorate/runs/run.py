@@ -424,8 +424,8 @@ def start(
             show_once(text)
 
     size = workers if workers is not None else simulate
-    if size is not None and (train_data is not None or getattr(what, "trains_itself", False)):
-        tables["workers"] = size  # some defaults depend on it
+    if size is not None and not isinstance(what, str | Path | Mapping):
+        tables["workers"] = size  # some defaults and checks depend on it
     recipe = apply_overrides(build_recipe(what, tables, show_once), seed, size, cluster_file)
     if workers is not None:
         if train_data is None and isfunction(what):
