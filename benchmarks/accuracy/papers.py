@@ -8,12 +8,12 @@ count.
 with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning, deep leakage and NoPeek
 need MNIST or CIFAR-10.
 
-Reading: Verdicts are computed by the criteria in `benchmarks/claims/`; "faster" means at least 1.2x. Claims without
-numbers are paraphrased. Models are smaller than the papers', mostly MLPs on digits, and networks are simulated; each
-recipe lists its deviations. ADPSGD's links are fitted to its published speed-up. SCAFFOLD runs 30 rounds on MNIST, not
-1,000 on EMNIST. Here, brackets hold confidence intervals. The last column names recipes, or with a dot, a benchmark.
-`--quick` runs a small form of every claim. Not run, for lack of time or data: FedAvg on CIFAR-10, Shakespeare or with a
-non-IID CNN, ADPSGD on ImageNet, and DRACO with ResNet-18. ByzFL's heat maps have no numbers to compare.
+Reading: `benchmarks/claims/` computes the verdicts; "faster" means at least 1.2x. Claims are paraphrased. Models are
+mostly small MLPs, and networks simulated; recipes list their deviations. ADPSGD's links are fitted to its published
+speed-up. SCAFFOLD runs 30 rounds on MNIST, not 1,000 on EMNIST. Here, brackets hold confidence intervals. The last
+column names recipes (with a slash) or benchmarks; `--quick` runs a small form of every claim. Not run, for lack of time
+or data: FedAvg on CIFAR-10, Shakespeare or with a non-IID CNN, ADPSGD on ImageNet, DRACO with ResNet-18. ByzFL's heat
+maps have no numbers to compare.
 """
 
 from __future__ import annotations

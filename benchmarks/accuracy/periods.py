@@ -13,7 +13,7 @@ computation that the paper's speed-ups imply for a period of 8 without overlap (
 
 Source: Jiang and Agrawal, arXiv 2007.06134. One torch thread a run, two runs at once.
 
-Reading: Short runs of sixteen workers. The adaptive and the constant period average equally often in total.
+Reading: Short runs of sixteen workers. The table of claims compares with a constant period that averages equally often.
 """
 
 from __future__ import annotations

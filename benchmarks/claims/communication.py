@@ -101,14 +101,19 @@ def gaussiank_speed(quick: bool) -> Outcome:
     return Outcome(f"{speed_ups[largest]:.0f}x for {largest:,} entries", largest not in too_small, condition)
 
 
+def gaussiank_points_lost() -> float:
+    """Return the points of accuracy that GaussianK loses on digits."""
+    codecs = [{"name": "error_feedback", "warm_up": 40}, {"name": "gaussian_k", "ratio": 0.01}]
+    sparse = simulate("compressed/top_k", codec=codecs)
+    dense = simulate("compressed/top_k", codec=[{"name": "identity"}])
+    return float(100 * (dense["accuracy"] - sparse["accuracy"]))
+
+
 @claim("GaussianK's accuracy", "close to uncompressed training", "accuracy.accuracy")
 def gaussiank_accuracy(quick: bool) -> Outcome:
     """At most 0.5 points are lost, the target of all codecs. The quick form sends 1 % of the entries, not 0.1 %."""
     if quick:
-        codecs = [{"name": "error_feedback", "warm_up": 40}, {"name": "gaussian_k", "ratio": 0.01}]
-        sparse = simulate("compressed/top_k", codec=codecs)
-        dense = simulate("compressed/top_k", codec=[{"name": "identity"}])
-        lost = 100 * (dense["accuracy"] - sparse["accuracy"])
+        lost = gaussiank_points_lost()
         return Outcome(f"digits: {lost:.2f} points lost", lost <= 0.5)
     change = read_stored("accuracy")["cifar10: gaussian_k over dense, points of accuracy"]
     text = f"short CIFAR-10 runs lose {-max(change['seeds']):.2f} to {-min(change['seeds']):.2f} points"

@@ -72,7 +72,7 @@ def adpsgd(quick: bool) -> Outcome:
         speed_up = stored["cifar10, 10 Gbit/s, ratio 1.26: speed-up over every step"]["value"]
     lower = [label for label, values in ratios.items() if confidence_limits(values)[1] < 1]
     text = ", ".join(f"{label} {format_mean(values, 2)}" for label, values in ratios.items())
-    condition = "" if len(lower) == len(ratios) else f"significant on {', '.join(lower)}"
+    condition = "" if len(lower) == len(ratios) else f"on {', '.join(lower)}"
     return Outcome(f"relative loss: {text}; {speed_up:.2f}x", bool(lower) and speed_up >= 1.46, condition)
 
 

@@ -58,7 +58,6 @@ def _forecast_speed_up(final: Final, codec: str | None) -> float:
     """Return the latency of the best single machine over that of the best placement."""
     plan = make_plan(final, load_tiers(Path("mobile")), Settings(codecs=(codec,), most_loss=0.005, early_exits=False))
     single = min(option.forecast.seconds for name, option in plan.alternatives.items() if name.startswith("all on"))
-    print("DEBUG", {n: (o.forecast.seconds, o.accuracy) for n, o in plan.alternatives.items()}, plan.best.accuracy)
     return single / plan.best.forecast.seconds
 
 

@@ -138,8 +138,8 @@ def encrypted_proofs(quick: bool) -> Outcome:
     figures = run_quick_form("encrypted_forgeries") if quick else read_stored("encrypted_forgeries")
     failed = {name: each["value"] for name, each in figures.items() if name.startswith("failed checks")}
     honest = failed.pop("failed checks: none: an honest client")
-    rejected = sum(share >= 0.99 for share in failed.values())
-    return Outcome(f"{rejected} of {len(failed)} kinds", honest == 0 and rejected == len(failed))
+    rejected = min(failed.values())
+    return Outcome(f"{100 * rejected:.0f} % of each kind", honest == 0 and rejected >= 0.99)
 
 
 CLAIMS = (equivocation, draco_repetition, draco_cyclic, audits, proof_of_learning, encrypted_proofs)

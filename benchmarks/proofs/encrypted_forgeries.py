@@ -4,7 +4,9 @@ A client has a tenth of the breast cancer table, and trains a logistic regressio
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: Each check verifies a new proof from one of 30 rounds. A forgery should fail every check.
+Reading: The [table of claims](accuracy.md) counts 100 proofs of each forgery: other data, fewer steps, a replay, an
+update scaled by 1.1 or shifted by 1 %, one backdoor sample, an upload other than the proven one, and 0.001 in an unused
+slot.
 """
 
 from __future__ import annotations

@@ -18,8 +18,9 @@ that the worker reports, accepts fixed distances, and tests the distribution of 
 Honest proofs must be accepted, also with another number of threads, within the calibrated tolerance. `--quick` has
 segments of 4 steps, and leaves out the last forgeries but one.
 
-Reading: Jia et al. is the original proof of learning. A straight line interpolates the checkpoints, and jumps skip the
-training between two of them.
+Reading: Quorate rejects all of these; Jia et al. is the original proof of learning. A straight line interpolates the
+checkpoints, and jumps skip the training between two of them. Quorate accepted all honest proofs, also with another
+number of threads.
 """
 
 from __future__ import annotations

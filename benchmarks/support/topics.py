@@ -86,7 +86,7 @@ TOPICS = (
             Section("papers", "Does Quorate reproduce published results?"),
             Section("default_tables", "How good is the default model for tables?"),
             Section("accuracy", "How much accuracy does a codec cost?"),
-            Section("periods", "Does an adaptive averaging period (ADPSGD) help?"),
+            Section("periods", "Does an adaptive averaging period (ADPSGD) help?", omit=("constant period",)),
             Section(
                 "comparisons",
                 "Can I trust the intervals of `quorate compare`?",
@@ -234,7 +234,9 @@ TOPICS = (
                 omit=("strongest attack",),
             ),
             Section(
-                "aggregators", "How fast is robust aggregation, compared with ByzFL?", omit=("time", "*extra memory")
+                "aggregators",
+                "How fast is robust aggregation, compared with ByzFL?",
+                omit=("time", "*extra memory", "MDA", "SMEA"),
             ),
             Section("draco_table", "Are redundancy codes (DRACO) faster than the geometric median?", digits=2),
         ),
@@ -248,7 +250,7 @@ TOPICS = (
             Section(
                 "proofs", "What does a proof of training cost?", omit=("dispute", "additional CPU time", "hashing*")
             ),
-            Section("forgeries", "Which forged proofs are rejected?"),
+            Section("forgeries", "Which forged proofs are rejected?", omit=("Quorate", "honest proofs")),
             Section(
                 "rounding",
                 "What passes if the verifier has another processor?",
@@ -263,7 +265,11 @@ TOPICS = (
                     "0.1 % in all*",
                 ),
             ),
-            Section("encrypted_forgeries", "Which forgeries do proofs on encrypted data detect?"),
+            Section(
+                "encrypted_forgeries",
+                "Which forgeries do proofs on encrypted data detect?",
+                omit=("a *", "an *", "*training*", "fewer steps", "0.001*"),
+            ),
             Section(
                 "encrypted_costs",
                 "What do proofs on encrypted data cost?",

@@ -9,6 +9,8 @@ import shlex
 import pytest
 
 from benchmarks import page, run_all
+from benchmarks.accuracy import papers
+from benchmarks.claims.measuring import read_stored
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
 from benchmarks.support.topics import TOPICS
 
@@ -132,3 +134,19 @@ def test_scripts_import_one_another_by_their_full_names():
     imported = {each.name for node in nodes if isinstance(node, ast.Import) for each in node.names}
     imported |= {node.module for node in nodes if isinstance(node, ast.ImportFrom)}
     assert imported & set(SCRIPTS) == set()
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("adpsgd", "gaussiank_speed", "gaussiank_accuracy", "draco_repetition", "draco_cyclic"),
+        *("proof_of_learning", "encrypted_proofs", "deep_leakage", "nopeek"),
+    ],
+)
+def test_claims_agree_with_the_stored_results_that_they_quote(name, monkeypatch):
+    recorded = []
+    monkeypatch.setattr("benchmarks.support.figures._recorded", recorded)
+    papers.record_claim(papers.CLAIMS[name], quick=False)
+    stored = read_stored("papers")
+    hint = f"renew it: python -m benchmarks.accuracy.papers --only {name}"
+    assert recorded == [stored[each["figure"]] for each in recorded], hint
