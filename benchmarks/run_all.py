@@ -1,6 +1,6 @@
 """Run every benchmark, one after the other, and print one table of what is met.
 
-`make bench` runs the quick forms, each of at most a minute on an idle machine. Names choose some:
+`make bench` runs the quick forms, each of at most a minute on an idle machine (`papers`: two). Names choose some:
 `python -m benchmarks.run_all --quick overlap simulator`. Without `--quick`, full runs take hours.
 """
 
