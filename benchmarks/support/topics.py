@@ -238,7 +238,12 @@ TOPICS = (
                 "How fast is robust aggregation, compared with ByzFL?",
                 omit=("time", "*extra memory", "MDA", "SMEA"),
             ),
-            Section("draco_table", "Are redundancy codes (DRACO) faster than the geometric median?", digits=2),
+            Section(
+                "draco_table",
+                "Are redundancy codes (DRACO) faster than the geometric median?",
+                omit=("*the paper's median",),
+                digits=2,
+            ),
         ),
     ),
     Topic(
@@ -293,7 +298,7 @@ TOPICS = (
             Section("secure_aggregation", "What does secure aggregation cost?", digits=2),
             Section("homomorphic", "What does homomorphic encryption cost?", digits=2),
             Section("differential_privacy", "How much accuracy does differential privacy cost?"),
-            Section("nopeek", "Does NoPeek hide the inputs of split learning?", omit=("PSNR, dB", "*: 0.1", "*: 0.3")),
+            Section("nopeek", "Does NoPeek hide the inputs of split learning?"),
             Section("two_party_prediction", "What does private prediction cost?", omit=("simulated time*",), digits=2),
             Section("private_prediction", "Do helper servers send less than SPU?", omit=("test images", "rounds")),
         ),

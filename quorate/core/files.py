@@ -202,6 +202,13 @@ def _read_limited(path: Path) -> bytes:
     return content
 
 
+class _TomlLimitError(tomllib.TOMLDecodeError):
+    """A document exceeds a limit. It has no position, which the base class wants from Python 3.14 on."""
+
+    def __init__(self, message: str) -> None:
+        ValueError.__init__(self, message)
+
+
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML text into a dict, with limits on its size and depth.
 
@@ -212,29 +219,29 @@ def parse_toml(text: str) -> dict[str, Any]:
     try:
         whole = tomllib.loads(text)
     except RecursionError:
-        raise tomllib.TOMLDecodeError("its values are nested too deeply") from None
+        raise _TomlLimitError("its values are nested too deeply") from None
     except tomllib.TOMLDecodeError:
         raise
     except ValueError:  # of `int`
-        raise tomllib.TOMLDecodeError("a number has too many digits") from None
+        raise _TomlLimitError("a number has too many digits") from None
     level: list[Any] = [whole]
     for _ in range(limits.NESTING + 2):
         if any(isinstance(each, int) and each.bit_length() > _MOST_BITS for each in level):
-            raise tomllib.TOMLDecodeError("a number has too many digits")
+            raise _TomlLimitError("a number has too many digits")
         held = (each.values() if isinstance(each, dict) else each for each in level if isinstance(each, dict | list))
         if not (level := [value for values in held for value in values]):
             return whole
-    raise tomllib.TOMLDecodeError("its values are nested too deeply")
+    raise _TomlLimitError("its values are nested too deeply")
 
 
 def _check_key_limits(bare: str) -> None:
     """Reject TOML text (stripped of strings and comments) whose keys would cost `tomllib` too much time or memory."""
     if any(each.count(".") > limits.NESTING for each in _LONG_WORD.findall(bare)):
-        raise tomllib.TOMLDecodeError(f"a key has more than {limits.NESTING} parts")
+        raise _TomlLimitError(f"a key has more than {limits.NESTING} parts")
     parts = 0
     for key in _KEY.finditer(bare):
         if (parts := parts + key[0].count(".") + 1) > limits.TOML_KEYS:
-            raise tomllib.TOMLDecodeError(f"it has more than {limits.TOML_KEYS:,} keys")
+            raise _TomlLimitError(f"it has more than {limits.TOML_KEYS:,} keys")
 
 
 def require_replaceable(path: Path) -> None:

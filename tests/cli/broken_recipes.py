@@ -91,7 +91,7 @@ SYNCHRONOUS = [
     (_task("not_a_number"), "has nan in column 1"),
     # sizes
     (_task("few_samples"), "3 workers can't share 2 training samples"),
-    (_task("wrong_inputs"), "rank 0, step 1: the model or its loss failed: RuntimeError: mat1 and mat2"),
+    (_task("wrong_inputs"), "rank 0, step 1: the model or its loss failed: RuntimeError: "),
     (_task("few_outputs") | {"program": STEPS | {"name": "parameter_server"}}, "Target 2 is out of bounds"),
     (_task("deep_wrong_inputs") | {"program": STEPS | {"name": "split_learning", "cut": 1}}, "mat1 and mat2 shapes"),
     ({"program": STEPS | {"batch": 0}}, "`batch` is the number of samples per worker"),

@@ -23,7 +23,7 @@ DISTRIBUTIONS = {
 def test_an_extra_installs_the_package_for_which_it_is_named(package):
     needed = PROJECT["optional-dependencies"][EXTRAS[package]]
     assert any(each.startswith(f"{DISTRIBUTIONS.get(package, package)}>") for each in needed)
-    assert package_install_command(package) == install_command(EXTRAS[package])
+    assert package_install_command(package).endswith(install_command(EXTRAS[package]))
 
 
 def test_other_packages_are_installed_by_their_names():

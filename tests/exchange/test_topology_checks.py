@@ -50,7 +50,7 @@ def too_much(rank, size, step):
 
 
 def divides(rank, size, step):
-    return [(rank % (rank - 3), 1.0)] if rank >= 3 else [(rank, 1.0)]
+    return [(rank / (rank - 3), 1.0)] if rank >= 3 else [(rank, 1.0)]
 
 
 def number(rank, size, step):
@@ -127,7 +127,7 @@ def changed(folder, topology, program="gossip", workers=8):
         ),
         (
             "divides",
-            "topology `divides` failed for rank 3 of 8 in step 0: ZeroDivisionError: integer modulo by zero",
+            "topology `divides` failed for rank 3 of 8 in step 0: ZeroDivisionError: division by zero",
         ),
         ("number", f"topology `number` returns 5 for rank 0 of 8 in step 0, {PAIRS}"),
         ("triples", f"topology `triples` returns [(0, 1.0, 2.0)] for rank 0 of 8 in step 0, {PAIRS}"),

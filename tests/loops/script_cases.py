@@ -185,7 +185,8 @@ def case_a_saved_module_is_that_of_plain_pytorch(folder):
                 assert old.keys() == vars(new).keys()
                 assert not any(each for name, each in vars(new).items() if "hooks" in name)
             habits.Host().train(model, habits.TRAIN[rank], optimizer)
-        torch.jit.script(model)
+        if hasattr(torch.jit, "script"):  # torch 2.16 has none
+            torch.jit.script(model)
     assert not {"__getstate__", "train"} & vars(model).keys()
 
 

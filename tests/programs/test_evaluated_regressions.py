@@ -20,8 +20,6 @@ from tests.runs.federation import table_sites
 from tests.sites.disclosure.federation import Federation, format_recipe
 from tests.sites.disclosure.operators import approve_requests
 
-pytestmark = pytest.mark.integration
-
 
 def draw_table(seed, rows=240):
     chance = np.random.default_rng(seed)

@@ -95,8 +95,8 @@ def test_a_simulation_computes_the_gradient_of_each_batch_once():
     data=st.data(),
 )
 def test_with_checks_in_every_step_up_to_s_byzantine_workers_change_no_bit(size, attack, start, knowledge, seed, data):
-    s = data.draw(st.integers(1, (size - 1) // 2), "s")
-    ranks = data.draw(st.lists(st.integers(0, size - 1), min_size=1, max_size=s, unique=True), "byzantine")
+    s = data.draw(st.integers(1, (size - 1) // 2), label="s")
+    ranks = data.draw(st.lists(st.integers(0, size - 1), min_size=1, max_size=s, unique=True), label="byzantine")
     recorder, adversary = StepMetrics(), attacked_by(attack, sorted(ranks), start=start, knowledge=knowledge)
     ends = run(size, s=s, adversary=adversary, memory=recorder, made=training(size=size, seed=seed))
     assert_same(ends, honest(size, made=training(size=size, seed=seed)))

@@ -25,6 +25,7 @@ def test_an_unsupported_recipe_is_refused_before_workers_start(tmp_path, changes
 
 
 def test_an_invalid_description_of_the_run_is_refused():
+    pytest.importorskip("torchft")
     coordinator = pytest.importorskip("quorate.engines.elastic.membership").Coordinator("127.0.0.1", 1)
     try:
         coordinator.store.set("run", '{"folder": 3}')

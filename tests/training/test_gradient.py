@@ -228,7 +228,7 @@ def test_a_failing_loss_is_reported_with_its_line():
 
 def test_a_model_that_does_not_fit_the_data_is_reported():
     with pytest.raises(
-        TaskError, match=r"^the model or its loss failed: RuntimeError: mat1 and mat2 shapes cannot be multiplied"
+        TaskError, match=r"^the model or its loss failed: RuntimeError: .*mat1 and mat2 shapes cannot be multiplied"
     ):
         taken(classes(shape=(7,)))
 

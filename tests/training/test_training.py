@@ -152,5 +152,5 @@ def test_unreadable_test_data_are_reported_without_raising():
 def test_a_model_that_fails_on_the_validation_data_does_not_blame_the_test_data():
     too_narrow = Data(randn(4, 2), torch.zeros(4, dtype=torch.long))
     made = training(replace(classes(), validation=too_narrow, metrics={"accuracy": accuracy}))
-    with pytest.raises(TaskError, match=r"^the model failed on the validation data: RuntimeError: mat1 and mat2"):
+    with pytest.raises(TaskError, match=r"^the model failed on the validation data: RuntimeError: .*mat1 and mat2"):
         made.validate(made.initial(), "accuracy")

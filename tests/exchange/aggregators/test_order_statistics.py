@@ -32,8 +32,8 @@ def test_the_network_sorts(n):
 @given(data=st.data(), n=st.integers(1, 40), seed=st.integers(0, 999))
 @settings(max_examples=60)
 def test_requested_ranks_are_those_of_sorting(data, n, seed):
-    single = frozenset(data.draw(st.sets(st.integers(0, n - 1)), "single"))
-    joint = frozenset(data.draw(st.sets(st.integers(0, n - 1)), "joint")) - single
+    single = frozenset(data.draw(st.sets(st.integers(0, n - 1)), label="single"))
+    joint = frozenset(data.draw(st.sets(st.integers(0, n - 1)), label="joint")) - single
     requested, kept, given_updates = single | joint, [], randn(n + 1, 6, seed=seed).round(decimals=1)
     rows = [row for row in range(n + 1) if row != seed % (n + 1)]
 

@@ -27,7 +27,7 @@ workers = st.integers(1, 4).flatmap(lambda s: st.tuples(st.just(s), st.integers(
 def test_up_to_s_forged_results_of_any_kind_are_located_and_change_no_more_than_rounding(s_n, kind, seed, real, data):
     s, n = s_n
     numbers = "real" if real and n % 2 else "complex"
-    byzantine = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), "byzantine")
+    byzantine = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), label="byzantine")
     batches = gradients(n, 50, seed)
     found = decoded(Cyclic(s, numbers=numbers), batches, byzantine, kind, seed)
     assert found.faulty == (() if kind == "missing" else tuple(sorted(byzantine)))

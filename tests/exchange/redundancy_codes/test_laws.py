@@ -69,9 +69,9 @@ def test_all_workers_compute_equally_many_batches_and_each_batch_has_equally_man
 @settings(deadline=None, max_examples=15)
 @given(data=st.data(), d=st.integers(1, 40), seed=st.integers(0, 10**6))
 def test_only_byzantine_workers_are_faulty(code, data, d, seed):
-    n = data.draw(st.sampled_from(sizes(code)), "n")
-    byzantine = data.draw(st.lists(st.integers(0, n - 1), max_size=code.s, unique=True), "byzantine")
-    kind = data.draw(st.sampled_from(KINDS), "kind")
+    n = data.draw(st.sampled_from(sizes(code)), label="n")
+    byzantine = data.draw(st.lists(st.integers(0, n - 1), max_size=code.s, unique=True), label="byzantine")
+    kind = data.draw(st.sampled_from(KINDS), label="kind")
     honest = honest_results(code, gradients(n, d, seed))
     results = with_forged(honest, byzantine, kind, seed)
     without, decoded = code.decode(honest, torch.empty(d)), code.decode(results, torch.empty(d))

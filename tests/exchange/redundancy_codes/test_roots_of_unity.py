@@ -62,7 +62,7 @@ def test_batches_on_neighbouring_nodes_would_make_large_weights(monkeypatch):
 @settings(deadline=None, max_examples=10)
 @given(data=st.data())
 def test_parity_checks_are_zero_for_honest_results_and_detect_all_errors(n, s, real, data):
-    excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), "excluded")
+    excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), label="excluded")
     kept = [rank for rank in range(n) if rank not in excluded]
     weights, span = _roots_of_unity.weights(n, s, real), _roots_of_unity.basis(n, s, real)
     checks, moments = _roots_of_unity.checks(span, kept), _roots_of_unity.moments(n, s, real, kept)
@@ -79,7 +79,7 @@ def test_parity_checks_are_zero_for_honest_results_and_detect_all_errors(n, s, r
 @settings(deadline=None, max_examples=10)
 @given(data=st.data())
 def test_the_mean_of_all_follows_from_the_remaining_results(n, s, real, data):
-    excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), "excluded")
+    excluded = data.draw(st.lists(st.integers(0, n - 1), max_size=s, unique=True), label="excluded")
     kept = [rank for rank in range(n) if rank not in excluded]
     weights, span = _roots_of_unity.weights(n, s, real), _roots_of_unity.basis(n, s, real)
     weights_of_mean = _roots_of_unity.combination(span, kept, torch.full((n,), 1 / n, dtype=torch.float64))

@@ -98,7 +98,7 @@ def test_is_as_fast_as_the_schedule_of_torch_and_needs_no_more_memory(name, rank
             [
                 (kinds[each.computation_type.value], each.stage_index)
                 for each in its
-                if each is not None and each.computation_type.value != "REDUCE_GRAD"
+                if each is not None and each.computation_type.value not in ("REDUCE_GRAD", "WAIT_REDUCE_GRAD")
             ],
             micro_batches,
         )

@@ -42,7 +42,8 @@ def post(url, path, **content):
         with urllib.request.urlopen(f"{url}/v1/{path}", body, timeout=60) as reply:
             return reply.status, reply.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 def test_texts_are_continued_and_counted(url):

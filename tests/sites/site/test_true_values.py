@@ -9,8 +9,6 @@ import pytest
 from benchmarks.support.pooled_study import MAX_ERRORS, measure_errors
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 
-pytestmark = pytest.mark.integration
-
 ROWS = 300
 OUTCOMES = {"linear": "cost", "logistic": "died", "poisson": "visits", "cox": "Surv(days, died)"}
 TERMS = ("lab + age", "log(lab + 1) + sex", "lab * sex", "lab + age + sex")
