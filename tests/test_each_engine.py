@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import load_file
 
 from quorate.runs import run_folder
+from tests import copies
 from tests.commands import output_of
 
 STEPS, LR = 5, 0.25
@@ -62,18 +63,18 @@ def train_plainly(task_file):
     return dict(model.state_dict())
 
 
-@pytest.mark.engine_run
 @pytest.mark.processes
-@pytest.mark.usefixtures("new_interpreters")
+@pytest.mark.parametrize("copied", [pytest.param("commands", marks=pytest.mark.engine_run), "none"])
 @pytest.mark.parametrize("engine", ENGINES)
-def test_a_run_ends_with_the_parameters_of_a_plain_loop(engine, tmp_path):
+def test_a_run_ends_with_the_parameters_of_a_plain_loop(engine, copied, tmp_path):
     if engine == "elastic":
         pytest.importorskip("torchft")
     program, *flags = ENGINES[engine]
     (tmp_path / "task.py").write_text(TASK)
     (tmp_path / "recipe.toml").write_text(RECIPE + program)
     run = tmp_path / "run"
-    status, _, errors = output_of("run", tmp_path / "recipe.toml", *flags, "--out", run)
+    with copies.copying(copied):  # new interpreters take seconds to import torch
+        status, _, errors = output_of("run", tmp_path / "recipe.toml", *flags, "--out", run)
     assert status == 0, errors
     assert run_folder.read(run)["engine"] == engine
     torch.testing.assert_close(load_file(run / "parameters.safetensors"), train_plainly(tmp_path / "task.py"))

@@ -26,12 +26,15 @@ import torch
 import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
+from tests.tiers import read_integration_list
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
 OWN_MODEL = "the script(?:'s last| saves| validates)"
 """The warnings about uses of a worker's own model, which many cases inspect on purpose."""
+in_both_tiers = pytest.mark.parametrize("tier", [pytest.param("quick", marks=pytest.mark.engine_run), "rest"])
+"""Divides a module's cases between `make test` and the other tests; see `require_cases_pass`."""
 _DILOCO = '"diloco", period=8'
 _SHORTER = {
     "EPOCHS = 6": "EPOCHS = 2",
@@ -55,6 +58,7 @@ def require_cases_pass(
     prefix: Sequence[str] = (),
     package: str = "integrations",
     ranks: int = 2,
+    tier: str | None = None,
     **variables: str,
 ) -> None:
     """Run all cases of a module, and fail with the traceback of each that has not passed on all ranks.
@@ -63,14 +67,20 @@ def require_cases_pass(
         prefix: The words before the command.
         package: The package of the module in `tests`.
         ranks: The number of processes.
+        tier: "rest" for only the cases that `integration.txt` lists, "quick" for only the others.
         variables: Additional environment variables.
     """
-    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder)]
+    names = list_cases(module, package)
+    if tier is not None:
+        listed = read_integration_list()
+        file = f"tests/{package.replace('.', '/')}/{module}.py"
+        names = [name for name in names if (f"{file}::case_{name}" in listed) == (tier == "rest")]
+    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tier else ())]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
     with (folder / "output.txt").open("w") as output:
         subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, timeout=280, check=False)
     failures = []
-    for name in list_cases(module, package):
+    for name in names:
         outcomes = [path.read_text() for path in sorted(folder.glob(f"{name}.rank-*"))]
         if outcomes != ["passed"] * ranks:
             failures += [f"case_{name}:", *(outcomes or [(folder / "output.txt").read_text()[-1000:]])]

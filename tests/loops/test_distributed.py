@@ -8,7 +8,7 @@ import torch
 
 from quorate.loops.group.split_batches import split_batches
 from tests.forked import as_torchrun
-from tests.integrations.launch import require_cases_pass
+from tests.integrations.launch import in_both_tiers, require_cases_pass
 
 SCRIPT = """
 import json
@@ -163,12 +163,12 @@ def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.engine_run
-def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path):
-    require_cases_pass("script_cases", tmp_path, package="loops")
+@in_both_tiers
+def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path, tier):
+    require_cases_pass("script_cases", tmp_path, package="loops", tier=tier)
 
 
 @pytest.mark.processes
-@pytest.mark.engine_run
-def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path):
-    require_cases_pass("parity_cases", tmp_path, package="loops")
+@in_both_tiers
+def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path, tier):
+    require_cases_pass("parity_cases", tmp_path, package="loops", tier=tier)

@@ -9,7 +9,7 @@ from quorate.core.errors import QuorateWarning
 from quorate.loops._work import split_work
 from quorate.loops._work.items import Items
 from quorate.loops.script._clock import Place
-from tests.integrations.launch import require_cases_pass
+from tests.integrations.launch import in_both_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
 
@@ -21,9 +21,9 @@ def test_scripts_do_the_work_of_one_machine(tmp_path):
 
 
 @pytest.mark.processes
-@pytest.mark.engine_run
-def test_fast_workers_do_not_wait_for_slow_ones(tmp_path):
-    require_cases_pass("unequal_cases", tmp_path, package="loops.work", ranks=3)
+@in_both_tiers
+def test_fast_workers_do_not_wait_for_slow_ones(tmp_path, tier):
+    require_cases_pass("unequal_cases", tmp_path, package="loops.work", ranks=3, tier=tier)
 
 
 def test_fast_workers_take_over_the_items_that_slow_ones_do_not_reach():
