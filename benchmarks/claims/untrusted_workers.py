@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from dataclasses import replace
 from statistics import mean
 from typing import Any
 
@@ -60,7 +61,7 @@ def _draco_speed_ups(code: str, baseline: str, quick: bool) -> list[float]:
     else:
         figures = read_stored("draco_table")
         cases = ["fc, constant, 5", "fc, reversed, 5"]
-    return [figures[f"{case} Byzantine: `{code}` over {baseline}"]["value"] or 0.0 for case in cases]
+    return [figures[f"{case} Byzantine: {code} over {baseline}"]["value"] or 0.0 for case in cases]
 
 
 def _judge_draco(code: str, least_published: float, quick: bool, condition: str = "") -> Outcome:
@@ -73,13 +74,14 @@ def _judge_draco(code: str, least_published: float, quick: bool, condition: str 
 @claim("DRACO, repetition (Chen 2018)", "3.1x to 6.1x over the paper's median", "robustness.draco_table")
 def draco_repetition(quick: bool) -> Outcome:
     """Under each attack, the code reaches the least published speed-up, and the goal against our median."""
-    return _judge_draco("repetition", 3.1, quick)
+    return _judge_draco("`repetition`", 3.1, quick)
 
 
 @claim("DRACO, cyclic", "2.7x to 4.7x", "robustness.draco_table")
 def draco_cyclic(quick: bool) -> Outcome:
     """Under each attack, the code reaches the least published speed-up, and the goal against our median."""
-    return _judge_draco("cyclic", 2.7, quick, "if committees decode slices (ours)")
+    real = _judge_draco("`cyclic`, real numbers", 2.7, quick, "with our committees and real numbers")
+    return replace(real, text=f"{real.text}; complex numbers {_judge_draco('`cyclic`', 2.7, quick).text}")
 
 
 @claim("Audits (ours)", "checking a fifth finds a cheat in 5 replies on average", "robust/audited")

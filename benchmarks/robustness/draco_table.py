@@ -13,9 +13,9 @@ gradients; its steps are counted with our solver, which finds the same points.
 
 `--minutes` ends it in time; cheap settings come first. `--quick` trains a smaller network to 80 %.
 
-Reading: 45 workers train on MNIST. Time is simulated, from links of 1 Gbit/s and measured CPU times. The paper's
-median is computed layer by layer, in float64. For both medians, every worker gathers all gradients. So it does for
-`cyclic` with `digests = false`, which has the traffic of the paper's server; otherwise, committees decode slices.
+Reading: 45 workers train on MNIST, with one seed. Time is simulated, from links of 1 Gbit/s and measured CPU times.
+Every worker gathers all gradients for the median, and for `digests = false`; otherwise, committees decode slices. The
+[table of claims](accuracy.md) compares with the paper's median, which works layer by layer in float64.
 """
 
 from __future__ import annotations
