@@ -197,6 +197,8 @@ class Job:
             **given,
             "program": {"name": "synchronous_sgd", "steps": options.steps, "batch": 20} | given.get("program", {}),
         }
+        if tables["program"]["name"] in ("coded_sgd", "reactive_sgd"):  # their workers draw from all rows
+            del tables["partition"]
         if not self.defence.replicated:
             tables |= {"training": {"objective": "workers"}, "simulator": {"batching": "vectorised"}}
         if self.attack:

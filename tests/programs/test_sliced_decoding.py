@@ -89,3 +89,9 @@ def test_lying_member_neither_changes_the_model_nor_convicts_others(victims, cha
     assert_same(ends, [ends[1]] * 6)
     torch.testing.assert_close(ends[1], alone)
     assert not recorder.kept[1, 1][0]["convictions"][1:].any()
+
+
+def test_worker_whose_result_is_not_finite_is_convicted():
+    recorder = StepMetrics()
+    run(6, code=Cyclic(1), adversary=attacked_by(NotFinite(), [2]), memory=recorder, steps=1)
+    assert recorder.kept[0, 1][0]["convictions"].tolist() == [0, 0, 1, 0, 0, 0]

@@ -10,7 +10,7 @@ import pytest
 from quorate.cli import _loops, federation, runs
 from quorate.core.jsonl import read_lines
 from quorate.loops._federation.server import progress
-from quorate.loops._federation.server.connections import Traffic
+from quorate.loops._federation.server.connections import Traffic, _Writer
 from quorate.loops._federation.server.recorded import read_killed_status, record_rewind
 from quorate.loops._federation.server.server import _create_folder
 from quorate.loops._federation.server.speedometer import Speedometer
@@ -39,7 +39,8 @@ class Run:
         self.log = []
 
     def start(self):
-        self.progress = progress.Progress(self.where, self.log.append, Traffic())
+        self.traffic = Traffic()
+        self.progress = progress.Progress(self.where, self.log.append, self.traffic)
         self.progress.start_clock()
         self.progress.set_workers({"anna"}, 1)
         self.progress.begin(make_saved(self.step))
@@ -165,3 +166,16 @@ def test_usual_names_stay_distinct_in_mlflow():
     values = {"Acc@1": 1, "Acc_1": 2, "mAP@0.5:0.95": 3, "top-5 (%)": 4, "损失": 5}
     renamed = Names("MLflow", mlflow._repair_name).rename(values)
     assert renamed == {"Acc_1_2": 1, "Acc_1": 2, "mAP_0.5:0.95": 3, "top-5 ___": 4, "损失": 5}
+
+
+def test_bytes_add_up_over_messages_and_restarts(run):
+    for _ in range(2):
+        peer = SimpleNamespace(bytes_down=0)
+        writer = _Writer(None, SimpleNamespace(peer=peer), run.traffic)
+        writer._count(100)
+        writer._count(200)
+        assert peer.bytes_down == 300
+        run.traffic.up = 7
+        run.train()
+        run.start()
+    assert run.read("bytes_up", "bytes_down") == [(7, 300), (14, 600)]

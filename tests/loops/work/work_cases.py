@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import io
 import warnings
-from contextlib import redirect_stderr
+from contextlib import ExitStack, redirect_stderr
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.integrations._epochs import Epochs
 from tests.integrations.launch import run_cases
 from tests.loops import habits
 from tests.loops.federation.virtual import World
@@ -30,6 +32,23 @@ def require_work_of_one_machine(script, run, settings):
     if hasattr(plain, "seen"):
         assert {*first.seen, *second.seen} == set(plain.seen)
         assert not set(first.seen[:20]) & set(second.seen[:20])
+
+
+def case_a_frameworks_resumed_epoch_repeats_no_batch(folder):
+    run = Noise(join(), 40)
+    counters = SimpleNamespace(get_step=lambda: run.made, list_intervals=list, skip=lambda batches, steps: None)
+    loader = DataLoader(torch.arange(40), shuffle=True)
+    seen = []
+    with quorate.distributed(run.model, run.optimizer), ExitStack() as stack:
+        epochs = Epochs(counters, (), stack)
+        assert epochs.can_split(loader)
+        for first in (0, 20):
+            epoch = epochs.begin(loader, first)
+            for _ in range(8):
+                seen.append(int(next(epoch)))
+                run.step()
+            epochs.end()
+    assert len(set().union(*gather(seen))) == 32
 
 
 def case_a_group_does_the_work_of_one_machine_in_fewer_steps(folder):
