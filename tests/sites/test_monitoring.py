@@ -59,7 +59,8 @@ def test_health_is_503_without_a_server_connection(site, identity):
     with pytest.raises(HTTPError) as error:
         read(monitoring.watch_site(site, identity, lambda: False), "/health")
     assert error.value.code == 503
-    assert json.loads(error.value.read())["problem"] == "the server can't be reached"
+    with error.value as reply:
+        assert json.loads(reply.read())["problem"] == "the server can't be reached"
 
 
 def test_queue_metrics_show_connected_sites_and_waiting_trainings(tmp_path):
