@@ -8,7 +8,7 @@ count.
 with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning, deep leakage and NoPeek
 need MNIST or CIFAR-10.
 
-Reading: `benchmarks/claims/` computes the verdicts; "faster" means at least 1.2x. Claims are paraphrased. Models are
+Reading: "Faster" means at least 1.2x. Claims are paraphrased. Models are
 mostly small MLPs, and networks simulated; recipes list their deviations. ADPSGD's links are fitted to its published
 speed-up. SCAFFOLD runs 30 rounds on MNIST, not 1,000 on EMNIST. Here, brackets hold confidence intervals. The last
 column names recipes (with a slash) or benchmarks; `--quick` runs a small form of every claim. Not run, for lack of time

@@ -1,4 +1,4 @@
-"""Size limits for files and recipes, and the checks that enforce them. `docs/limits.md` lists the main ones.
+"""Size limits for files and recipes, listed in `docs/limits.md`, and the checks that enforce them.
 
 A file is checked by the sizes that it declares, before it is decompressed. Limits that depend on the machine's memory
 should reject only data that can't fit, so the estimates that they are compared with are low.
