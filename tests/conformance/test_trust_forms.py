@@ -89,6 +89,7 @@ if os.environ.get("QUORATE_ALL_CASES") == "1":
 @pytest.fixture(autouse=True)
 def in_temporary_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("QUORATE_DATA", raising=False)  # without it, `check` tolerates data that are missing
 
 
 def write_recipe(feature, form, plain=False):
