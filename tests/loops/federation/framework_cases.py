@@ -16,6 +16,7 @@ from quorate.core.jsonl import read_lines
 from quorate.integrations.lightning import QuorateStrategy
 from quorate.integrations.transformers import distribute
 from tests import emulated_gpu
+from tests.commands import until
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import (
     Federation,
@@ -166,14 +167,15 @@ def case_a_newcomer_draws_other_data_and_ends_with_the_run(folder):
     for fit in (fit_lightning, fit_trainer):
         with Federation(folder / fit.__name__) as net:
             settings = {"fit": fit, "count": 300, "program": "auto", "stop": net.folder / "stop"}
-            workers = []
-            for number in range(2):
-                workers.append(net.join(train, number, **settings))
-                net.await_rounds(2 - number, f"w{number}")
+            workers = [net.join(train, 0, **settings)]
+            # `auto` chooses the length of a round from measured times, so a number of rounds implies no step.
+            until(lambda: any(each["step"] >= 30 for each in net.rounds()), 60)
+            workers.append(net.join(train, 1, **settings))
+            net.await_rounds(1, "w1")
             settings["stop"].touch()
             states, batches, positions = zip(*(each.result() for each in workers), strict=True)
             require_same(states)
-            assert len(batches[1]) <= 282
+            assert len(batches[1]) <= 300 - 30 + 2
             assert not set(batches[0]) & set(batches[1])
             assert max(positions) == pytest.approx(300, abs=10)
             assert "QuorateWarning" not in workers[1].log
