@@ -12,7 +12,7 @@ import torch
 
 from quorate.core import limits, units
 from quorate.core.cluster import Cluster
-from quorate.core.errors import DataError, QuorateError, RecipeError
+from quorate.core.errors import DataError, MissingFile, QuorateError, RecipeError
 from quorate.core.log import Problem
 from quorate.runs import workloads
 from quorate.runs._preparation import Launcher, PreparedRun, Topic, prepare_run
@@ -112,6 +112,7 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
         from quorate.runs._model.continuing import inherit_settings
 
         recipe = inherit_settings(recipe)
+    task = None
     try:
         with readable():
             with without_weights():
@@ -129,7 +130,9 @@ def check_run(recipe: Recipe, data: Path | None = None) -> Checked:
     except (WrongType, DamagedSamples):
         raise
     except DataError as error:
-        if data is not None:
+        # A user's task may report missing data by any `DataError`; after it, only `MissingFile` means that.
+        may_lack_data = task is None or isinstance(error, MissingFile)
+        if data is not None or not may_lack_data:
             raise
         return Checked([("forecast", f"not known, as the task can't be loaded: {error.problem}")])
     with _use_threads(recipe.simulator.threads):

@@ -11,10 +11,11 @@ import torch
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.tasks.data import Data, to_device
 from quorate.tasks.data._reading import stack_samples
-from quorate.tasks.data.samples import Samples, WrongType
+from quorate.tasks.data.samples import Samples
 
 
 @dataclass(frozen=True, eq=False)
@@ -40,7 +41,7 @@ class _Edits:
         if position not in self.inputs and position not in self.targets:
             return sample
         if self.original.collate is not default_collate or not isinstance(sample, tuple | list) or len(sample) != 2:
-            raise WrongType(
+            raise DataError(
                 "the attack changes collated batches, but this run needs its samples before they are collated",
                 "give a data set of (input, target) pairs without a `collate_fn`, or choose an attack on updates",
             )
@@ -88,20 +89,20 @@ def edit_samples(data: Data, positions: Tensor, edit: Callable[[Data], Data]) ->
     If the inputs can't be stacked, `edit` gets NaN in their place, and may change only the targets.
 
     Raises:
-        WrongType: If it needs inputs or targets that can't be stacked.
+        DataError: If it needs inputs or targets that can't be stacked.
     """
     if not isinstance(data, Samples):
         return edit(Data(data.x[positions], data.y[positions]))
     x, y = stack_samples(data, positions)
     if y is None:
-        raise WrongType(
+        raise DataError(
             "the attack changes targets, which must be one tensor of the same shape for each sample",
             'pad them in the data set, or choose an attack on updates: name = "sign_flip" in [attack]',
         )
     given = torch.full((len(y), 1), torch.nan) if x is None else x
     edited = edit(Data(given, y))
     if x is None and edited.x is not given:
-        raise WrongType(
+        raise DataError(
             "the attack changes inputs, which must be one tensor of the same shape for each sample, and at most 1 GiB"
             " for a worker",
             'pad them in the data set, or choose an attack on labels: name = "label_flip" in [attack]',
