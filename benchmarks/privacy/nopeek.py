@@ -1,6 +1,6 @@
 """NoPeek in split learning: quality of reconstructed inputs, and accuracy.
 
-Two clients in turn train the CNN of `cifar10` on 10,000 images, as in `recipes/papers/nopeek_2020_*.toml`: 1,200 steps
+Two clients in turn train the CNN of `cifar10` on 10,000 images, as in `recipes/papers/nopeek_2020_*.toml`: 2,400 steps
 of 64 samples, by Adam with weight decay and a cosine schedule. Cut 2 follows the first convolution, and cut 9 the
 hidden layer. Each run with NoPeek is compared with one of weight 0 at the same cut, with the same noise and seed.
 
@@ -9,14 +9,14 @@ that of the mean image. The better of `train_decoder` and its ridge regression a
 activations: NoPeek mostly rescales them, which hides little unless noise covers the small ones. Accuracy is measured on
 all test images, with the noise.
 
-Figures are means of seeds 0 to 2; the settings were chosen on seed 100. `--quick` has one comparison, one seed and 100
-steps, which are too few to show the claim.
+Figures with noise are means of seeds 0 to 4, and the others of seeds 0 and 1. Steps and weight were chosen on seeds 100
+and 101; half the steps at weight 1 just miss the goal. `--quick` has one comparison and one seed, on synthetic images.
 
 Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reduction to share activations in distributed
 deep learning", ICDM workshops 2020. Their CIFAR-10 notebook (github.com/tremblerz/nopeek) cuts a ResNet after the
 eighth of nine blocks, adds no noise, and minimises the biased, unsquared distance correlation for 100 epochs.
 
-Reading: With noise and a deep cut, NoPeek about halves a decoder's gain in SSIM over the mean image.
+Reading: With noise and a deep cut, NoPeek halves a decoder's gain in SSIM over the mean image.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from benchmarks.support.figures import data_folder, figure, run, skip
 from quorate.core.cluster import Cluster
@@ -40,7 +41,7 @@ from quorate.privacy.leakage.activation_inversion import train_decoder
 from quorate.privacy.leakage.distance_correlation import distance_correlation
 from quorate.privacy.leakage.image_quality import ssim
 from quorate.programs.split_learning import split_learning
-from quorate.tasks import Task
+from quorate.tasks import Data, Task
 from quorate.tasks.cifar10 import cifar10
 from quorate.tasks.partitions.iid import iid
 from quorate.training.lr_schedules.cosine import cosine
@@ -59,10 +60,35 @@ class Setting(NamedTuple):
 
 CLIENTS = 2
 PRIVATE = 500
-TABLE = "CIFAR-10, CNN"
-CLAIM = Setting(cut=9, noise=1.0, weight=1.0)
+CLAIM = Setting(cut=9, noise=1.0, weight=1.5)
+QUICK = Setting(cut=5, noise=1.0, weight=0.35)
+QUICK_STEPS = 600
 # At cut 2, each image gives the convolutional decoder 256 patches to learn from.
 SETTINGS = (CLAIM._replace(cut=2, noise=0.0, leaked=2_000), CLAIM._replace(noise=0.0), CLAIM)
+
+
+def make_synthetic_task() -> Task:
+    """Return a small CNN with images (1, 12, 12): the pattern of one of four classes, on a smooth random background."""
+
+    def draw_normal(*shape: int, seed: int) -> Tensor:
+        return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+    def draw_images(count: int, seed: int) -> Data:
+        labels = torch.arange(count) % 4
+        backgrounds = functional.interpolate(draw_normal(count, 1, 3, 3, seed=seed), (12, 12), mode="bilinear")
+        return Data(backgrounds + 0.15 * draw_normal(4, 1, 12, 12, seed=0)[labels], labels)
+
+    def build_cnn() -> nn.Sequential:
+        return nn.Sequential(
+            nn.Conv2d(1, 8, 3, stride=2, padding=1),
+            nn.ReLU(),
+            nn.Conv2d(8, 16, 3, stride=2, padding=1),
+            nn.ReLU(),
+            nn.Flatten(),
+            nn.Linear(16 * 3 * 3, 4),
+        )
+
+    return Task(model=build_cnn, loss=functional.cross_entropy, train=draw_images(2000, 1), test=draw_images(500, 2))
 
 
 def train(task: Task, setting: Setting, steps: int, rand: Rand) -> nn.Sequential:
@@ -122,61 +148,65 @@ def compare(plain: dict[str, float], protected: dict[str, float]) -> tuple[float
     return share, 100 * (plain["accuracy"] - protected["accuracy"])
 
 
-def report_row(setting: Setting, results: list[dict[str, float]]) -> None:
+def report_row(table: str, setting: Setting, results: list[dict[str, float]]) -> None:
     """Record the means over seeds as a row of the table."""
     row = f"cut {setting.cut}, noise {setting.noise:g}, weight {setting.weight:g}"
     for column in ("distance correlation", "SSIM", "accuracy"):
         values = [round(result[column], 4) for result in results]
         mean = round(statistics.mean(values), 4)
-        figure(f"{row}: {column}", mean, table=TABLE, row=row, column=column, text=f"{mean:.3f}", seeds=values)
+        figure(f"{row}: {column}", mean, table=table, row=row, column=column, text=f"{mean:.3f}", seeds=values)
 
 
 def main() -> None:
     """Run each setting with and without NoPeek."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=data_folder(), help="folder of data sets")
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--steps", type=int, default=1200, help="of each run")
+    parser.add_argument("--seeds", type=int, default=5, help="of the claim; other settings have at most two")
+    parser.add_argument("--steps", type=int, default=2400, help="of each run")
     parser.add_argument("--quick", action="store_true")
     given = parser.parse_args()
     settings = list(SETTINGS)
+    table = "synthetic images, CNN" if given.quick else "CIFAR-10, CNN"
     if given.quick:
-        settings = [CLAIM._replace(leaked=2_000)]
+        task = make_synthetic_task()
+        settings = [QUICK]
         given.seeds = 1
-        given.steps = 100
-    if given.data is None or not (given.data / "cifar10").is_dir():
+        given.steps = QUICK_STEPS
+    elif given.data is None or not (given.data / "cifar10").is_dir():
         skip("no folder with cifar10/: name it by QUORATE_DATA or --data")
+    else:
+        task = cifar10(data=given.data)
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # weight decay makes the weights of dead units subnormal, which is slow
-    task = cifar10(data=given.data)
     models: dict[tuple[Setting | None, int], nn.Sequential] = {}
 
-    def run_seeds(setting: Setting) -> list[dict[str, float]]:
+    def run_seeds(setting: Setting, seeds: int) -> list[dict[str, float]]:
         # Without noise and NoPeek, every cut trains the same model.
         key = setting if setting.noise or setting.weight else None
         results = []
-        for seed in range(given.seeds):
+        for seed in range(seeds):
             if (key, seed) not in models:
                 models[key, seed] = train(task, setting, given.steps, Rand(seed))
             results.append(measure(task, models[key, seed], setting, Rand(seed)))
-        report_row(setting, results)
+        report_row(table, setting, results)
         return results
 
     for setting in settings:
-        plain = run_seeds(setting._replace(weight=0.0))
-        protected = run_seeds(setting)
-        shares, points = zip(*map(compare, plain, protected), strict=True)
         is_claim = setting == settings[-1]
+        seeds = given.seeds if is_claim else min(2, given.seeds)
+        plain = run_seeds(setting._replace(weight=0.0), seeds)
+        protected = run_seeds(setting, seeds)
+        shares, points = zip(*map(compare, plain, protected), strict=True)
         prefix = "claim" if is_claim else f"cut {setting.cut}, noise {setting.noise:g}"
         for name, values, goal in (
             ("share of the attack's gain that remains", shares, 0.5),
             ("points of accuracy lost", points, 2.0),
         ):
-            target = goal if is_claim and not given.quick else None
+            target = goal if is_claim else None
             by_seed = [round(value, 3) for value in values]
             figure(f"{prefix}: {name}", round(statistics.mean(values), 3), target, at_least=False, seeds=by_seed)
     blind = round(statistics.mean(result["mean image"] for result in plain), 4)
-    figure("mean image: SSIM", blind, table=TABLE, row="mean image", column="SSIM", text=f"{blind:.3f}")
+    figure("mean image: SSIM", blind, table=table, row="mean image", column="SSIM", text=f"{blind:.3f}")
 
 
 if __name__ == "__main__":
