@@ -74,3 +74,18 @@ def test_a_value_that_has_shrunk_since_its_merge_keeps_its_sign():
     assert kept == 0.999
     assert pruned == 0
     assert variance > 0
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)
+def test_a_slice_keeps_its_remainder_through_an_addition(dtype):
+    weights = torch.ones(3, dtype=torch.bfloat16)
+    rounding = restore_rounding(weights, {"remainder": torch.tensor([1.0, 2.0, 3.0]) / 4096}, weights.device)
+    view_unrounded(weights, rounding).add_to(slice(1, 3), torch.tensor([1 + 4 / 4096, -4], dtype=dtype))
+    assert weights.tolist() == [1, 2, -3]
+    assert (4096 * rounding["remainder"]).tolist() == [1, 6, 3]
+
+
+def test_a_remainder_counts_up_to_the_rounding_error_of_its_weight():
+    weights = torch.tensor([256, 256, -512, -512], dtype=torch.bfloat16)
+    view = view_unrounded(weights, {"remainder": torch.tensor([9.0, -9.0, 9.0, -9.0])})
+    assert view.read(slice(0, 4), torch.empty(4)).tolist() == [257, 255, -510, -514]

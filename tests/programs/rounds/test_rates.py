@@ -1,0 +1,145 @@
+"""The weights and the factors of the learning rate that a server sets."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+import pytest
+
+from quorate.exchange.codecs.int2 import Int2
+from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl, find_trust
+from quorate.programs._rounds.messages import Schedule
+from quorate.programs._rounds.rates import Rates
+from quorate.programs._rounds.record import Record
+from quorate.programs._rounds.scripts import Scripts
+from tests.programs.rounds.parts import ADAPTIVE, ROBUST, WHOLE, Observer, contribute, make_method, make_round, vary
+
+UNEQUAL = make_round(weights={3: 0.5, 5: 0.25}, speeds={3: 0.8, 5: 0.4})
+
+
+def make_rates(pace=ADAPTIVE, clock=1, step=10, **settings):
+    """Return the rates of four workers, their record, and the lines of the log."""
+    scripts = Scripts(schedule=Schedule(clock=clock))
+    record = Record(training=1, version=1, step=step, pace=pace, workers=[1, 2, 3, 4], scripts=scripts)
+    observer = Observer()
+    return Rates(make_method(**settings), record, observer), record, observer.lines
+
+
+def test_each_step_counts_by_its_samples_and_its_lag():
+    rates, _, _ = make_rates()
+    counts = {3: 0.5, 5: 0.25 * find_trust(1, 2.5), 7: 0.25 * find_trust(1, 6)}
+    total = counts[3] + 0.5 * counts[5] + 0.75 * counts[7]
+    weights = rates.weigh(UNEQUAL, {7: Effort(0.75, lag=6)}).weights
+    assert weights == pytest.approx({worker: each / total for worker, each in counts.items()})
+
+
+def test_lags_weigh_more_if_slow_workers_make_most_of_the_steps():
+    rates, _, _ = make_rates()
+    speeds = dict(enumerate([1.0, 0.75] + [0.5] * 14))  # four times the steps of the first two
+    weights = rates.weigh(make_round(weights=dict.fromkeys(speeds, 1.0), speeds=speeds), {}).weights
+    assert weights[2] / weights[0] == pytest.approx(find_trust(1, 2 * 2.5))
+
+
+def test_workers_without_steps_have_equal_weights():
+    rates, _, _ = make_rates()
+    assert rates.weigh(make_round(), {}).weights == {}
+    weights = rates.weigh(make_round(weights={1: 0.5, 2: 0.5}, speeds={1: 0.0, 2: 0.0}), {}).weights
+    assert weights[1] == weights[2] > 0
+
+
+@pytest.mark.parametrize(
+    "settings", [{"clock": 0}, {"pace": WHOLE}, {"weighting": "equal"}, {"pace": vary(ADAPTIVE, skew=0.5)}]
+)
+def test_weights_stay_without_an_adaptive_clock_or_if_all_data_must_count(settings):
+    rates, _, _ = make_rates(**settings)
+    rates.adapt_pace()
+    assert rates.weigh(UNEQUAL, {}) == UNEQUAL
+
+
+@pytest.mark.parametrize(
+    ("settings", "boost", "worth"),
+    [({"clock": 0}, 4, 0), ({"clock": 0, **ROBUST}, 2, 0), ({}, 4**0.98, 4), ({"has_fixed_length": True}, 2, 4)],
+)
+def test_a_restarted_server_continues_with_at_most_the_stored_boost(settings, boost, worth):
+    rates, record, _ = make_rates(vary(ADAPTIVE, boost=4.0), **settings)
+    rates.adapt_pace()
+    assert (record.pace.boost, record.pace.worth) == pytest.approx((boost, worth))
+
+
+def test_the_stretch_follows_the_fixed_or_else_the_measured_overlap():
+    for fixed, measured, overlap in ((2, 4, 2), (None, 4, 4), (None, 9, 6), (None, 0, 1)):
+        pace = vary(ADAPTIVE, period=3, fragments=2, overlap=measured)
+        rates, record, _ = make_rates(pace, overlap=fixed, lookahead=2.0)
+        rates.adapt_pace()
+        assert record.pace.stretch == pytest.approx(1 + 2 / (3 + overlap))
+
+
+def test_the_rate_is_the_median_unless_most_workers_have_made_under_half_a_cycle(monkeypatch):
+    add_round = Mock()
+    monkeypatch.setattr(RateControl, "add_round", add_round)
+    for step, made, rate in ((50, 4, 0.2), (50, 3, 0.0), (6, 3, 0.2)):
+        rates, _, _ = make_rates(vary(ADAPTIVE, period=4, fragments=2), step=step)
+        counted = [contribute(made=1, rate=0.9), contribute(made=made, rate=0.1), contribute(made=50, rate=0.2)]
+        rates.measure(make_round(), {1: Measured(0.5, 2.0)}, counted)
+        add_round.assert_called_with(1, Measured(0.5, 2.0), rate)
+
+
+@pytest.mark.parametrize(
+    ("settings", "fidelities", "notes_ages"),
+    [
+        ({"is_adaptive": True}, [0.58], True),
+        ({"is_adaptive": True, "clock": 0, "pace": vary(ADAPTIVE, is_coarse=True)}, [0.42], False),
+        ({"summed": 2}, [], False),
+    ],
+)
+def test_the_watch_gets_readable_regular_rounds_and_the_ages_of_adam_with_a_clock(settings, fidelities, notes_ages):
+    rates, _, _ = make_rates(uplink=Exchange(Int2()), **settings)
+    rates.watch = Mock(skew=0.0)
+    for is_final in (False, True):
+        rates.measure(make_round(is_final=is_final), {}, [])
+    assert [each.args[2] for each in rates.watch.add.call_args_list] == fidelities
+    assert rates.watch.note_ages.called == notes_ages
+
+
+@pytest.mark.parametrize(("settings", "skew", "text"), [({}, 0.46, "46% of their drift"), (ROBUST, 0, "workers lie")])
+def test_a_skew_is_reported_once_and_corrected_unless_workers_may_lie(settings, skew, text):
+    rates, record, lines = make_rates(**settings)
+    for rates.watch.skew, count in ((0.0, 0), (0.456, 1), (0.456, 1)):
+        rates.measure(make_round(), {}, [])
+        assert len(lines) == count
+    assert record.pace.skew == skew
+    assert text in lines[0]
+
+
+def test_a_fixed_pace_ignores_a_skew():
+    record = Record(training=1, version=1, step=1, pace=WHOLE)
+    rates = Rates(make_method(pace=WHOLE, lookahead=1.0), record, Observer())
+    rates.watch.skew = 0.5
+    rates.measure(make_round(), {}, [])
+    rates.adapt_pace()
+    assert record.pace == WHOLE
+
+
+def test_a_warning_says_once_that_the_momentum_of_all_workers_hides_a_skew():
+    rates, _, lines = make_rates()
+    for momenta, count in (([1.0], 0), ([1.0, 0.9], 0), ([1.0, 0.99], 1), ([1.0, 0.99], 1)):
+        rates.measure(make_round(), {}, [contribute(momentum=each) for each in momenta])
+        assert len(lines) == count
+
+
+def test_spare_workers_are_named_after_128_steps_and_whenever_the_run_is_four_times_as_long():
+    rates, record, lines = make_rates(step=10)
+    rates.weigh(UNEQUAL, {})
+    for record.step in (137, 138, 551, 552):
+        rates.measure(make_round(), {}, [])
+    assert [each.split(",")[0] for each in lines] == ["step 138: without `w5`", "step 552: without `w5`"]
+
+
+def test_nobody_is_named_before_the_first_weights_or_without_a_spare_worker():
+    rates, record, lines = make_rates()
+    record.step = 500
+    rates.measure(make_round(), {}, [])
+    rates.weigh(make_round(weights={1: 1.0}, speeds={1: 1.0}), {})
+    rates.measure(make_round(), {}, [])
+    assert lines == []
