@@ -125,3 +125,11 @@ def test_the_state_of_a_codec_keeps_its_names_and_differs_from_that_of_others(na
         names = {key: tensor.shape for key, tensor in leaves(begun)}
         _, _, after = codec.encode(randn(d, seed=seed), begun, StepContext(0, 0, 2, Rand(seed)))
         assert {key: tensor.shape for key, tensor in leaves(after)} == names
+
+
+def test_only_a_state_of_16_bits_resumes_from_another_dtype_and_only_from_float32():
+    dtypes = (torch.bfloat16, torch.float16, torch.float32, torch.float64)
+    states = {each: {"average": torch.zeros(2, dtype=each)} for each in dtypes}
+    for initial, state in states.items():
+        accepted = {each for each in dtypes if find_state_mismatch(state, states[each]) is None}
+        assert accepted == ({initial, torch.float32} if initial.itemsize == 2 else {initial})

@@ -24,3 +24,8 @@ def test_histograms_for_early_stopping_count_whole_groups():
     assert counts.sum() == 150
     assert not (counts % 5).any()
     assert not (measures["calibration_error"].summarize(output, y, ROWS)[10:] % 5).any()
+
+
+def test_the_bound_of_an_accuracy_adds_half_a_group_and_half_a_person_for_each_size():
+    rows = ROWS._replace(positions=torch.arange(70), group_sizes=(5, 10))
+    assert rows.bound_accuracy_error() == 0.13  # (3 + 5.5) / 70 = 0.1214, rounded up

@@ -3,12 +3,14 @@
 import math
 import re
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
 
 from quorate.core import registry
 from quorate.core.prng import StepContext
+from quorate.core.settings import PrivacySettings
 from quorate.exchange.aggregators.majority_vote import majority_vote
 from quorate.exchange.aggregators.mean import mean
 from quorate.exchange.codecs.chain import Chain
@@ -20,11 +22,12 @@ from quorate.federated import InMemoryReply
 from quorate.federated.algorithms.fed_avg import FedAvg
 from quorate.federated.client import uplink_context
 from quorate.federated.server_model import ServerModel, _adds_all_entries
+from quorate.privacy import Privacy
 from quorate.training.outer_optimizers.momentum import Momentum
 from quorate.training.outer_optimizers.sgd import Sgd
 from tests.exchange.codecs.laws import of_name
 from tests.federated.homes import training
-from tests.tiny import randn
+from tests.tiny import classes, randn
 
 MADE = training()
 D = MADE.layout.numel
@@ -211,3 +214,17 @@ def test_the_next_step_does_not_write_to_the_broadcast():
     before = sent.clone()
     each.update([reply(0)])
     assert torch.equal(sent, before)
+
+
+@pytest.mark.parametrize("is_validated", [True, False])
+def test_16_bit_updates_are_clipped_and_summed_in_float32(is_validated):
+    made = training(task=classes(partial(torch.nn.Linear, 6, 30, dtype=torch.bfloat16), dtype=torch.bfloat16))
+    uplink = Exchange(privacy=Privacy(PrivacySettings(clip_norm=9.0)))
+    server = ServerModel(made, uplink, Exchange(), FedAvg(), Sgd(), made.size)
+    updates = randn(4, made.layout.numel).bfloat16()
+    replies = [reply(client, update) for client, update in enumerate(updates)]
+    if is_validated:
+        assert not any(map(server.validate, replies))
+    server.update(replies)
+    step = 9 * torch.nn.functional.normalize(updates.double()).mean(0)
+    torch.testing.assert_close(server.parameters, made.initial() - step.bfloat16(), rtol=0, atol=0)

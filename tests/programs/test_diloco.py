@@ -22,7 +22,7 @@ from quorate.training.sync_periods.adaptive import Adaptive
 from quorate.training.sync_periods.every import every
 from tests.programs.catalog import ADAM, assert_same, bound
 from tests.programs.recorders import Memory
-from tests.tiny import classes, simulate, train, training
+from tests.tiny import classes, mlp, simulate, train, training
 
 SGD = Optimizer("sgd", {"lr": 0.1})
 SIZE = 3
@@ -182,3 +182,18 @@ def test_invalid_settings_are_refused_before_the_run(wrong, says):
     with pytest.raises(RecipeError, match=says):
         make_plan(partial(diloco, **({"period": every, "optimizer": SGD, "steps": 5} | wrong)), 4)
     assert make_plan(partial(diloco, period=every, optimizer=SGD, steps=5), 4).trainers == 4
+
+
+def test_a_16_bit_outer_state_of_version_0_6_continues_in_float32():
+    made = training(classes(partial(mlp, torch.bfloat16), dtype=torch.bfloat16), 2)
+    run = partial(train, diloco, made, optimizer=Optimizer("sgd", {"lr": 0.1}), batch=4, period=partial(every, tau=1))
+    old = Memory()
+    run(steps=1, simulator={"recorder": old})
+    for shared, _ in old.kept.values():
+        narrowed = {name: each.bfloat16() for name, each in shared.items() if each.is_floating_point()}
+        shared.update(narrowed)
+
+    resumed = Memory(old, 1)
+    ends, _ = run(steps=2, simulator={"recorder": resumed})
+    assert {resumed.kept[0, 2][0][name].dtype for name in narrowed} == {torch.float32}
+    assert ends[0].dtype == torch.bfloat16

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import copy
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -25,6 +26,8 @@ from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
+from quorate.programs._local_steps.step_lengths import Effort
+from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same, bound
@@ -230,3 +233,124 @@ def test_a_change_that_is_not_finite_is_refused():
 def test_unsuitable_settings_are_refused(settings, message):
     with pytest.raises(RecipeError, match=message):
         make_plan(partial(streaming_sgd, **settings), 3)
+
+
+class Observed(StreamAverager):
+    """An averager that needs nothing of a script, and whose workers ask for a check in step 3."""
+
+    handed_over = None
+
+    def __init__(self, node, made, *others):
+        plain = copy.copy(made)
+        plain.script = None
+        super().__init__(node, plain, *others)
+        node.averager = self
+
+    async def receive(self, fragment, sent, step):
+        await super().receive(fragment, sent, step)
+        self.is_check_due = step == 3
+
+    def hand_over(self, step):
+        self.handed_over = step
+
+
+class Chosen:
+    """A node, and the crew, of a program that has chosen these rounds."""
+
+    def __init__(self, node, **facts):
+        self.node = node
+        self.crew = self
+        self.roster = None
+        self.watched = []
+        vars(self).update(facts)
+
+    def __getattr__(self, name):
+        return getattr(self.node, name)
+
+    def get_averager_type(self):
+        return Observed
+
+    def watch(self, averager, *timing):
+        self.watched.append(timing)
+
+
+class Script(SimpleNamespace):
+    """Keeps what the program has last told a script."""
+
+    has_clock = is_uneven = sits_out = False
+    followers = ()
+    boost = 1.3
+    largest_lr = 0.02
+
+    def set_factors(self, boost, stretch, adapts_rate):
+        self.factors = (boost, stretch, adapts_rate)
+
+    def offer_average(self, average, is_mean):
+        self.offers_mean = is_mean
+
+
+def run_chosen(script=None, facts=(), **settings):
+    """Return the first of two nodes after steps of 2 seconds."""
+    defaults = {"optimizer": Optimizer("adam", {}), "steps": 1, "batch": 4, "fragments": 1, "overlap": 1}
+
+    async def program(node):
+        made = training(size=2)
+        made.script = copy.copy(script) if node.rank else script
+        chosen = Chosen(node, **dict(facts))
+        await streaming_sgd(chosen, made, Exchange(Int4()), **defaults | settings)
+        return chosen
+
+    return simulate(program, 2, Cluster(seconds_per_sample=0.5))[0]
+
+
+def test_a_check_ends_the_rounds_early_and_hands_them_over():
+    node = run_chosen(
+        facts={"hands_over": True}, steps=5, adaptive_rate=True, learning_rate=lambda step, size: size + step / 4
+    )
+    assert node.averager.handed_over == 3
+    assert node.averager.rate == 2 + 2 / 4
+
+
+@pytest.mark.parametrize(
+    ("skew", "settings", "shares"),
+    [
+        (0.5, {}, True),
+        (0.0, {}, False),
+        (0.5, {"scatter": False}, False),
+        (0.5, {"interval": 3}, False),
+        (0.5, {"optimizer": Optimizer("sgd", {"lr": 0.1})}, False),
+    ],
+)
+def test_adam_shares_its_squares_on_different_data_in_short_scattered_cycles(skew, settings, shares):
+    node = run_chosen(facts={"skew": skew, "hands_over": True}, **{"scatter": True, "interval": 2} | settings)
+    assert node.averager.shares_squares == shares
+
+
+@pytest.mark.parametrize(("adaptive_rate", "boost"), [(False, 1.3), (True, 1.0)])
+def test_a_script_keeps_its_fixed_boost_unless_the_rate_adapts(adaptive_rate, boost):
+    script = Script()
+    node = run_chosen(script, adaptive_rate=adaptive_rate, lookahead=0.0 if adaptive_rate else 0.75)
+    assert script.factors == (boost, 1 if adaptive_rate else 1 + 0.75 / 1.5, adaptive_rate)
+    assert script.offers_mean
+    assert script.worth == node.averager.control.worth
+    assert node.averager.rate == script.largest_lr
+    assert not node.watched
+
+
+def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
+    node = run_chosen(Script(has_clock=True), interval=3, load_balancing=True)
+    assert node.watched == [(1, pytest.approx(2), 3)]
+    assert node.averager.control.efforts == [Effort(), Effort()]
+
+
+def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_is_not_timed():
+    efforts = [Effort(), Effort(speed=0.5)]
+    script = Script(has_clock=True, followers={1: 0.5}, sits_out=True)
+    node = run_chosen(script, {"roster": SimpleNamespace(list_efforts=lambda: efforts)}, load_balancing=True)
+    assert script.is_behind == node.averager.is_behind
+    assert node.averager.control.efforts == efforts
+    assert node.watched == [(1, 0, 1)]
+
+
+def test_no_rate_is_measured_while_some_scripts_lack_inputs():
+    assert run_chosen(Script(is_uneven=True)).averager.rate is None

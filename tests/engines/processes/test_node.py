@@ -9,9 +9,11 @@ import torch
 import torch.distributed as dist
 from torch.distributed import HashStore
 
+from quorate.core._torch_internals import count_collectives
 from quorate.core.errors import RunError
 from quorate.core.node import Departed
 from quorate.engines import PeerError
+from quorate.engines.processes import node as node_module
 from quorate.engines.processes.launcher import launch
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
@@ -239,3 +241,29 @@ def test_a_peer_that_has_left_because_of_another_one_is_not_blamed(alone, monkey
 
     with pytest.raises(PeerError, match=r"^rank 0 \(.*\), step 1: rank 2 \(c\) has crashed$"):
         alone.run(program())
+
+
+def test_collectives_are_counted(alone):
+    before = count_collectives()
+    assert count_collectives() == before
+    dist.all_reduce(torch.zeros(1))
+    assert count_collectives() > before
+
+
+def test_a_node_keeps_its_queues_and_names_the_rank_when_they_are_aborted(alone, monkeypatch):
+    class Queues:
+        def __init__(self, *_):
+            self.messages = [b"a", b"b", b"c"]
+            self.abort = self.close = self.messages.clear
+
+        def receive(self, rank):
+            if not self.messages:
+                raise RuntimeError("aborted")
+            return self.messages.pop(0)
+
+    monkeypatch.setattr("quorate.engines.processes.heartbeats._TIMEOUT", 0.0)
+    monkeypatch.setattr(node_module, "PeerQueues", Queues)
+    assert [alone._receive_queued(0), alone._receive_queued(0)] == [b"a", b"b"]
+    alone._abort_hops()
+    with pytest.raises(PeerError, match="recv from rank 0 failed"):
+        alone._receive_queued(0)

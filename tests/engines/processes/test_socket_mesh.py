@@ -4,6 +4,8 @@ import json
 import random
 import socket
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain, repeat
+from types import SimpleNamespace
 
 import pytest
 from torch.distributed import HashStore
@@ -125,3 +127,15 @@ def test_an_unreachable_machine_is_reached_through_the_relay(monkeypatch):
     monkeypatch.setattr(detours, "open_tunnel", lambda *arguments: tunnels[arguments])
     assert detours._find_route("10.0.0.2", 80) == ("127.0.0.1", 4000)
     assert detours._find_route("10.0.0.3", 80) == ("10.0.0.3", 80)
+
+
+def test_only_received_messages_count_as_arrivals(create, monkeypatch):
+    _, (mesh, *others) = create(3)
+    for rank, other in enumerate(others, 1):
+        mesh.peers[rank], other.peers[0] = socket.socketpair()
+    for seconds in (3.0, 0.5):
+        times = chain([100.0], repeat(100 + seconds))
+        monkeypatch.setattr(_socket_mesh, "time", SimpleNamespace(monotonic=times.__next__))
+        others[1].peers[0].sendall(b"abc")
+        swap(mesh, [b"", b"sent", b""], [0, 0, 3])
+        assert mesh.arrivals == [0, 0, seconds]

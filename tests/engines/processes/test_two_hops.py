@@ -43,3 +43,18 @@ def test_one_workers_error_ends_the_calls_of_all(workers):
     later = workers[1].start(cut(torch.ones(6)), add, LIKE)
     assert isinstance(calls[0].exception(10), ValueError)
     assert [type(each.exception(10)) for each in (*calls[1:], later)] == [RuntimeError] * 3
+
+
+def test_some_workers_sum_unequal_parts_without_the_others(workers):
+    rows = {1: torch.tensor([1.0, 2, 3]), 2: torch.tensor([10.0, 30, 50])}
+    calls = [workers[rank].start(cut(row), add, cut(torch.empty(3)), ranks=[1, 2]) for rank, row in rows.items()]
+    for call in calls:
+        assert [part.tolist() for (part,) in call.result()] == [[11, 32], [53]]
+
+
+def test_an_abort_fails_a_call_that_waits_for_the_others(workers):
+    for call in [each.start(cut(torch.ones(6)), add, LIKE) for each in workers]:
+        call.result()
+    call = workers[0].start(cut(torch.ones(6)), add, LIKE)
+    workers[0].abort()
+    assert isinstance(call.exception(10), RuntimeError)

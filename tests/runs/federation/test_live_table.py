@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import io
+from dataclasses import replace
 
 import pytest
 from hypothesis import given
@@ -8,6 +9,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from quorate.core.errors import RunError
+from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
 from quorate.runs.federation import live_table
 
@@ -114,3 +116,61 @@ def test_what_clients_have_sent_each_other_is_shown_beside_the_servers_traffic()
         live_table.run_table(status(client(bytes_from_peers=3_000_000)))
     )
     assert "between clients" not in drawn(live_table.run_table(status(client())))
+
+
+LOOPS = TrainingStatus(40, 90, 2.5, 0.25, {"loss": 1.5}, {"loss": 38}, age=7.0)
+
+
+def read_rows(*clients, **facts):
+    names, texts = (each.cells for each in live_table.run_table(status(*clients, **facts)).columns)
+    return dict(zip(names, map(str, texts), strict=True))
+
+
+def test_running_loops_show_their_latest_measurements():
+    assert read_rows(client(state="asked"), training=LOOPS) == {
+        "run": "runs/a, running",
+        "steps": "40 of 90 done, in 3 rounds, the last one 7 s ago",
+        "workers": "1 training, 1 in total",
+        "logged": "loss 1.5 (step 38)",
+        "speed": "2.5 steps a second, 25% of the time waiting",
+        "traffic": "1.50 kB up, 2.00 MB down since the server's start",
+        "time": "3 min 20 s, 2 h 5 min left",
+    }
+
+
+def test_ended_loops_show_their_average_speed_and_whole_traffic():
+    rows = read_rows(client(), state="over", training=replace(LOOPS, waiting_share=0.0))
+    assert rows["speed"] == "2.5 steps a second on average, 0% of the time waiting"
+    assert rows["traffic"] == "1.50 kB up, 2.00 MB down"
+
+
+def test_unknown_measurements_of_loops_are_left_out():
+    rows = read_rows(training=TrainingStatus(40), eta=None)
+    assert rows["steps"] == "40 of ? done, in 3 rounds"
+    assert rows["time"] == "3 min 20 s"
+    assert "quorate.log" in rows["logged"]
+    assert "problem" not in rows
+
+
+@pytest.mark.parametrize(
+    ("states", "facts", "problem"),
+    [
+        (["stalled", "away"], {"round": 0, "seconds": 0}, "no connected worker makes steps"),
+        (["stalled", "asked"], {}, "no round ends"),
+        (["away"], {"round": 0}, "no worker is connected"),
+        (["away"], {"seconds": 0}, "no worker is connected"),
+        (["away"], {"round": 0, "seconds": 0}, ""),
+        (["away"], {"state": "over"}, ""),
+    ],
+)
+def test_a_halt_is_explained_between_the_start_and_the_end(states, facts, problem):
+    rows = read_rows(*(client(state=each) for each in states), training=replace(LOOPS, steps_per_second=0), **facts)
+    assert rows.get("problem", "").partition(":")[0] == problem
+
+
+def test_each_worker_has_the_age_of_its_own_report():
+    workers = client(training=replace(LOOPS, age=12.0)), client(1, "two")
+    table = live_table._build_workers_table(status(*workers, training=LOOPS))
+    columns = {each.header: list(each.cells) for each in table.columns}
+    assert columns["age"] == ["12 s", "-"]
+    assert columns["up"] == ["1.50 kB"] * 2

@@ -7,6 +7,7 @@ from quorate.core.errors import QuorateWarning
 from quorate.core.jsonl import write_lines
 from quorate.runs.trackers import follower
 from quorate.runs.trackers.selection import send_run, track_run, use_trackers
+from quorate.runs.trackers.sent import Sent, record_path
 from tests.commands import until
 from tests.runs.trackers.support import Memory
 
@@ -114,3 +115,54 @@ def test_each_line_of_a_server_of_loops_is_sent_once_also_at_the_same_or_an_earl
         with use_trackers(tracker), track_run(tmp_path):
             until(lambda count=count: len(tracker.values) == count)
     assert tracker.values == [("speed", *each) for each in points]
+
+
+def follow(folder, tracker):
+    """Send a run that has ended, in one pass."""
+    following = follower.Follower("memory", lambda: tracker, folder, None)
+    following.end("finished")
+    following.start()
+    return following.wait()
+
+
+def write_loops(folder, steps):
+    write(folder, *({"step": step, "a": place} for place, step in enumerate(steps)), recipe=None, settings={})
+
+
+def test_a_partly_written_line_of_loops_is_sent_when_it_is_complete(tmp_path):
+    tracker = Memory()
+    write_loops(tmp_path, [5, 5, 3])
+    path = tmp_path / "metrics.jsonl"
+    whole = path.read_text()
+    path.unlink()
+    assert follow(tmp_path, tracker)
+    for text in (whole[:-4], whole, whole):
+        path.write_text(text)
+        assert follow(tmp_path, tracker)
+    assert tracker.values == [("a", 5, 0), ("a", 5, 1), ("a", 3, 2)]
+
+
+def test_lines_of_loops_continue_after_the_last_call_that_has_succeeded(tmp_path):
+    class Failing(Memory):
+        def log(self, metrics):
+            if self.values:
+                raise ConnectionError
+            super().log(metrics)
+
+    write_loops(tmp_path, range(1, 103))
+    with pytest.warns(QuorateWarning, match="has failed"):
+        follow(tmp_path, Failing())
+    tracker = Memory()
+    follow(tmp_path, tracker)
+    assert tracker.values == [("a", 101, 100), ("a", 102, 101)]
+
+
+@pytest.mark.parametrize(("is_same_run", "steps"), [(True, [7, 2]), (False, [4, 6, 7, 2])])
+def test_lines_that_version_0_6_has_sent_are_repeated_only_for_a_new_run_of_the_tracker(tmp_path, is_same_run, steps):
+    old = [{"step": step, "a": 1} for step in (4, 6, 7)]
+    write(tmp_path, *old, {"step": 2, "a": 1, "written_at": 9.0}, recipe=None, settings={})
+    sent = Sent(tracker="memory", id=tmp_path.name if is_same_run else "deleted", last={"a": (6, 1), "b": (4, 9)})
+    sent.save(record_path(tmp_path, "memory", "memory"))
+    tracker = Memory()
+    follow(tmp_path, tracker)
+    assert [step for name, step, _ in tracker.values if name == "a"] == steps

@@ -299,3 +299,22 @@ def test_a_site_trains_without_a_fold_only_if_each_fold_has_enough_people(ward):
         "with `leave_one_site_out` a round has 2 sites"
         in ward.decide(ward.offer("[study]\nleave_one_site_out = true")).why
     )
+
+
+@pytest.mark.parametrize("is_approved", [False, True])
+def test_a_metric_leaves_only_if_the_operator_has_approved_true_values(ward, is_approved):
+    id = ward.offer()
+    if is_approved:
+        ward.site.save(ward.site.load(id).model_copy(update={"true_values": "approved"}))
+    (reply,) = ward.take_part(id, [("evaluate", 2, {})])
+    assert reply.numbers.keys() - {"samples", "steps", "loss"} == ({"value", "rises"} if is_approved else {"withheld"})
+    logged = (ward.site.home / "events.jsonl").read_text()
+    assert (", within 0.08, with rare and extreme values replaced" in logged) != is_approved  # 3 of 40 rows
+
+
+def test_true_rows_are_held_if_the_approval_did_not_name_them(ward):
+    id = ward.offer("[study]\ntrue_rows = true")
+    ward.site.save(ward.site.load(id).model_copy(update={"approved_by": "Ada"}))
+    assert ward.take_part(id, rounds(1)) == []
+    assert ward.site.load(id).overlap.covers == ("True values",)
+    assert ward.site.load(id).details.startswith("it waits for you")

@@ -14,14 +14,17 @@ import torch
 from sklearn.linear_model import LogisticRegression
 from sklearn.metrics import roc_auc_score
 
+from quorate.core.log import Problem
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.sites.officer import report
 from quorate.sites.pages import site_page
-from quorate.sites.site._promise import WITH_BUDGET, WITHOUT_BUDGET, describe_promise
+from quorate.sites.site._promise import PROMISE, WITH_BUDGET, WITHOUT_BUDGET, describe_promise, read_promise
+from quorate.sites.site._request import read_request
 from quorate.sites.site.site import Setup
 from tests.commands import call
 from tests.docs.pages import File, session
 from tests.sites.disclosure import federation
+from tests.sites.site.requests import offer
 from tests.sites.site.ward_site import CENTRAL, make_rules
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -165,3 +168,38 @@ def test_the_manuals_budget_gives_nearly_the_auc_of_a_pooled_fit(tmp_path, monke
     age, no_diabetes, diabetes, _, no_visit, visit, _ = (weights[1] - weights[0]).tolist()
     private = roc_auc_score(readmitted, new @ [age / 10, diabetes - no_diabetes, visit - no_visit])
     assert private > baseline - 0.04
+
+
+def test_each_rule_that_weakens_a_budget_is_named_only_if_it_is_set():
+    weakening = {
+        "exact_counts": ("ward",),
+        "person": "",
+        "encrypted_rows": True,
+        "auditors": ("a" * 64,),
+        "code": ("b" * 64,),
+    }
+    strict = make_rules(epsilon_total=1.0, person="patient")
+    for name, value in weakening.items():
+        text = describe_promise(strict.model_copy(update={name: value}))
+        assert [each for each in weakening if f"`{each}`" in text] == [name]
+        assert WITH_BUDGET in text
+        assert "relies on the other sites" in text
+
+
+def test_only_the_promise_of_an_unattended_site_is_a_problem():
+    for approve in ("ask", "rules"):
+        text = describe_promise(make_rules(approve=approve))
+        assert WITHOUT_BUDGET in text
+        assert isinstance(text, Problem) == (approve == "rules")
+
+
+def test_a_waiting_request_has_the_current_promise_if_the_rules_can_be_read(tmp_path):
+    site, training = offer(tmp_path)
+    assert read_promise(site) == ""
+    path = tmp_path / "rules.toml"
+    site.set_up(Setup(rules=str(path)))
+    path.write_text("tasks = [")
+    assert PROMISE not in read_request(site, training)
+    path.write_text('tasks = ["table"]\nepsilon_total = 2.0')
+    assert WITH_BUDGET in read_request(site, training)[PROMISE]
+    assert PROMISE not in read_request(*offer(tmp_path, state="ended"))

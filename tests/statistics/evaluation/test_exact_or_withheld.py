@@ -1,15 +1,21 @@
 """At sites with rules, a metric is that of the true rows, or it is withheld with a remedy."""
 
 from dataclasses import replace
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import torch
 from scipy import special
 
 from benchmarks.support.simulated_studies import Sample, _Given, compute_measures, make_records, make_schema
 from quorate.core.prng import Rand
+from quorate.federated.statistics.attempts import _is_void
 from quorate.statistics import Disclosure, Site, evaluation, run_locally
 from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.predictions import ComparisonView
+from quorate.statistics.evaluation.predictions import Source
+from quorate.statistics.results import Estimate
 
 RULES = Disclosure(has_rules=True, min_sites=3, own_min_cell=5)
 OUTCOMES = ("binary", "classes", "number", "count", "survival")
@@ -106,3 +112,85 @@ def test_nothing_is_pooled_if_fewer_than_min_sites_have_rows():
     assert not found.pooled.measures
     assert "`min_sites = 3`" in found.pooled.note
     assert "rmse" in found.by_site[0].measures
+
+
+@pytest.mark.parametrize(
+    ("limits", "lacks"),
+    [
+        (RULES, True),
+        (replace(RULES, min_cell=2, own_min_cell=2), True),
+        (replace(RULES, own_min_cell=1), False),
+        (replace(RULES, _has_true_values=True), False),
+        (Disclosure(own_min_cell=5), False),
+    ],
+)
+def test_the_server_reads_approval_and_seen_rows_from_a_sites_limits(limits, lacks):
+    assert metric_reports.needs_approval(limits) == lacks
+    for is_seen in (False, True):
+        own = {"limits": metric_reports._encode_limits(limits, is_seen)}
+        assert metric_reports.lacks_true_rows(own) == lacks
+        assert metric_reports.has_seen_rows(own) == is_seen
+        assert metric_reports.find_strictest_limits(own).min_people == limits.min_people
+
+
+def test_one_site_without_an_approval_voids_the_pooled_metrics_and_its_own():
+    sample = draw_site(np.random.default_rng(0), "number")
+    found = validate([sample] * 2, "number", [False, True])
+    assert not found.pooled.measures
+    assert "[plan]" in found.pooled.note
+    assert "not approved" in found.by_site[0].note
+    assert found.by_site[1].note == ""
+    assert_exact(found.by_site[1], [sample], "number")
+    assert list(found.gains) == [1]
+
+
+@pytest.mark.parametrize("approvals", [(True, True), (True, False)])
+def test_a_sum_is_unmasked_only_if_all_sites_have_approved(approvals):
+    (statistic, *_), sites = build([draw_site(np.random.default_rng(0), "classes")] * 2, "classes", approvals)
+    arguments = {name: np.full(shape, 0.5) for name, shape in statistic.argument_shapes.items()}
+    own = {}
+    for site in sites:
+        arrays = statistic.compute(site, arguments).own
+        own[site.number] = torch.tensor(np.concatenate([arrays[name].ravel() for name in sorted(arrays)]))
+    assert _is_void(SimpleNamespace(statistic=statistic), own) != all(approvals)
+
+
+@pytest.mark.parametrize(
+    ("reads_test_rows", "is_seen", "asked", "design"),
+    [
+        (True, True, "held_out", "overlapping"),
+        (True, False, "held_out", "held_out"),
+        (False, True, "held_out", "held_out"),
+        (True, True, "external", "external"),
+    ],
+)
+def test_seen_test_rows_at_one_site_give_a_warning_and_no_gains(monkeypatch, reads_test_rows, is_seen, asked, design):
+    if reads_test_rows:
+        monkeypatch.setattr(_Given, "_reads_test_rows", True, raising=False)
+    statistics, sites = build([draw_site(np.random.default_rng(0), "classes")] * 3, "classes", [True] * 3)
+    sites[1] = replace(sites[1], _has_seen_test_rows=lambda: is_seen)
+    procedure = evaluation.evaluate("model", {}, asked, schema=make_schema("classes"), outcome="classes")
+    found = run_locally(procedure, statistics, sites)
+    found = run_locally(evaluation.evaluate_gains("model", {}, found, "classes"), statistics, sites)
+
+    assert found.design == design
+    assert found._is_of_test_rows == (asked == "held_out")
+    assert bool(found.warnings) == (design == "overlapping")
+    assert bool(found.gains) == (design != "overlapping")
+
+
+@pytest.mark.parametrize(
+    ("outcome", "people", "expected"), [("binary", 20, 0.123), ("number", 20, 0.12345), ("number", 9, np.nan)]
+)
+def test_the_difference_of_two_models_needs_enough_people_and_is_rounded_for_events(outcome, people, expected):
+    person = np.arange(2 * people) // 2
+    ones = np.ones(2 * people)
+    samples = [Sample(person % 2.0, 0.62345 * ones, 0.5 * ones, person, ones)]
+    _, (site,) = build(samples, outcome, [True])
+    source = Source("model", make_schema(outcome), outcome, _Given(samples, "predicted"))
+    view = ComparisonView(
+        source, _Given(samples, "own"), lambda new, own, _: Estimate(value=new.predicted[0] - own.predicted[0])
+    )
+    found = view.read(site, {})
+    assert found.difference[0] == pytest.approx(expected, nan_ok=True)
+    assert view.count_support(site, found).people == [people]

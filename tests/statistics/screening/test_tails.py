@@ -10,15 +10,15 @@ from sklearn.linear_model import LogisticRegression
 from quorate.core.errors import DataError, Forbidden, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-from quorate.statistics import cohort
+from quorate.statistics import Answers, cohort
 from quorate.statistics._disclosure.answers.exits import Grid, _Series
 from quorate.statistics._disclosure.screening import queries
 from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics._disclosure.screening.scope import Scope
 from quorate.statistics._disclosure.screening.screened import add_screening
-from quorate.statistics._disclosure.screening.tails import count_tails
-from quorate.statistics._screening.procedure import screen_and_describe
+from quorate.statistics._disclosure.screening.tails import _choose_scale, count_tails
+from quorate.statistics._screening.procedure import screen, screen_and_describe
 from quorate.statistics.regression.plan import plan_regression
 from quorate.statistics.results import Regression
 from quorate.tasks._formula.parsing import parse_formula
@@ -172,3 +172,46 @@ def test_stored_fit_of_changed_values_does_not_claim_the_pooled_estimates(change
     found = Regression.model_validate_json(json.dumps(stored)).method
     assert change in found
     assert "same estimates" not in found
+
+
+@pytest.mark.parametrize(
+    ("terms", "scaled"),
+    [
+        ("log(age)", np.log(7)),
+        ("log(age + 2)", np.log(9)),
+        ("log(age) + log(age + 2)", 7),
+        ("log(age) + age", 7),
+        ("log(age * 2)", 7),
+    ],
+)
+def test_tails_are_rescaled_only_by_a_single_function_of_the_shifted_column(terms, scaled):
+    schema = replace(SCHEMA, _formula=parse_formula(f"died ~ {terms}"))
+    scope = build_scope(*plan_regression(schema, {}, StudySettings(), 3), False)
+    assert _choose_scale(scope, 0)(np.array(7.0)) == pytest.approx(scaled)
+
+
+@pytest.mark.parametrize(
+    ("approvals", "has_medians", "has_model", "is_asked"),
+    [
+        ((True, True, None), False, True, True),
+        ((True, True, False), False, True, False),
+        ((False, False, False), True, True, True),
+        ((True, True, True), True, False, False),
+        ((None, None, None), True, True, False),
+    ],
+)
+def test_a_regression_begins_with_true_values_if_all_approve_or_it_has_medians(
+    approvals, has_medians, has_model, is_asked
+):
+    scope = Scope(SCHEMA, 3, *plan_regression(SCHEMA, {}, StudySettings(), 3)) if has_model else Scope(SCHEMA, 3)
+    procedure = screen(scope, 5, has_medians)
+    first = next(procedure)
+    (limits,) = (each for each in add_screening(scope, [], []) if each.name == first.statistic)
+    own = {}
+    for number, approval in enumerate(approvals):  # None for a site without rules
+        rules = replace(RULES, has_rules=approval is not None, _has_true_values=bool(approval))
+        own[number] = limits.compute(Wards()._build_site(number, rules, None), {}).own
+
+    recoding = Recoding.decode(SCHEMA, procedure.send(Answers({"sites": np.array(3.0)}, own)).arguments["recoding"])
+    assert recoding.has_true_values == is_asked
+    assert recoding.has_rules == (approvals[0] is not None)

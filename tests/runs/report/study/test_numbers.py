@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.runs.report.study.measures import find_measure
-from quorate.runs.report.study.numbers import format_number, format_p, format_percent, format_ratio
+from quorate.runs.report.study.numbers import MINUS, format_number, format_p, format_percent, format_ratio
 from quorate.statistics.results import Estimate
 
 
@@ -47,4 +47,23 @@ def test_ratio_has_enough_digits_to_differ_from_its_interval_ends(numbers, expec
     ],
 )
 def test_a_metric_is_rounded_to_two_digits_of_its_interval_width(name, numbers, expected):
+    assert find_measure(name).format(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "numbers", "expected"),
+    [
+        ("rmse", (1234, 1184, 1284), ("1,230", "1,180 to 1,280")),
+        ("mean_error", (-1234.5, -2465.8, 0), (f"{MINUS}1,200", f"{MINUS}2,500 to 0")),
+        ("mean_error", (1234.5, 37, 2465.8), ("1,200", "40 to 2,500")),
+        ("calibration_slope", (5.678, 1, 10.5), ("5.68", "1.00 to 10.50")),
+        ("calibration_slope", (5.678, 1, 11), ("6", "1 to 11")),
+        ("r2", (0.0567, 0, 0.1), ("0.06", "0.00 to 0.10")),
+        ("sensitivity", (0.0042, 0, 0.1), ("0.4%", "0% to 10%")),
+        ("sensitivity", (0.99, 0.01, 1), ("99%", "1% to 100%")),
+        ("sensitivity", (0.5432, 0.5, 0.59), ("54.3%", "50.0% to 59.0%")),
+        ("rmse", (12.345, None, None), ("12.3", "")),
+    ],
+)
+def test_rounding_at_the_limits_of_widths_and_values(name, numbers, expected):
     assert find_measure(name).format(Estimate(value=numbers[0], lower=numbers[1], upper=numbers[2])) == expected

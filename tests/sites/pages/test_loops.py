@@ -1,0 +1,31 @@
+"""The live page of a federation of own loops."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from quorate.engines.grpc._training_status import TrainingStatus
+from quorate.engines.grpc.control_plane import Status
+from quorate.sites.pages import markup
+from quorate.sites.pages._loops import _render
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+def test_curves_end_at_the_present_step_and_only_a_live_page_reports_a_halt(tmp_path, is_live):
+    training = TrainingStatus(8, steps_per_second=0.0, values={"loss": 20.0})
+    status = Status("run", "running", 3, None, 9.0, None, None, (), "the disk is full", training=training)
+    recorded = SimpleNamespace(curves={"loss": [(4, 30.0), (8, 20.0), (12, 1.0)], "workers": [(12, 2.0)]})
+    page = _render(tmp_path, status, recorded, [{"note": "went back"}], is_live)
+
+    assert page.count("<figcaption>") == 1
+    for text in ("<figcaption>loss: 20 after step 8", "the disk is full", "went back"):
+        assert text in page
+    assert ("no worker is connected" in page) == is_live
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "last", "shown"),
+    [("accuracy", 0, 1, "100.0%"), ("accuracy", 0.5, 93, "93"), ("loss", 0.7, 0.5, "0.5")],
+)
+def test_only_an_accuracy_from_0_to_1_is_drawn_in_percent(name, first, last, shown):
+    assert f"<figcaption>{name}: {shown} after" in markup.chart([(1, first), (2, last)], name)

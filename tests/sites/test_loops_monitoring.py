@@ -1,0 +1,20 @@
+"""The Prometheus metrics and the health of a server of own loops."""
+
+from quorate.engines.grpc._training_status import TrainingStatus
+from quorate.engines.grpc.control_plane import ClientStatus, Status
+from quorate.sites._loops_monitoring import watch_loops
+
+
+def test_a_halted_run_is_unhealthy_and_reports_its_last_measurements():
+    workers = tuple(
+        ClientStatus(age, state, state, 1.0, 2, 3, 4, 0, training=TrainingStatus(5, age=age))
+        for age, state in enumerate(["asked", "sending", "away"])
+    )
+    training = TrainingStatus(40, 90, 0.0, 0.25, {"loss": 1.5}, {"loss": 38}, age=7.0)
+    watched = watch_loops(lambda: Status("run", "running", 3, None, 200.0, 60.0, None, workers, training=training))
+    found = {each.name: each.values for each in watched.metrics()}
+
+    assert [found[name][""] for name in ("workers", "steps_per_second", "age_seconds", "seconds_left")] == [2, 0, 7, 60]
+    assert found["worker_age_seconds"] == {"asked": 0, "sending": 1, "away": 2}
+    assert found["logged_step"] == {"loss": 38}
+    assert "no round ends" in watched.problem()
