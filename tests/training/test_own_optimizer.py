@@ -8,7 +8,9 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.trees import flatten, nest
+from quorate.training._optimizer_trial import Behaviour
 from quorate.training.own_optimizer import OwnOptimizer
+from tests.loops.optimizers import OwnAdamW, StepSizeInGroup
 from tests.tiny import mlp, randn
 
 
@@ -78,3 +80,51 @@ def test_functions_that_cannot_be_used_are_refused(make, message):
 def test_a_clip_norm_that_would_reverse_the_gradient_is_refused():
     with pytest.raises(RecipeError, match="`clip_norm` must be positive; got -1"):
         OwnOptimizer("own", {}, clip_norm=-1.0)
+
+
+@pytest.mark.parametrize(("decoupled", "expected"), [((True, False), [0.92, 0.82]), ((False, True), [0.88, 0.90])])
+def test_a_boost_spares_the_decay_of_the_groups_that_a_trial_finds_decoupled(decoupled, expected, monkeypatch):
+    def make(model):
+        return OwnAdamW([{"params": [model.weight], "weight_decay": 1}, {"params": [model.bias], "weight_decay": 2}])
+
+    monkeypatch.setattr("quorate.training.own_optimizer.try_optimizer", lambda _: Behaviour(decoupled_decay=decoupled))
+    update = OwnOptimizer("own.py:make", {}, None, make).update(Layout.from_module(nn.Linear(1, 1)))
+    parameters, _ = update(torch.ones(2), torch.ones(2), {}, 6, boost=3)
+    # The step is 6 * 0.01 * (1 + decay), with a third of a decoupled decay.
+    assert parameters.tolist() == pytest.approx(expected)
+
+
+@pytest.mark.parametrize(("make", "undoes"), [(plain, False), (lambda params: OwnAdamW(params), True)])
+def test_a_check_tries_only_optimizers_of_other_libraries(make, undoes, monkeypatch):
+    monkeypatch.setattr("quorate.training.own_optimizer.try_optimizer", lambda _: Behaviour("resets the weights"))
+    optimizer = OwnOptimizer("own.py:make", {}, None, make)
+    assert not optimizer._tolerance.undoes_merges
+    optimizer.check(Layout.from_module(mlp()))
+    assert optimizer._tolerance == (False, 0, False, undoes)
+    assert optimizer._memory == (1, None)
+
+
+@pytest.mark.parametrize(("is_decoupled", "expected"), [(False, 1 - 0.06 * 4), (True, 1 - 0.06 * 2)])
+def test_a_boost_divides_the_decay_of_an_untried_optimizer_only_if_it_is_declared_decoupled(is_decoupled, expected):
+    def make(params):
+        optimizer = torch.optim.SGD(params, lr=0.01, weight_decay=3)
+        optimizer._steps_like_muon = is_decoupled
+        return optimizer
+
+    update = OwnOptimizer("own.py:make", {}, None, make).update(Layout.from_module(nn.Linear(1, 1, bias=False)))
+    parameters, _ = update(torch.ones(1), torch.ones(1), {}, 6, boost=3)
+    assert parameters.item() == pytest.approx(expected)
+
+
+def test_a_step_size_that_the_optimizer_keeps_in_its_group_survives_a_resumption():
+    model = mlp()
+    layout = Layout.from_module(model)
+    parameters = layout.flatten(model)
+    optimizer = StepSizeInGroup(model.parameters())
+    state = {}
+    sum(each.sum() for each in model.parameters()).backward()
+    for _ in range(3):
+        optimizer.step()
+        update = OwnOptimizer("own.py:make", {}, None, lambda params: StepSizeInGroup(params)).update(layout)
+        parameters, state = update(parameters, torch.ones(layout.numel), nest(flatten(state)))
+    assert torch.equal(parameters, layout.flatten(model))

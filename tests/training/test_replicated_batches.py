@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import torch
 from hypothesis import given
@@ -86,3 +88,11 @@ def test_more_batches_than_samples_are_refused():
         training().replicated_batches.batches(0, 41, 2)
     with pytest.raises(RecipeError, match="`batch` is the number of samples"):
         training().replicated_batches.batches(0, 2, 0)
+
+
+def test_common_batches_follow_the_sampling_weights():
+    task = classes(n=8)
+    weights = torch.full((8,), 1e-9)
+    weights[5] = 1
+    made = training(replace(task, train=Data(task.train.x, task.train.y, None, weights)), size=2)
+    assert [each.indices.tolist() for each in made.replicated_batches.batches(0, 2, 3)] == [[5, 5, 5], [5, 5, 5]]

@@ -11,6 +11,8 @@ from torch.nn import functional
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.tasks import Data, Task, accuracy
+from quorate.tasks.data._edited import edit_samples
+from quorate.tasks.data.samples import Samples
 from quorate.tasks.partitions.iid import iid
 from quorate.training.gradient import TaskError
 from quorate.training.training import Training
@@ -154,3 +156,20 @@ def test_a_model_that_fails_on_the_validation_data_does_not_blame_the_test_data(
     made = training(replace(classes(), validation=too_narrow, metrics={"accuracy": accuracy}))
     with pytest.raises(TaskError, match=r"^the model failed on the validation data: RuntimeError: .*mat1 and mat2"):
         made.validate(made.initial(), "accuracy")
+
+
+@pytest.mark.parametrize("is_data_set", [False, True])
+def test_a_replaced_shard_has_the_new_samples_with_the_old_sampling_weights(is_data_set):
+    task = classes(n=8)
+    x = task.train.x
+    y = task.train.y
+    weights = torch.arange(1.0, 9.0)
+    data = Data(x, y, None, weights)
+    if is_data_set:
+        data = Samples(list(zip(x, y, strict=True)), torch.utils.data.default_collate, sampling_weights=weights)
+    made = training(replace(task, train=data), size=2)
+    old = made.shards[1]
+    made.replace_shard(1, edit_samples(made.train, old, lambda own: Data(own.x + 1, 2 - own.y)))
+    torch.testing.assert_close(made.train.take(made.shards[1], Rand(0)), (x[old] + 1, 2 - y[old]))
+    assert made.train.sampling_weights.tolist() == weights.tolist() + weights[old].tolist()
+    assert isinstance(made.train, Samples) == is_data_set

@@ -48,3 +48,8 @@ def test_a_sample_has_evenly_spaced_entries_of_the_concatenated_tensors(stride):
     tensors = [torch.rand(3, 5).t(), torch.rand(()), torch.rand(0), torch.rand(20).bfloat16(), torch.rand(4)]
     expected = torch.cat([each.flatten() for each in tensors])[:36:stride]
     assert torch.equal(make_view(*tensors).sample(stride, 36), expected)
+
+
+def test_one_parameter_of_16_bits_makes_the_entries_narrow():
+    assert make_view(torch.zeros(1), torch.zeros(1, dtype=torch.bfloat16)).has_narrow_entries
+    assert not make_view(torch.zeros(1)).has_narrow_entries

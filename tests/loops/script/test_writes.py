@@ -1,0 +1,123 @@
+from __future__ import annotations
+
+from contextlib import nullcontext
+
+import pytest
+import torch
+
+from quorate.core.errors import QuorateWarning
+from quorate.loops.script._writes import Writes
+
+
+class OnGpu(torch.Tensor):
+    """Says that it is on a GPU, as do the results of operators on it."""
+
+    is_cuda = True
+    is_cpu = False
+
+
+@pytest.fixture
+def weights():
+    return {"first": torch.tensor([1.0, 2.0]), "second": torch.tensor([3.0, 5.0])}
+
+
+@pytest.fixture
+def writes(weights):
+    return Writes(lambda: weights)
+
+
+def take_steps(writes, count, stretch):
+    for _ in range(count):
+        writes.compare()
+        writes.note_update(stretch)
+        writes.remember()
+
+
+@pytest.mark.parametrize(
+    ("steps", "stretch", "extrapolates", "effect"),
+    [(1, 1, True, "extrapolates"), (3, 4, False, "to 25%"), (2, 0.5, False, "to 200%"), (2, 4, True, "extrapolates")],
+)
+def test_a_write_by_data_is_reported_with_its_step_and_effect(weights, writes, steps, stretch, extrapolates, effect):
+    take_steps(writes, steps, stretch)
+    weights["second"].data.add_(1)
+    with pytest.warns(QuorateWarning, match=f"`second` .* after step {steps},.*{effect}"):
+        writes.compare(extrapolates)
+    assert writes.written == {"second"}
+
+
+@pytest.mark.parametrize("is_last", [False, True])
+def test_a_write_that_keeps_the_sum_is_reported_and_is_listed_after_the_last_step(weights, writes, is_last):
+    take_steps(writes, 2, stretch=1)
+    weights["second"].copy_(torch.tensor([5.0, 3.0]))
+    with pytest.warns(QuorateWarning, match="`second` .* after step 2,"):
+        writes.compare(extrapolates=True, is_last=is_last)
+    assert ("second" in writes.written) == is_last
+
+
+@pytest.mark.parametrize(("steps", "written"), [(1, {"second"}), (2, set())])
+def test_without_a_stretch_only_the_first_step_is_summed(weights, writes, steps, written):
+    for _ in range(steps):
+        writes.note_update(1)
+        writes.remember()
+    weights["second"].data.neg_()
+    writes.compare()
+    assert writes.written == written
+
+
+def test_the_first_warning_ends_the_warnings_and_the_sums(weights, writes):
+    take_steps(writes, 2, stretch=2)
+    weights["first"].add_(1)
+    with pytest.warns(QuorateWarning):
+        take_steps(writes, 1, stretch=2)
+    weights["second"].add_(1)
+    writes.compare()
+    assert writes.written == {"first"}
+
+
+@pytest.mark.parametrize("method", [Writes.forget, Writes.compare])
+def test_changes_are_accepted_until_the_next_step_ends(weights, writes, method):
+    take_steps(writes, 1, stretch=2)
+    method(writes)
+    weights["first"].add_(1)
+    writes.compare(is_last=True)
+    assert not writes.written
+
+
+@pytest.mark.parametrize(("dtype", "large"), [(torch.bfloat16, 1024), (torch.float64, 2**30)])
+def test_a_small_write_shows_beside_a_large_weight_and_nan_is_no_write(weights, writes, dtype, large):
+    weights["first"] = torch.tensor([large, 0], dtype=dtype)
+    weights["second"].fill_(torch.nan)
+    take_steps(writes, 1, stretch=1)
+    weights["first"].data[1] = 1
+    writes.compare()
+    assert writes.written == {"first"}
+
+
+def test_an_optimizer_may_train_nothing(weights, writes):
+    weights.clear()
+    take_steps(writes, 2, stretch=2)
+    assert not writes.written
+
+
+@pytest.mark.parametrize(("later_steps", "is_last"), [(62, False), (2, True)])
+def test_a_gpus_comparisons_are_read_every_64_steps_and_at_the_end(weights, writes, later_steps, is_last):
+    weights["first"] = weights["first"].as_subclass(OnGpu)
+    take_steps(writes, 3, stretch=2)
+    weights["second"].data.add_(1)
+    take_steps(writes, later_steps, stretch=2)
+    with pytest.warns(QuorateWarning, match="`second` .* after step 3,"):
+        writes.compare(is_last=is_last)
+    assert writes.written == {"second"}
+
+
+@pytest.mark.parametrize(
+    ("on_gpu", "steps", "is_seen"), [(True, 1, True), (True, 2, False), (True, 65, True), (False, 2, True)]
+)
+def test_a_gpu_looks_for_changed_signs_only_every_64_steps(weights, writes, on_gpu, steps, is_seen):
+    if on_gpu:
+        weights["first"] = weights["first"].as_subclass(OnGpu)
+    take_steps(writes, steps, stretch=2)
+    weights["second"].data.neg_()
+    with pytest.warns(QuorateWarning) if is_seen else nullcontext():
+        writes.compare(is_last=True)
+    assert bool(writes.written) == is_seen
