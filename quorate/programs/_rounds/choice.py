@@ -189,13 +189,13 @@ class Chooser:
             times = self._measure(pace, liars, self.followers) or times
             workers = workers._replace(size=max(2, len(members - self.followers)), step_seconds=times.step)
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
-        current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         limits = WITH_SERVER
         allowed = links
         if pace.corrects_drift:
             limits = limits.tighten_for_skew(method.is_adaptive)
             workers = workers._replace(has_clock=False)
             allowed = links[:1]
+        current = forecast_rounds(pace.fragments, pace.period, links[pace.is_coarse], workers, WITH_SERVER)
         is_too_long = pace.cycle > limits.longest_cycle or current.link not in allowed
         if step < self._hold and not is_too_long:
             limits = limits._replace(most_load=current.link.find_load(pace.cycle))

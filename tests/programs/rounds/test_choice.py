@@ -242,3 +242,12 @@ def test_a_follower_must_make_the_run_eight_percent_faster(planner, gain, follow
     planner.slowdown = gain * leading / following
     choose(chooser, 3, has_clock=True)
     assert chooser.followers == followers
+
+
+def test_with_different_data_and_a_clock_the_best_pace_is_not_replaced_by_itself():
+    chooser = make_chooser(is_adaptive=True)
+    pace = vary(PACE, period=1, fragments=2, skew=0.5)
+    for worker in range(3):
+        report(chooser, worker, up=50.0)
+    chosen = choose(chooser, 3, pace, has_clock=True)
+    assert (chosen.fragments, chosen.period, chosen.number) == (2, 1, pace.number)
