@@ -1,17 +1,22 @@
 from __future__ import annotations
 
+import copy
+import itertools
+
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
-from quorate.core.errors import QuorateWarning
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops._work import split_work
 from quorate.loops._work.items import Items
+from quorate.loops._work.stops import INDEX, LoopSource, Stop
 from quorate.loops.script._clock import Place
 from tests.integrations.launch import in_both_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
+from tests.loops.work.stand_ins import Worker, run_script
 
 
 @pytest.mark.processes
@@ -70,3 +75,223 @@ def test_a_worker_of_an_unknown_number_leaves_out_nothing_for_good(make):
         items = Items(make(range(16)), Place(0, 1, seed=0, is_fixed=False), number)
         seen.update(items.take(position) for position in range(5))
     assert seen == set(range(16))
+
+
+class tqdm:
+    """Stands for the progress bar, without its thread and its output."""
+
+    def __init__(self, iterable, total=None):
+        self.iterable = iterable
+        self.total = total
+        self.totals = []
+        self.updates = []
+        self.is_closed = False
+
+    def __iter__(self):
+        for item in self.iterable:
+            self.totals.append(self.total)
+            yield item
+
+    def update(self, count):
+        self.updates.append(count)
+
+    def close(self):
+        self.is_closed = True
+
+
+def train(worker, items, condition="False", source=None):
+    """Return the items of a loop that makes a step for each, and ends early on a condition."""
+    seen = []
+    script = f"""
+        for item in items:
+            worker.step()
+            seen.append(item)
+            if {condition}: break
+    """
+    run_script(script, {"worker": worker, "items": items, "seen": seen}, source)
+    return seen
+
+
+@pytest.mark.parametrize(
+    ("make", "expected"),
+    [
+        (lambda: range(3, 17), [3, 4, 11, 15, 16]),
+        (lambda: itertools.count(3), [3, 4, 11, 15, 16]),
+        (lambda: range(0, 40, 2), [0, 8, 16]),
+        (lambda: itertools.count(0, 2), [0, 8, 16]),
+    ],
+)
+def test_consecutive_numbers_are_steps_and_others_are_dealt_out(make, expected):
+    worker = Worker()
+    with worker.open():
+        assert train(worker, quorate.split_work(make()), "item >= 16") == expected
+
+
+@pytest.mark.parametrize("make", [list, tuple, lambda rows: tqdm(list(rows)), lambda rows: DataLoader(rows, None)])
+def test_enumerate_gives_the_counts_of_one_machine_with_the_items_of_this_worker(make):
+    worker = Worker()
+    data = make(range(100, 114))
+    with worker.open():
+        counts, items = zip(*train(worker, quorate.split_work(enumerate(data, 3))), strict=True)
+    assert counts == (3, 4, 11, 15, 16)
+    assert items[:4] == (100, 104, 108, 112)  # the last one is of a second lap
+
+
+@pytest.mark.parametrize("make", [list, tqdm])
+def test_an_iterator_that_has_begun_does_not_begin_again(make):
+    worker = Worker(gain=1)
+    iterator = iter(make(range(9)))
+    next(iterator)
+    with worker.open():
+        assert train(worker, quorate.split_work(enumerate(iterator))) == [(0, 1), (1, 5)]
+
+
+def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
+    worker = Worker()
+    with worker.open():
+        items = quorate.split_work(list("abcdefgh"))
+        assert [train(worker, items)[:2] for _ in range(2)] == [["a", "e"], ["b", "f"]]
+    assert len(worker.link.sent) == 1
+    worker._on_finish(worker.link.own_seconds, 4)
+    assert "did the work of 16" in worker.link.lines[0]
+
+
+def test_counts_around_multiples_of_50_and_the_end_of_the_run_are_never_skipped():
+    worker = Worker(gain=100)
+    with worker.open(steps=70):
+        assert train(worker, quorate.split_work(range(10, 120))) == [10, 11, 49, 50, 79, 99, 100, 119]
+        counted = train(worker, quorate.split_work(enumerate(range(20), 40)))
+    assert counted == [(40, 0), (49, 9), (50, 10), (59, 19)]
+
+
+def test_a_loop_without_counts_needs_neither_its_source_nor_multiples_of_50():
+    worker = Worker(gain=100)
+    worker.link.place = Place(0, 100, seed=0)
+    with worker.open():
+        assert len(train(worker, quorate.split_work([0] * 120), source="")) == 3
+    assert worker.link.lines == []
+
+
+def test_an_unknown_source_is_mentioned_once():
+    worker = Worker()
+    with worker.open():
+        for _ in range(2):
+            train(worker, quorate.split_work(range(5)), source="")
+    (line,) = worker.link.lines
+    assert "script.py:1 is unknown" in line
+    assert worker.link.warnings == []
+
+
+def test_a_loop_that_calls_next_is_warned_of_its_own_count():
+    worker = Worker()
+    with worker.open():
+        names = {"worker": worker, "items": iter(quorate.split_work(range(1, 5)))}
+        run_script("while next(items, None): worker.step()", names)
+    assert "by a call at script.py:1" in worker.link.warnings[0]
+
+
+def test_an_inner_bar_counts_the_skipped_items_and_an_outer_bar_shrinks():
+    class NotebookBar(tqdm):
+        pass
+
+    worker = Worker()
+    inner = NotebookBar(range(17))
+    with worker.open():
+        outer = tqdm(quorate.split_work(inner), total=17)
+        endless = tqdm(outer)
+        assert train(worker, endless, "item == 6 and False") == [0, 1, 6, 12, 16]
+    assert inner.updates == [1, 1, 5, 6, 4]
+    assert inner.is_closed
+    assert outer.totals == [1 + 4, 2 + 4, 3 + 3, 4 + 1, 5]  # and a quarter of the 16, 15, 10 and 4 that are left
+    assert endless.total is None
+
+
+@pytest.mark.parametrize("sign", ["under_torchrun", "dist.is_initialized"])
+def test_a_loader_may_be_wrapped_before_the_loop_is_open(monkeypatch, sign):
+    with monkeypatch.context() as patch:
+        patch.setattr(f"quorate.loops._work.split_work.{sign}", lambda: True)
+        loader = quorate.split_work(DataLoader(range(12), batch_size=2, collate_fn=min))
+    assert (len(loader), copy.copy(loader).batch_size) == (6, 2)
+    assert list(loader) == [0, 2, 4, 6, 8, 10]
+    worker = Worker()
+    with worker.open():
+        assert train(worker, loader)[:2] == [0, 8]
+
+
+def test_two_open_loops_are_refused():
+    with Worker().open(), Worker().open(), pytest.raises(QuorateError, match="within several"):
+        list(quorate.split_work(range(3)))
+
+
+def meet(own, other, own_stops=(), other_stops=()):
+    """Return a worker that has compared its loop with that of another one."""
+    peer = Worker()
+    with peer.open() as work:
+        work.open_passes(other, LoopSource(list(other_stops)))
+    worker = Worker()
+    worker.link.others = peer.link.sent
+    with worker.open() as work:
+        work.open_passes(own, LoopSource(list(own_stops)))
+    return worker
+
+
+SHARD = DataLoader(range(8), None, sampler=DistributedSampler(range(8), 2, 1, shuffle=False))
+
+
+@pytest.mark.parametrize("other", [SHARD, range(1, 4)])
+def test_the_clock_is_not_used_if_any_worker_has_data_of_its_own(other):
+    worker = meet(range(8), other)
+    assert not worker.clock.is_used
+    assert "its own part of the data" in worker.link.lines[0]
+
+
+def test_a_split_loader_is_used_as_it_is_before_or_after_a_whole_one():
+    worker = Worker()
+    with worker.open():
+        assert train(worker, quorate.split_work(SHARD)) == [1, 3, 5, 7]
+        assert train(worker, quorate.split_work(range(5))) == [0, 1, 2, 3, 4]
+    with worker.open():
+        assert train(worker, quorate.split_work(range(5))) == [0, 1, 4]
+        assert train(worker, quorate.split_work(SHARD)) == [1, 3, 5, 7]
+
+
+def test_loops_must_agree_in_length_and_stops_but_not_in_their_text():
+    stop = Stop(INDEX, 0, 10, "here")
+    assert meet(range(8), range(8), [stop], [stop._replace(line="there")]).clock.is_used
+    with pytest.raises(QuorateError, match="differ between the processes"):
+        meet(range(8), range(9))
+    with pytest.raises(QuorateError, match="differ between the processes"):
+        meet(range(8), range(8), [stop], [stop._replace(period=20)])
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "is_same"),
+    [([4, 5], [4, 5], True), ([4, 5], DataLoader([4, 5], sampler=[1, 1]), False), ({4, 5}, {4, 5}, False)],
+)
+def test_data_are_known_to_be_the_same_only_by_a_fingerprint_and_plain_samplers(own, other, is_same):
+    script = meet(own, other)._script
+    assert script.has_same_data == is_same
+    assert not script.may_repeat_data
+
+
+def test_only_a_federation_warns_of_an_early_call_and_only_once(monkeypatch):
+    monkeypatch.setattr(split_work, "_UNSPLIT", [])
+    run_script("quorate.split_work([])", {"quorate": quorate})
+    found = []
+    for has_server in (False, True, True):
+        worker = Worker()
+        worker._has_server = has_server
+        with worker.open():
+            found.append(["script.py:1" in each for each in worker.link.warnings])
+    assert found == [[], [True], []]
+
+
+def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items():
+    class Data:
+        def read(self):
+            yield from "abcdefgh"
+
+    worker = Worker(gain=1)
+    with worker.open():
+        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "e")]
+        assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == [(0, (8, "b"))]

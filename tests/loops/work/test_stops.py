@@ -3,10 +3,13 @@ from __future__ import annotations
 import linecache
 import runpy
 import sys
+from itertools import islice
+from types import SimpleNamespace
 
 import pytest
 
-from quorate.loops._work.stops import INDEX, OWN, read_loop
+from quorate.loops._work.stops import INDEX, OWN, STEPS, LoopSource, Stop, read_loop
+from tests.loops.work.stand_ins import run_script
 
 
 def run_loop(body, tmp_path):
@@ -95,3 +98,234 @@ def test_own_counters_and_means_over_an_interval_are_found(tmp_path):
     source, _ = run_loop(["own += 1", "total += i", "if i % 9 == 0 and own > 5: note(total / 9); total = 0"], tmp_path)
     assert source.wrong_mean == "`total / 9` at loop.py:4"
     assert not source.has_own_counter
+
+
+def read_script(text, has_index=True, source=None):
+    """Return what is read from a script's loop over `split_work()`, which has no items."""
+    found = []
+    loop = object()
+
+    def split_work(*_):
+        found.append(read_loop(sys._getframe(1), has_index, loop))
+        yield from ()
+
+    args = SimpleNamespace(every=12, steps=30, one=1, zero=0, never=-1, none=None, empty=[], rows=[4, 9, 11])
+    run_script(text, {"split_work": split_work, "loop": loop, "args": args, "islice": islice}, source)
+    return found[0]
+
+
+def read_body(*lines):
+    return read_script("\n    ".join(["for i in split_work():", *lines]))
+
+
+def list_stops(source):
+    return [(each.counter, each.at, each.period) for each in source.stops]
+
+
+def test_the_distance_to_a_stop_counts_forwards():
+    assert [Stop(INDEX, 7).count_before(count) for count in (4, 7, 8)] == [3, 0, None]
+    assert [Stop(INDEX, 7, 10).count_before(count) for count in (4, 7, 8, 25)] == [3, 0, 9, 2]
+
+
+@pytest.mark.parametrize("comparison", ["<", "<=", ">", ">="])
+def test_a_comparison_by_size_stops_where_its_result_changes(comparison):
+    for test in (f"i + 3 {comparison} 20", f"20 {comparison} i // 2"):
+        results = eval(f"[{test} for i in range(50)]")
+        assert list_stops(read_body(f"if {test}: pass")) == [(INDEX, results.index(not results[0]), 0)]
+
+
+def test_arithmetic_is_solved_for_the_first_count_and_the_period():
+    expected = {
+        "(3 + i - 5) % args.every == 0": [(2, 12)],
+        "(i // 4 + 1) % 5 == 3": [(8, 20)],
+        "i // 2 // 3 == 7": [(42, 0)],
+        "i // 1 % 1 == 0": [(0, 1)],
+        "i % (args.steps / 2) == 0": [(0, 15)],
+        "i == args.steps // 4 - 1": [(6, 0)],
+        "i == int(args.steps * 0.25) + len(args.rows)": [(10, 0)],
+        "i == max(2, min(round(8.6), 50))": [(9, 0)],
+        "i in (5, args.every, 'last')": [(5, 0), (12, 0)],
+        "i in [5] or i in {6}": [(5, 0), (6, 0)],
+        "i in args.rows": [(4, 0), (9, 0), (11, 0)],
+        "rank == 0 and not (i % 7 or i % 9)": [(0, 7), (0, 9)],
+        "(i % 7 == 2) == flag": [(2, 7)],
+        "i == 0.5 * args.steps": [(15, 0)],
+        "i == 2.5": [],
+        "i % 2.5 == 0": [],
+        "i % args.zero == 0": [],
+        "i // args.zero == 1": [],
+        "i % args.never == 0": [],
+        "30 - i == 4": [],
+        "i % 10 + 1 == 4": [],
+        "i == abs(4)": [],
+        "i == len(i)": [],
+        "i == (3 if args.zero else 4)": [],
+    }
+    found = {test: [(each.at, each.period) for each in read_body(f"if {test}: pass").stops] for test in expected}
+    assert found == expected
+
+
+@pytest.mark.parametrize("count", ["loop.steps", "(loop.steps if loop else i)"])
+def test_the_clock_may_be_read_before_or_after_the_step(count):
+    assert list_stops(read_body(f"if {count} % 10 == 3: pass")) == [(STEPS, 3, 10), (STEPS, 4, 10)]
+
+
+def test_conditions_are_found_in_all_branches_and_in_assignments():
+    source = read_body(
+        "due = i == 1",
+        "hits += i == 2",
+        "log(i == 3)",
+        "if i == 4: x = i == 5",
+        "elif i == 6: pass",
+        "else: x = i == 7",
+    )
+    assert [each.at for each in source.stops] == [1, 2, 3, 4, 5, 6, 7]
+
+
+def test_a_count_is_followed_through_assignments():
+    source = read_body("step = args.step = i + 1", "step += 2", "if step == 10 or args.step == 20: pass")
+    assert list_stops(source) == [(INDEX, 7, 0), (INDEX, 19, 0)]
+
+
+def test_an_index_that_the_loop_raises_still_follows_the_clock():
+    source = read_body("i += 1", "if i == 10: set_rate(i)")
+    assert list_stops(source) == [(INDEX, 9, 0)]
+    assert not source.has_own_counter
+
+
+def test_only_a_variable_that_is_never_reset_is_an_own_counter():
+    source = read_body("own += 1", "wait += 1", "if wait == 9 or own == 8: wait = 0")
+    assert list_stops(source) == [(OWN, 8, 0)]
+    for change in ("n += 1; n = 0", "n += 2", "n -= 1", "n = n + 2"):
+        assert not read_body(change, "set_rate(n)").has_own_counter
+    assert read_body("args.n += 1", "set_rate(args.n)").has_own_counter
+    assert not read_body("n += 1", "print(f'{n}')").has_own_counter
+
+
+def test_a_condition_is_unknown_only_if_it_is_on_and_depends_on_the_clock():
+    expected = {
+        "i % args.none == 0": False,
+        "i % args.zero": False,
+        "i % args.never == 0": False,
+        "i == args.none": False,
+        "i in args.empty": False,
+        "own * 2 % 7 == 0": False,
+        "is_due(own)": False,
+        "args.every == 12": False,
+        "2 * i % args.one == 0": True,
+        "2 * i not in args.rows": True,
+        "100 != 2 * i": True,
+        "2 * i % 7 < 2": True,
+        "i & 7": True,
+        "is_due(args, i)": True,
+    }
+    assert {test: bool(read_body("own += 1", f"if {test}: pass").unknown) for test in expected} == expected
+
+
+def test_a_huge_container_is_not_listed():
+    source = read_script("many = range(10_001)\nfor i in split_work():\n    if i in many: pass")
+    assert source == LoopSource([], unknown=("`i in many` at script.py:3",), is_read=True)
+
+
+def test_a_count_is_followed_into_methods_closures_and_decorated_functions():
+    source = read_script("""
+        import functools
+        every = 99
+        class Saver:
+            every = 11
+            def save(self, step, offset=2):
+                return step % self.every == offset
+        def make(every):
+            @functools.cache
+            @functools.cache
+            def log(step):
+                return step % every == len(args.rows)
+            return log
+        saver = Saver()
+        log = make(13)
+        for i in split_work():
+            due = i == 5
+            saver.save(i)
+            saver.save(i, 4)
+            log(step=i + 1, **{})
+            print(i)
+    """)
+    assert list_stops(source) == [(INDEX, 5, 0), (INDEX, 2, 11), (INDEX, 4, 11), (INDEX, 2, 13)]
+
+
+def test_a_count_is_followed_through_three_calls():
+    source = read_script("""
+        def descend(step):
+            if step == 10 or step & 1:
+                descend(step + 1)
+        for i in split_work():
+            descend(i)
+    """)
+    assert [each.at for each in source.stops] == [10, 9, 8]
+    assert source.unknown == ("`step & 1` at script.py:2",) * 3
+
+
+@pytest.mark.parametrize(
+    ("header", "has_index", "counters"),
+    [
+        ("a, b in split_work(enumerate([]))", True, {1: INDEX}),
+        ("a, b in split_work()", False, {}),
+        ("a, b in enumerate(split_work())", True, {1: OWN, 2: INDEX}),
+        ("a, (b, c) in iter(enumerate(split_work()))", True, {1: OWN, 2: INDEX}),
+        ("a in enumerate(split_work())", False, {}),
+    ],
+)
+def test_enumerate_follows_the_clock_only_within_split_work(header, has_index, counters):
+    source = read_script(f"for {header}:\n    if a == 1 or b == 2 or c == 3: pass", has_index)
+    assert {each.at: each.counter for each in source.stops} == counters
+
+
+def test_only_a_limit_around_the_pass_is_named():
+    for header in ("islice(split_work(), 5)", "zip(range(5), split_work())"):
+        assert read_script(f"for i in {header}: pass").limit == f"`{header}` at script.py:1"
+    assert read_script("for i in split_work(islice([], 5)): pass").limit == ""
+
+
+def test_the_running_loop_is_read_with_its_local_variables_and_its_own_function():
+    source = read_script("""
+        every = 99
+        def main():
+            def earlier(): return total / len(first)
+            def train(every):
+                for epoch in range(1):
+                    for i in split_work(
+                    ):
+                        total += i % every == 0
+                    for i in (): i == 3
+                if not every: return total / len(second), total / len(third)
+            def later(): return total / len(fourth)
+            train(7)
+        main()
+    """)
+    assert list_stops(source) == [(INDEX, 0, 7)]
+    assert source.wrong_mean == "`total / len(second)` at script.py:10"
+
+
+def test_a_source_that_is_no_python_is_unknown():
+    assert read_script("for i in split_work(): pass", source="%time") is None
+
+
+def test_a_mean_is_wrong_if_its_divisor_counts_skipped_iterations():
+    expected = {
+        "total /= len(loader)": True,
+        "100 * total / (i + 1)": True,
+        "total / 5": True,
+        "total / 4": False,
+        "total / 6": False,
+        "total / 8": False,
+        "total / own": False,
+        "other / len(loader)": False,
+    }
+    body = ["own += 1", "total += loss", "if i % 4 or i % 5 or own % 8: pass"]
+    assert {mean: bool(read_body(*body, mean).wrong_mean) for mean in expected} == expected
+
+
+def test_a_batch_is_not_divided_by_a_single_process():
+    call = "load(batch_size=64 // num_gpus)"
+    assert read_body("num_gpus = 2", call).divided_batch == "`batch_size=64 // num_gpus` at script.py:3"
+    assert read_body("num_gpus = 1", call).divided_batch == ""

@@ -1,0 +1,217 @@
+"""The epochs of a minimal framework, on the first of four workers."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from itertools import islice, product
+from unittest.mock import ANY
+
+import pytest
+from torch.utils.data import DataLoader, DistributedSampler
+
+from quorate.core.errors import QuorateError
+from quorate.integrations._epochs import Epochs, Interval, limit_batches, must_stop
+from quorate.programs._rounds.messages import Cursor
+from tests.loops.work.stand_ins import Worker, place_in_federation
+
+
+class Stream:
+    def __iter__(self):
+        return iter(range(18))
+
+
+class Framework(Worker):
+    """Its global step rises by `optimizers` after every `accumulation` batches."""
+
+    def __init__(self, *intervals, accumulation=1, optimizers=1, owners=(), checkpoint=None):
+        super().__init__()
+        self.intervals = intervals
+        self.accumulation = accumulation
+        self.optimizers = optimizers
+        self.batches = 0
+        self.global_step = 0
+        if checkpoint:
+            self.optimizer.load_state_dict(checkpoint)
+        self.stack = ExitStack()
+        with self.open():
+            self.epochs = Epochs(self, owners, self.stack)
+
+    def get_step(self):
+        return self.global_step
+
+    def list_intervals(self):
+        return [
+            each._replace(value=self.batches if each.counts_batches else self.global_step) for each in self.intervals
+        ]
+
+    def skip(self, batches, steps):
+        self.batches += batches
+        self.global_step += steps
+
+    def train(self, loader, first=0, most=None):
+        """Return this worker's batches of an epoch, by the number of batches before them."""
+        assert self.epochs.can_split(loader)
+        self.batches = first
+        seen = {}
+        for batch in islice(self.epochs.begin(loader, first), most):
+            seen[self.batches] = batch
+            self.batches += 1
+            if self.batches % self.accumulation == 0:
+                self.step()
+                self.global_step += self.optimizers
+        return seen
+
+
+@pytest.mark.parametrize("loader", [range(18), Stream()])
+def test_an_epoch_ends_with_the_counters_of_one_machine(loader):
+    framework = Framework(optimizers=3)
+    assert list(framework.train(loader).values())[:4] == [0, 4, 8, 12]
+    assert (framework.batches, framework.global_step, framework.clock.made) == (18, 54, 6)
+    assert framework.link.warnings == []
+
+
+def test_the_last_batch_of_a_stream_is_known_to_be_the_last():
+    framework = Framework()
+    framework.link.place = framework.link.place._replace(size=1)
+    framework.epochs.can_split(Stream())
+    epoch = framework.epochs.begin(Stream(), 0)
+    assert epoch.length is None
+    assert [(batch, epoch.is_done) for batch in epoch] == [(batch, batch == 17) for batch in range(18)]
+
+
+@pytest.mark.parametrize(
+    ("interval", "options", "expected"),
+    [
+        (Interval("off", 0, 0), {}, [0, 1, 8, 12, 15]),
+        (Interval("off", -1, 0, "end"), {}, [0, 1, 8, 12, 15]),
+        (Interval("log", 4, 0, "log"), {}, [0, 1, 8, 12, 15]),
+        (Interval("log", 5, 0, "log"), {}, [0, 1, 4, 9, 14, 15]),
+        (Interval("save", 4, 0), {}, [0, 1, 3, 7, 11, 15]),
+        (Interval("save", 1, 0), {}, list(range(16))),
+        (Interval("save", 4, 0), {"optimizers": 0}, [0, 1, 8, 12, 15]),
+        (Interval("save", 15, 0), {"accumulation": 2, "optimizers": 3}, [0, 1, 2, 3, 8, 9, 14, 15]),
+        (Interval("validate", 11, 0, counts_batches=True), {"accumulation": 2}, [0, 1, 2, 3, 10, 11, 14, 15]),
+    ],
+)
+def test_the_batch_that_completes_an_interval_is_run_unless_it_is_for_a_frequent_log(interval, options, expected):
+    assert list(Framework(interval, **options).train(range(16))) == expected
+
+
+def test_a_latecomer_skips_events_but_not_the_end():
+    framework = Framework(Interval("save", 5, 0), Interval("max_steps", 7, 0, "end"))
+    framework.clock.is_behind = True
+    assert list(framework.train(range(20), most=3)) == [0, 1, 6]
+
+
+def test_a_resumed_epoch_continues_with_the_next_batch_of_this_worker():
+    interrupted = Framework()
+    interrupted.clock.passes = 1
+    assert interrupted.train(range(30), most=2) == {0: 1, 1: 5}
+    resumed = Framework(checkpoint=interrupted.optimizer.state_dict())
+    resumed.clock.passes = interrupted.clock.passes
+    assert "quorate_batches" not in resumed.optimizer.param_groups[0]
+    assert resumed.train(range(16), first=2, most=2) == {2: 9, 3: 13}
+    assert resumed.optimizer.state_dict()["param_groups"][0]["quorate_batches"] == 4
+    resumed.epochs.end()
+    assert resumed.train(range(30), most=1) == {0: 2}
+
+
+def test_an_epoch_resumes_from_the_checkpoint_of_a_single_machine():
+    framework = Framework(Interval("save", 14, 0))
+    framework.global_step = 9
+    framework.epochs.set_clock()
+    assert framework.train(range(26), first=9) == {9: 12, 10: 16, 13: 20, 21: 24, 25: ANY}
+    assert framework.clock.time == 26
+    assert framework.epochs.current.length == 26 - 9
+    assert framework.link.warnings == []
+
+
+@pytest.mark.parametrize(("taken", "batch"), [(0, 10), (2, 7)])
+def test_a_federations_cursor_decides_where_to_resume_if_it_has_moved(taken, batch):
+    framework = Framework()
+    framework.link.place = place_in_federation(Cursor(1, 0, taken))
+    assert framework.train(range(30), first=8, most=1) == {8: batch}  # of 1, 4, 7, 10, ...
+
+
+def test_the_end_of_training_ends_the_epoch():
+    framework = Framework()
+    framework.train(range(30), most=2)
+    framework.stack.close()
+    assert framework.epochs.current is None
+    assert not framework.clock.is_running
+
+
+def test_a_split_loader_is_left_to_the_framework():
+    framework = Framework(Interval("save", 1, 0))
+    assert not framework.epochs.can_split(DistributedSampler(range(8), 2, 0))
+    assert framework.link.warnings == []
+
+
+def test_workers_with_different_intervals_are_refused():
+    first = Framework(Interval("save", 10, 0))
+    first.epochs.can_split(range(8))
+    second = Framework(Interval("save", 20, 0))
+    second.link.others = first.link.sent
+    with pytest.raises(QuorateError, match="differ between the processes"):
+        second.epochs.can_split(range(8))
+
+
+def test_a_loader_that_keeps_its_position_is_refused():
+    stateful = Stream()
+    stateful.load_state_dict = print
+    for loader in (stateful, iter(range(8))):
+        with pytest.raises(QuorateError, match="keeps its own position"):
+            Framework().epochs.can_split(loader)
+
+
+def test_intervals_below_five_are_named_once():
+    quiet = [Interval("max_steps", 3, 0, "end"), Interval("off", 0, 0), Interval("rare", 5, 0)]
+    framework = Framework(*quiet, Interval("log", 1, 0, "log"), Interval("save", 4, 0))
+    for _ in range(2):
+        framework.epochs.can_split(range(8))
+    log, save = framework.link.warnings
+    assert "1 for `log`, `split_work` leaves out the logs" in log
+    assert "4 for `save`, `split_work` can skip few steps" in save
+
+
+class Hooks:
+    def on_step(self, global_step, batch_idx):
+        periodic = (global_step + 1) % 10
+        exact = batch_idx == 7
+        first = batch_idx == 0
+        late = global_step >= 7  # and not global_step == 7
+        return periodic, exact, first, late
+
+
+def test_hooks_of_the_script_that_wait_for_an_exact_count_are_named_once():
+    inheriting = type("Inheriting", (Hooks,), {})
+    of_library = type("Library", (), {"__module__": "lightning.pytorch", "on_step": Hooks.on_step})
+    framework = Framework(owners=[of_library(), inheriting(), inheriting()])
+    framework.epochs.can_split(range(8))
+    assert [each.partition(" may miss")[0] for each in framework.link.warnings] == [
+        "`periodic = (global_step + 1) % 10` in `Hooks.on_step`",
+        "`exact = batch_idx == 7` in `Hooks.on_step`",
+    ]
+
+
+@pytest.mark.parametrize("loader", [range(5), DataLoader(range(5)), DataLoader(range(5), batch_size=None)])
+def test_a_limited_loader_has_the_first_batches_in_each_pass(loader):
+    limited = limit_batches(loader, 3)
+    assert [*limited, *limited] == [0, 1, 2] * 2
+    assert [len(limited), len(limit_batches(loader, 9)), len(loader)] == [3, 5, 5]
+
+
+def test_a_loader_of_the_right_length_is_kept_with_its_processes():
+    loader = DataLoader(range(5))
+    assert limit_batches(loader, 5) is loader
+
+
+def test_with_a_clock_a_trainer_is_stopped_only_at_the_given_steps():
+    loop = Worker()
+    loop.clock.time = 10
+    stopped = []
+    for case in product((False, True), (False, True), (None, 10, 11)):
+        loop.is_over, loop.clock.is_used, steps = case
+        if must_stop(loop, steps):
+            stopped.append(case)
+    assert stopped == [(True, False, None), (True, False, 10), (True, False, 11), (True, True, 10)]

@@ -1,0 +1,122 @@
+"""The forecast and the speed-up, against calculations by hand."""
+
+from __future__ import annotations
+
+import pytest
+
+from quorate.loops._work.report import TimeReport
+from tests.loops.work.stand_ins import Worker
+
+
+class Run(Worker):
+    def __init__(self, gain=4, earlier_steps=0):
+        super().__init__(gain)
+        self.clock.is_running = True
+        for _ in range(earlier_steps):
+            self.step()
+        self.report = TimeReport(self.clock, self.link)
+
+    def train(self, steps, delay=0):
+        for _ in range(steps):
+            self.report.begin_steps()
+            self.step()
+            self.link.own_seconds += delay
+            self.report.end_steps(1, self.gain - 1)
+
+    def finish(self, workers=4):
+        self.report.finish(self.link.own_seconds, workers)
+        return self.link.lines.pop()
+
+
+@pytest.mark.parametrize(
+    ("left", "times"),
+    [
+        (59, "44.2 s, not 118 s"),
+        (60, "45 s, not 2.0 min"),
+        (3597, "45.0 min, not 119.9 min"),
+        (3600, "45.0 min, not 2.0 h"),
+    ],
+)
+def test_the_first_forecast_comes_after_32_steps(left, times):
+    run = Run(earlier_steps=5)
+    for steps in (31, 1):
+        run.train(steps)
+        run.report.forecast(left, "it ends")  # in left / 4 steps of 3 seconds, not left steps of 2
+    assert run.link.lines == [f"step 37: a step of all workers counts as 4.0 of one machine; it ends in about {times}"]
+
+
+def test_another_forecast_needs_half_as_much_gain_again():
+    run = Run()
+    run.train(31)
+    for gain in (2, 2.9, 3, 4.4, 4.5):
+        run.gain = gain
+        run.train(1)
+        run.report.forecast(None, "")
+    assert [each.partition(":")[0] for each in run.link.lines] == ["step 32", "step 34", "step 36"]
+
+
+def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one():
+    run = Run(earlier_steps=2)
+    run.train(1, delay=10)
+    run.train(4)
+    assert run.finish() == (  # 20 + 15 * 2 seconds
+        "5 steps did the work of 20 in 21 s; this machine alone would need about 50 s: if the model is as good, a"
+        " speed-up of 2.38"
+    )
+    run.report.steps_wait = True
+    assert "2.38 at most" in run.finish()
+
+
+def test_what_a_latecomer_skips_is_no_gain():
+    run = Run()
+    run.clock.is_behind = True
+    run.train(2)
+    run.clock.is_behind = False
+    run.train(1)
+    assert run.finish().startswith("3 steps did the work of 6 ")
+
+
+def test_after_32_steps_only_every_eighth_is_timed():
+    timed = []
+    for earlier in range(30, 43):
+        run = Run(earlier_steps=earlier)
+        run.train(1)
+        run.report.finish(0.0, workers=2)
+        if run.link.lines:
+            timed.append(earlier)
+    assert timed == [30, 31, 33, 41]
+
+
+def test_nothing_is_said_without_a_measured_time():
+    run = Run()
+    run.clock.made = 33
+    run.report.forecast(10, "it ends")
+    run.train(1)
+    run.link.seconds = 0.0
+    run.report.finish(2.0, workers=2)
+    assert run.link.lines == []
+
+
+def test_one_machine_is_advised_below_a_speed_up_of_a_tenth():
+    run = Run()
+    run.train(11)  # 88 seconds alone
+    run.link.seconds = 79
+    assert "One machine" not in run.finish()
+    run.link.seconds = 81
+    assert "1.09. One machine" in run.finish()
+
+
+def test_half_the_machines_are_advised_if_they_are_over_four_times_the_gain():
+    run = Run(gain=3)
+    run.train(2)
+    assert "hardly help" not in run.finish(workers=12)
+    assert "2.00. More samples hardly help here, so 7 machines" in run.finish(workers=13)
+
+
+def test_a_short_run_of_many_workers_gets_a_caveat():
+    run = Run()
+    run.train(499)
+    assert "so short a run" in run.finish(workers=9)
+    assert "so short a run" not in run.finish(workers=8)
+    run.train(1)
+    assert "so short a run" not in run.finish(workers=9)
