@@ -1,19 +1,27 @@
 from __future__ import annotations
 
+import warnings
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from quorate.core._shared_models import mark_shared
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.prng import Rand
 from quorate.proofs import claim as claims
 from quorate.proofs import recorder
+from quorate.proofs.challenge import Challenge
 from quorate.proofs.claim import Claim, read_document
+from quorate.proofs.dispute import Prover, settle
 from quorate.proofs.loop import Loop, record, reset_weights
-from quorate.proofs.procedure import data_root
-from quorate.proofs.response import Proof
-from quorate.proofs.verification import verify
+from quorate.proofs.procedure import _match_release, data_root, make_job
+from quorate.proofs.response import Proof, respond
+from quorate.proofs.verification import claim_errors, verify
+from quorate.tasks import Data
+from quorate.tasks.data.samples import Samples
 from tests.conformance.trust_forms import Lora
 from tests.proofs.loops import BATCH, EVERY, NONCE, SIGNER, STEPS, data, loop, model, sgd, step, train
 
@@ -196,3 +204,87 @@ def test_a_layer_without_a_default_initialisation_needs_a_function():
 
     with pytest.raises(DataError, match="`0` has parameters, but no method `reset_parameters`"):
         reset_weights(nn.Sequential(Own(), nn.Linear(2, 2)))
+
+
+def test_keep_begins_with_the_given_weights_also_after_a_state_was_loaded():
+    own = loop(initialize="keep")
+    given = own.state()
+    own.load({name: each + 1 for name, each in given.items()})
+    torch.testing.assert_close(own.begin(Rand(0)), given, rtol=0, atol=0)
+
+
+def test_a_function_initializes_frozen_weights_too():
+    own = adapted(initialize=lambda module: module.base.weight.fill_(3))
+    assert own.begin(Rand(0))["weights/base.weight"].eq(3).all()
+    assert "kept_weights" not in own.declared
+
+
+def test_parameters_are_drawn_only_if_the_optimizer_has_them():
+    assert "kept_weights" not in loop().declared
+    for first, count in ((0, 4), (3, 1)):
+        own = loop(lambda parameters, first=first: sgd(list(parameters)[first:]))
+        one, other = (own.begin(Rand(seed)) for seed in (1, 2))
+        assert sum(not one[name].equal(other[name]) for name in one) == count
+
+
+def test_an_unknown_initialisation_is_refused():
+    with pytest.raises(DataError, match="`initialize` is 'kept'"):
+        loop(initialize="kept")
+
+
+@pytest.mark.parametrize(("version", "is_earlier"), [("", True), ("0.6.9", True), ("0.7.0", False)])
+def test_the_earlier_rule_applies_only_to_a_copy_and_to_proofs_without_kept_weights(version, is_earlier):
+    for own in (adapted(), loop()):
+        assert _match_release(own, SimpleNamespace(quorate=version, job=make_job(own, "", 2))) is own
+    own = adapted()
+    with warnings.catch_warnings(action="ignore"):
+        matched = _match_release(own, SimpleNamespace(quorate=version, job=SimpleNamespace(declared={})))
+    assert ("kept_weights" not in matched.declared) == is_earlier
+    assert "kept_weights" in own.declared
+
+
+@pytest.mark.filterwarnings("ignore:this proof is of version 0.6")
+def test_a_proof_of_an_earlier_release_is_resumed_answered_and_disputed_by_its_rule(tmp_path, monkeypatch):
+    monkeypatch.setattr(recorder, "VERSION", "0.6.0")
+    own = adapted()
+    out = tmp_path / "proof"
+    settings = {"steps": 2, "batch": BATCH, "out": out, "signer": SIGNER, "initialize": reset_weights}
+    with pytest.raises(DataError, match="after 0 of 2"), record(own.model, own.optimizer, data(), **settings):
+        pass
+    proof = record_adapted(out)
+    assert not claim_errors(proof.claim, adapted(), "", None)
+    respond(proof, Challenge(claim=proof.claim.id, parts=[0]), tmp_path / "answer")
+    assert settle(Prover(out, adapted()), Prover(out, adapted()), adapted()).step is None
+
+
+def test_a_shared_model_is_refused_before_its_weights_are_drawn(tmp_path):
+    own = loop()
+    recording = record(own.model, own.optimizer, data(), steps=2, batch=BATCH, out=tmp_path, signer=SIGNER)
+    with mark_shared(own.model), pytest.raises(DataError, match="no verifier could replay"), recording:
+        pass
+
+
+def test_random_transforms_differ_between_steps_and_repeat_in_a_replay():
+    own = loop(samples=Samples(range(BATCH), lambda rows: (torch.rand(len(rows)), torch.tensor(rows))))
+    first, second = (x for x, _ in own.batches(0, 2, Rand(0)))
+    assert not first.equal(second)
+    assert next(own.batches(1, 2, Rand(0)))[0].equal(second)
+
+
+class Rescaled(Data):
+    def take(self, *arguments):
+        x, y = super().take(*arguments)
+        return x / 255, y
+
+
+def test_all_forms_of_data_keep_their_stored_values_and_sampling_weights():
+    x = torch.arange(12.0)
+    weights = torch.eye(12)[5]
+    pairs = torch.utils.data.TensorDataset(x, -x)
+    for samples in (
+        Rescaled(x, -x, None, weights),
+        Samples(pairs, sampling_weights=weights),
+        Samples(pairs, tuple, sampling_weights=weights, takes_lists=True),
+    ):
+        (batch,) = loop(samples=samples).batches(0, 1, Rand(0))
+        assert [each.tolist() for each in batch] == [[5] * BATCH, [-5] * BATCH]

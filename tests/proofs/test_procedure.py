@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import itertools
 from math import inf
 
 import pytest
@@ -9,6 +10,7 @@ from quorate.core.errors import DataError
 from quorate.proofs.claim import Job, parse_document
 from quorate.proofs.procedure import data_root, make_job
 from quorate.tasks import Data
+from quorate.tasks.data.samples import Samples
 from tests.proofs.loops import data, loop
 
 
@@ -37,3 +39,16 @@ def test_declared_settings_round_trip():
     assert parse_document(job.to_json(), Job, "it") == job
     with pytest.raises(DataError, match="must be JSON values"):
         make_job(loop(settings={"loss": torch.nn.MSELoss()}), "", 4)
+
+
+def test_the_data_root_covers_all_rows_of_a_sample():
+    def root(tokens):
+        return data_root(Samples([tokens], lambda rows: (torch.tensor(rows[0]), torch.zeros(1))))
+
+    assert root([1, 2]) == root([1, 2]) != root([1, 3])
+
+
+def test_samples_that_change_between_readings_have_no_root():
+    calls = itertools.count()
+    with pytest.raises(DataError, match="read again"):
+        data_root(Samples(range(2), lambda _: (torch.tensor([next(calls)]), torch.zeros(1))))

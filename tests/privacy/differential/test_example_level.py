@@ -8,9 +8,9 @@ from quorate.core.errors import RecipeError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.privacy.differential import example_level
-from quorate.privacy.differential.example_level import PrivateGradient, check_model, poisson_batches
+from quorate.privacy.differential.example_level import PrivateGradient, check_model, poisson_batches, take_examples
 from quorate.privacy.differential.randomness import keyed_stream
-from quorate.tasks import Data
+from quorate.tasks import Data, own_loss
 from quorate.tasks.data.samples import Samples
 from quorate.training.gradient import Batch, Gradient, Objective, TaskError
 
@@ -186,3 +186,96 @@ def test_packed_sequences_give_the_plain_gradient_if_nothing_is_clipped():
     private = PrivateGradient(gradient, 1e3, 0.0, len(Y), keyed_stream(bytes(32)))
     _, found = private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
     torch.testing.assert_close(found, nn.utils.parameters_to_vector(expected))
+
+
+def compute_private(model, loss, data, clip_norm=1e3):
+    """Return the mean loss and the sum of the clipped gradients of all examples, at parameters of 1."""
+    objective = Objective(model, loss, 0.0)
+    gradient = Gradient(objective, Layout.from_module(objective), data)
+    private = PrivateGradient(gradient, clip_norm, 0.0, 1, keyed_stream(bytes(32)))
+    (marked,) = private.prepend_placeholder([torch.arange(len(data))])
+    return private(torch.ones_like(gradient.layout.flatten(objective)), Batch(marked, len(marked), (), Rand(0)))
+
+
+def add_outputs(output, y):
+    return output.sum()
+
+
+def as_batches(*batches):
+    return Samples(range(len(batches)), lambda rows: batches[rows[0]])
+
+
+def test_examples_are_joined_only_if_each_of_their_tensors_has_one_row_of_the_same_shape():
+    shapes = [(2, 3), (1, 3), (1, 4), (2, 3), (1, 3)]
+    batches = [({"a": X[:1], "b": torch.ones(each)}, torch.tensor([place])) for place, each in enumerate(shapes)]
+    groups = take_examples(as_batches(*batches), torch.arange(5), Rand(0), ())
+    assert [(x["b"].shape, y.tolist()) for x, y in groups] == [
+        ((2, 3), [1, 4]),
+        ((1, 4), [2]),
+        ((2, 3), [0]),
+        ((2, 3), [3]),
+    ]
+
+
+def test_gradients_in_bfloat16_are_added_without_rounding(monkeypatch):
+    monkeypatch.setattr(example_level, "_MEMORY", 1)
+    x = torch.tensor([[256], [1], [1]], dtype=torch.bfloat16)  # 257 would be rounded to 256
+    loss, found = compute_private(nn.Linear(1, 1, bias=False).bfloat16(), add_outputs, Data(x, Y[:3]))
+    assert (loss, found.item(), found.dtype) == (258 / 3, 258, torch.bfloat16)
+
+
+def test_sparse_embeddings_have_dense_gradients():
+    data = as_batches((torch.tensor([[0, 2], [2, 2]]), Y[:2]))
+    for kind in (nn.Embedding(3, 1, sparse=True), nn.EmbeddingBag(3, 1, mode="sum", sparse=True)):
+        assert compute_private(kind, add_outputs, data)[1].tolist() == [1, 0, 3]
+
+
+def test_an_example_whose_loss_is_constant_has_no_gradient():
+    def loss(output, y):
+        return output.sum() if y.item() else torch.zeros(())
+
+    with torch.no_grad():
+        _, found = compute_private(nn.Linear(3, 1, bias=False), loss, Data(X[:4], Y[:4]))
+    torch.testing.assert_close(found, X[1] + X[3])
+
+
+def test_the_label_that_a_model_shifts_away_does_not_count(monkeypatch):
+    class Shifting(nn.Embedding):
+        def forward(self, x, labels):
+            logits = super().forward(x)
+            shifted = nn.functional.pad(labels[:, 1:], (0, 1), value=-100)
+            return logits, nn.functional.cross_entropy(logits.flatten(0, 1), shifted.flatten())
+
+    monkeypatch.setattr(example_level, "compute_normalizer", lambda loss, y, model=None: y[:, 1:].numel())
+    tokens = torch.zeros(2, 4, dtype=torch.int64)
+    _, found = compute_private(Shifting(1, 2), own_loss, Data(tokens, tokens))
+    assert found.tolist() == pytest.approx([-1, 1])  # each of two examples has (0.5 - 1, 0.5)
+
+
+@pytest.mark.parametrize("write", [lambda model: model.plain.add_(1), lambda model: model.seen.data.add_(1)])
+def test_a_write_to_an_attribute_or_to_a_buffers_data_is_refused(write):
+    model = nn.Linear(3, 2)
+    model.plain = torch.zeros(())
+    for name in ("seen", "constant"):
+        model.register_buffer(name, torch.zeros(()))
+    with torch.inference_mode():
+        model.cached = torch.zeros(())
+    data = as_batches((X[:2], Y[:2]))
+    compute_private(model, add_outputs, data)
+    model.register_forward_pre_hook(lambda module, given: given[0] + write(module))
+    with pytest.raises(TaskError, match="writes to its own tensors"):
+        compute_private(model, add_outputs, data)
+
+
+def test_dropout_is_active_again_after_an_evaluation():
+    gradient = gradient_of(nn.Sequential(nn.Linear(3, 2), nn.Dropout(1.0)))
+    gradient.objective.eval()
+    private = PrivateGradient(gradient, 1.0, 0.0, 4, keyed_stream(bytes(32)))
+    assert not private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)[1].any()
+
+
+def test_the_gradients_of_a_pass_fit_into_memory(monkeypatch):
+    monkeypatch.setattr(example_level, "_MEMORY", 7 * 8)
+    private = PrivateGradient(gradient_of(small_model()), 1.0, 0.0, 4, keyed_stream(bytes(32)))
+    passes = private._iterate_gradients(torch.ones(8), [(X, Y)])
+    assert [(len(gradients), len(targets)) for gradients, _, targets in passes] == [(7, 7), (7, 7), (6, 6)]

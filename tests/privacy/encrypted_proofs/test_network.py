@@ -6,6 +6,7 @@ from torch.nn import functional
 from quorate.core.errors import DataError, RecipeError
 from quorate.privacy.encrypted_proofs.network import Network, describe_network
 from quorate.tasks import Task
+from quorate.tasks.data.samples import Samples
 from quorate.tasks.logistic_regression import logistic_regression
 from quorate.tasks.svm import svm
 from quorate.tasks.table import table
@@ -98,3 +99,37 @@ def test_a_refusal_names_what_to_change(task, why):
 def test_a_label_of_a_third_class_is_refused():
     with pytest.raises(DataError, match="the labels 0 and 1, but a row has another"):
         Network(1, "logistic", target_scale=2.0, target_shift=-1.0).encode_rows(torch.ones(2, 1), torch.tensor([1, 2]))
+
+
+def test_a_data_set_is_read_as_a_table():
+    samples = Samples([(torch.tensor([1.0, 2, 3]), 0), (torch.tensor([4.0, 5, 6]), 1)])
+    network = describe_network(Task(lambda: nn.Linear(3, 2), functional.cross_entropy, samples, samples))
+    assert network._read_table(samples, torch.tensor([1, 0])).tolist() == [[4, 5, 6, 1], [1, 2, 3, -1]]
+
+
+@pytest.mark.parametrize(
+    "collate",
+    [
+        lambda rows: (torch.rand(1, 3), torch.ones(1)),
+        lambda rows: (torch.ones(1, rows[0]), torch.ones(1)),
+        lambda rows: (torch.ones(1, 3), torch.ones(1, rows[0])),
+    ],
+)
+def test_random_or_ragged_samples_are_no_table(collate):
+    with pytest.raises(DataError, match="fixed rows of one length"):
+        Network(3, "squared")._read_table(Samples([1, 3], collate), torch.arange(2))
+
+
+@pytest.mark.parametrize(
+    ("x", "y", "says"),
+    [
+        ({"input": torch.ones(3)}, 0, "not a table"),
+        (torch.ones(3), torch.ones(2), "not a table"),
+        (torch.ones(2, 3), 0, "features of a row"),
+        (torch.ones(3).long(), 0, "features of a row"),
+    ],
+)
+def test_samples_need_real_features_and_one_target(x, y, says):
+    samples = Samples([(x, y)])
+    with pytest.raises(RecipeError, match=says):
+        describe_network(Task(lambda: nn.Linear(3, 2), functional.cross_entropy, samples, samples))

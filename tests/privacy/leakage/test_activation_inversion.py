@@ -6,7 +6,7 @@ from torch import nn
 
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
-from quorate.privacy.leakage.activation_inversion import invert_activations, train_decoder
+from quorate.privacy.leakage.activation_inversion import _Whitening, invert_activations, train_decoder
 from tests.tiny import randn
 
 
@@ -86,3 +86,40 @@ def test_a_decoder_learns_from_fewer_samples_than_features():
     activations = x @ randn(3, 80, seed=1)
     decode = train_decoder(activations[:60], x[:60], Rand(0), epochs=30, width=8)
     assert relative_error(decode(activations[60:]), x[60:]) < 0.2
+
+
+def test_an_untrained_decoder_is_a_ridge_regression_on_standardised_activations():
+    activations = randn(8, 3) @ randn(3, 3, seed=1) + 2
+    x = 3 * randn(8, 2, seed=2) - 1
+    features = (activations - activations.mean(0)) / activations.std(0, correction=0)
+    ridge = 0.1 * 3 * torch.eye(3)  # a tenth for each feature
+    weights = torch.linalg.solve(features.T @ features + ridge, features.T @ (x - x.mean(0)))
+    for shape in ((8, 3), (8, 1, 3, 1)):
+        decode = train_decoder(activations.view(shape), x, Rand(0), epochs=0, width=1)
+        torch.testing.assert_close(decode(activations.view(shape)), features @ weights + x.mean(0), atol=1e-4, rtol=0)
+
+
+def test_images_are_decoded_from_flat_activations():
+    x = randn(100, 1, 1, 2)
+    decode = train_decoder(x.flatten(1), x, Rand(0), epochs=0, width=1)
+    assert relative_error(decode(x.flatten(1)), x) < 1e-4
+
+
+@pytest.mark.parametrize(("count", "features", "is_whitened"), [(4, 3, True), (3, 3, False), (9, 4, False)])
+def test_too_many_features_are_only_standardised(monkeypatch, count, features, is_whitened):
+    monkeypatch.setattr("quorate.privacy.leakage.activation_inversion._MAX_FEATURES", 3)
+    activations = randn(count, features)
+    standardised = (activations - activations.mean(0)) / activations.std(0, correction=0)
+    assert torch.allclose(_Whitening(activations, False)(activations), standardised, atol=1e-5) != is_whitened
+
+
+def test_activations_are_limited_to_each_units_largest_public_deviation():
+    whiten = _Whitening(torch.tensor([[1.0, 10.0], [3.0, 30.0]]), False)
+    assert whiten(torch.tensor([[9.0, 25.0], [1.5, -99.0]])).tolist() == [[1, 0.5], [-0.5, -1]]
+
+
+def test_the_network_learns_what_is_not_linear_at_any_level_of_the_inputs():
+    activations = randn(40, 1)
+    x = 3 * activations.abs() + 50
+    decode = train_decoder(activations, x, Rand(0), epochs=40, width=1, lr=0.05)
+    assert relative_error(decode(activations), x) < 0.2

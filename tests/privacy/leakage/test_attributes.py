@@ -11,6 +11,7 @@ from quorate.privacy.leakage import Knowledge
 from quorate.privacy.leakage.attributes import attribute_inference
 from quorate.privacy.leakage.sample_losses import adversary_training
 from quorate.tasks import Data, Task
+from quorate.tasks.data.samples import Samples
 from quorate.training.ensemble import Sgd, train_ensemble
 from tests.tiny import randn
 
@@ -50,3 +51,13 @@ def test_baseline_includes_what_other_columns_predict():
     assert informed.chance == pytest.approx(truth)
     assert informed.chance > blind.chance
     assert informed.value == pytest.approx(truth, abs=0.03)
+
+
+def test_data_sets_give_the_findings_of_their_tensors():
+    tables = [Data((randn(rows, 2, seed=rows) > 0).float(), torch.arange(rows) % 2) for rows in (5, 7, 9)]
+    knowledge = Knowledge(Task(lambda: nn.Linear(2, 2), functional.cross_entropy, *tables[:2]), None, lr=0.5)
+
+    def attack(members, others, public):
+        return attribute_inference(randn(6), knowledge, members, others, [1], Rand(0), public=public)
+
+    assert attack(*[Samples(list(zip(each.x, each.y, strict=True))) for each in tables]) == attack(*tables)

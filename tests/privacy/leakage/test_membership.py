@@ -6,9 +6,10 @@ from torch.nn import functional
 
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
-from quorate.privacy.leakage.membership import attacks, likelihood_ratio
+from quorate.privacy.leakage.membership import attacks, concatenate_samples, likelihood_ratio
 from quorate.privacy.leakage.shadow_models import ShadowLosses, shadow_losses
 from quorate.tasks import Data
+from quorate.tasks.data.samples import Samples
 from tests.privacy.leakage.memorized_task import (
     KNOWLEDGE,
     MEMBERS,
@@ -69,3 +70,19 @@ def test_input_that_does_not_fit_is_refused():
         attacks(start, KNOWLEDGE, MEMBERS, Data(OTHERS.x[:, :5], OTHERS.y), Rand(0))
     with pytest.raises(RecipeError, match="even and at least 4; got 3"):
         attacks(start, KNOWLEDGE, MEMBERS, OTHERS, Rand(0), shadows=3)
+
+
+def test_tensors_and_data_sets_are_concatenated_in_order():
+    pairs = torch.utils.data.TensorDataset(MEMBERS.x[:2], MEMBERS.y[:2])
+    last = Samples([(MEMBERS.x[2], MEMBERS.y[2])])
+    for first in (part(MEMBERS, 0, 2), Samples(pairs), Samples(pairs, tuple, takes_lists=True)):
+        joined = concatenate_samples(first, last)
+        torch.testing.assert_close((joined.x, joined.y), (MEMBERS.x[:3], MEMBERS.y[:3]))
+
+
+def test_concatenated_samples_of_different_lengths_are_still_padded():
+    def pad(lengths):
+        return torch.nn.utils.rnn.pad_sequence(list(map(torch.ones, lengths)), batch_first=True), torch.tensor(lengths)
+
+    joined = concatenate_samples(Samples([2], pad), Samples([1], pad))
+    assert joined.take(torch.arange(2), Rand(0))[0].tolist() == [[1, 1], [1, 0]]

@@ -13,6 +13,7 @@ from quorate.privacy.leakage import View
 from quorate.privacy.leakage.observation import Observation
 from quorate.privacy.leakage.reconstruction import attacks
 from quorate.tasks import Data, Task
+from quorate.tasks.data.samples import Samples
 from tests.privacy.leakage.known import classify, convolutional, dense, images, known, local_update, smooth
 from tests.tiny import randn
 
@@ -123,3 +124,46 @@ def test_samples_of_an_unknown_update_are_refused():
     knowledge, parameters = known(classify(dense))
     with pytest.raises(RecipeError, match="no update of `client 4`"):
         attacks(View("server", 0, parameters, {}), knowledge, {"client 4": (images(1), torch.tensor([1]))}, Rand(0))
+
+
+class TwoInputs(nn.Linear):
+    def forward(self, left, right):
+        return super().forward(torch.cat([left, right], 1).tanh())
+
+
+def attack_one_sample(model, data):
+    """Return the findings on a step with the second sample, by attack."""
+    knowledge, parameters = known(Task(model, functional.cross_entropy, data, data))
+    x, y = data.take(torch.tensor([1]), Rand(0))
+    objective = knowledge.layout.module
+    gradient = nn.utils.parameters_to_vector(torch.autograd.grad(objective(x, y), list(objective.parameters())))
+    view = View("server", 0, parameters, {"client 3": knowledge.lr * gradient})
+    return {each.attack: each for each in attacks(view, knowledge, {"client 3": (x, y)}, Rand(0), 20)}
+
+
+def test_several_inputs_are_recovered_side_by_side():
+    x = 0.3 * randn(12, 3)
+    data = Samples([((row[:1], row[1:]), place % 2) for place, row in enumerate(x)])
+    found = attack_one_sample(lambda: TwoInputs(3, 2), data)
+    assert found["iDLG"].value == 100
+    torch.testing.assert_close(found["DLG"].samples, (x[1:2], x[1:2]), atol=0.02, rtol=0)
+
+
+def test_a_model_in_bfloat16_is_attacked_in_float32():
+    x = randn(12, 3).bfloat16()
+    found = attack_one_sample(lambda: nn.Sequential(nn.Linear(3, 2)).bfloat16(), Data(x, torch.arange(12) % 2))
+    assert found["iDLG"].value == 100
+    torch.testing.assert_close(found["closed form"].samples, (x[1:2].float(),) * 2, atol=0.03, rtol=0)
+
+
+def test_the_label_of_tokens_with_offsets_is_recovered():
+    class Bags(nn.Sequential):
+        def forward(self, tokens, offsets):
+            return self[1](self[0](tokens, offsets))
+
+    def collate(rows):
+        rows = torch.tensor(rows)
+        return (rows.repeat_interleave(3), 3 * torch.arange(len(rows))), rows % 2
+
+    found = attack_one_sample(lambda: Bags(nn.EmbeddingBag(12, 2), nn.Linear(2, 2)), Samples(range(12), collate))
+    assert found["iDLG"].value == 100

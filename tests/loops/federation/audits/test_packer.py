@@ -9,7 +9,7 @@ from safetensors.torch import load
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.loops._federation.audits.packer import AuditedPacker
-from quorate.loops._federation.audits.periods import LABEL, Claim
+from quorate.loops._federation.audits.periods import LABEL, Claim, commit, describe_case
 from quorate.loops._federation.questions import read_bytes, write_bytes
 from quorate.programs._rounds.packer import Packer
 from quorate.proofs.state import digest_of_state
@@ -26,7 +26,7 @@ class Worker:
     def __init__(self):
         self.trainee = make_trainee(make_loop())
         self.common = {"parameters": torch.tensor([30.0, 50.0])}
-        self.inner = Mock(wraps=Packer(), opening=b"", make_replica=Mock())
+        self.inner = Mock(wraps=Packer(), opening=b"masks", make_replica=Mock())
         self.packer = AuditedPacker(self.inner, self.trainee, 2, SIGNER, SETTINGS)
         self.replica = self.packer.make_replica(None, self.trainee.parts, self.common["parameters"])
         self.on_load = Mock()
@@ -117,6 +117,7 @@ def test_a_period_goes_on_while_the_inner_packer_sends_nothing():
 
 def test_the_inner_packer_keeps_its_protections():
     worker = Worker()
+    worker.inner.make_replica.assert_called_once()
     worker.inner.complete.return_value = "masked values"
     worker.inner.read_notices.return_value = [0]
     worker.inner.require_public_model.side_effect = RunError("own weights")
@@ -126,3 +127,13 @@ def test_the_inner_packer_keeps_its_protections():
     worker.inner.note_merge.assert_called_once_with(0, None, make_update())
     with pytest.raises(RunError, match="own weights"):
         worker.packer.require_public_model()
+
+
+def test_an_opening_has_the_signature_the_salt_and_the_secret_of_the_masks():
+    worker = Worker()
+    worker.train(0)
+    upload = worker.send()
+    signature, salt, secret = (bytes(each.tolist()) for each in worker.open(b"1")["secrets"].split([64, 32, 5]))
+    assert signature == SIGNER.sign(describe_case(2, SETTINGS, make_update(), upload))
+    assert commit(worker.trainee.read_optimizer(), salt) == Claim.read(upload).after
+    assert secret == b"masks"

@@ -98,3 +98,9 @@ def test_a_forgotten_upload_stays_refused_after_an_older_one_is_forgotten(monkey
     workers.ask(third)
     with pytest.raises(Refused, match="too old"):
         workers.ask([second[0], *third[1:]])
+
+
+def test_the_order_of_the_members_does_not_matter():
+    members = [each.public for each in SIGNERS]  # a set has another order in each process
+    workers = Workers((members, members[::-1], members))
+    assert not workers.ask(workers.upload(), "survivors")["invalid"][0].any()

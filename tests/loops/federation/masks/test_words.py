@@ -126,3 +126,8 @@ def test_a_weighted_change_beyond_the_largest_is_a_fault():
 
 def test_the_statistics_of_a_stalled_worker_keep_a_share():
     assert find_share(2.0, make_update(speed=0.0)) == 2 / 64
+
+
+def test_a_usual_peak_has_14_bits_with_any_length_of_a_word():
+    for bits, room in {8: 2.5, 16: 16, 32: 1024}.items():
+        assert make_terms(bits=bits).decode_peaks(torch.tensor([2**14])).item() == pytest.approx(1 / room)
