@@ -9,8 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from quorate.cli import commands
+from quorate.cli import commands, federation
+from quorate.core.errors import RunError
 from quorate.core.extras import install_command
+from quorate.loops._federation.server.server import _create_folder
 from quorate.network.identity import client_registry
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.runs import run_folder
@@ -202,3 +204,40 @@ def test_the_auditor_of_a_script_refuses_a_seed(monkeypatch, capsys, folder):
     message = refusal(monkeypatch, capsys, "federation", "auditor", *words)
     assert "`--seed 0` overrides a recipe's seed" in message
     assert "leave out `--seed`" in message
+
+
+@pytest.fixture
+def silent_run(monkeypatch, tmp_path):
+    """The folder of a run of loops whose server does not answer."""
+
+    def fail(*_):
+        raise RunError("no answer")
+
+    monkeypatch.setattr(federation, "_load_operator", lambda *_: (None, None))
+    for name in ("status", "stop"):
+        monkeypatch.setattr(f"quorate.engines.grpc.control_plane.{name}", fail)
+    _create_folder(tmp_path)
+    return tmp_path
+
+
+def test_a_silent_server_is_an_error_while_it_may_be_running(silent_run):
+    with run_folder.lock_folder(silent_run):
+        for command in (federation.status, federation.stop):
+            for run in (silent_run, None):
+                with pytest.raises(RunError, match="no answer"):
+                    command(run)
+
+
+def test_the_folder_answers_for_a_server_that_was_killed_or_stopped(silent_run, capsys):
+    federation.status(silent_run, as_json=True)
+    assert json.loads(capsys.readouterr().out)["state"] == "failed"
+    run_folder.update(silent_run, {"status": "stopped"})
+    federation.stop(silent_run)
+    assert "has ended already" in capsys.readouterr().out
+
+
+def test_a_later_server_on_the_same_port_is_not_asked_about_a_run_that_has_ended(silent_run, monkeypatch, capsys):
+    monkeypatch.setattr("quorate.engines.grpc.control_plane.status", lambda *_: pytest.fail("it was asked"))
+    run_folder.update(silent_run, {"status": "stopped"})
+    federation.status(silent_run, as_json=True)
+    assert json.loads(capsys.readouterr().out)["state"] == "stopped"

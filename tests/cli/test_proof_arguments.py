@@ -2,10 +2,18 @@ from __future__ import annotations
 
 import json
 from math import inf
+from types import SimpleNamespace
 
 import pytest
 
-from quorate.cli.proof_arguments import load_procedure, public_key, segment_line, verdict_json, verdict_lines
+from quorate.cli.proof_arguments import (
+    load_procedure,
+    public_key,
+    require_provable,
+    segment_line,
+    verdict_json,
+    verdict_lines,
+)
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.proofs.loop import Loop
 from quorate.proofs.verification import SegmentResult, Tolerance, Verdict
@@ -90,3 +98,11 @@ def test_a_rejected_proof_is_printed_with_the_errors():
     assert list(verdict_lines(CLAIM, Verdict(("a", "b")))) == ["INVALID: a", "INVALID: b", "rejected"]
     value = json.loads(verdict_json(Verdict((), (SegmentResult(1, "no", inf),), 0.4, exact=False)))
     assert (value["accepted"], value["exact"], value["parts"][0]["wrong"]) == (False, False, "no")
+
+
+def test_the_check_of_a_recipe_finds_what_would_keep_its_job_from_being_made(monkeypatch):
+    monkeypatch.setattr(RecipeProcedure, "__init__", lambda *_: None)
+    for name, value in {"steps": 4, "declared": {"rate": object()}}.items():
+        monkeypatch.setattr(RecipeProcedure, name, value, raising=False)
+    with pytest.raises(QuorateError, match="must be JSON values"):
+        require_provable(SimpleNamespace(workers=1), None)

@@ -137,3 +137,8 @@ def test_only_the_cancellation_of_its_own_task_cancels_a_call(tmp_path):
                 await call
 
     run(main)
+
+
+def test_tcp_has_at_least_twenty_seconds_to_bridge_an_outage():
+    options = [dict(channel_options(FederationSettings(keepalive=each))) for each in (5, 25)]
+    assert [each["grpc.keepalive_timeout_ms"] for each in options] == [20_000, 25_000]

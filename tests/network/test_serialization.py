@@ -90,3 +90,12 @@ def test_a_saved_tree_is_loaded_unchanged(tmp_path):
     (tmp_path / "tree").write_bytes((tmp_path / "tree").read_bytes()[:-3])
     with pytest.raises(RunError, match="is missing or damaged"):
         load_tree(tmp_path / "tree")
+
+
+def test_tensors_are_read_to_the_cpu_whatever_the_default_device_is(tmp_path):
+    (tmp_path / "bytes").write_bytes(b"abc")
+    specs = Blob({"empty": (torch.empty(0),)}, 64).specs
+    with torch.device("meta"):
+        mapped = [map_tensor(tmp_path / "bytes", count) for count in (0, 3)]
+        (empty,) = deserialize(specs, mapped[0])["empty"]
+    assert all(each.is_cpu for each in (*mapped, empty))

@@ -18,9 +18,10 @@ from quorate.network.identity._shared_secrets import (
     withdraw_secret,
 )
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
+from tests.loops.federation.server.stand_ins import Clock
 
 
-def test_a_place_is_given_away_half_a_minute_after_its_enrolment_and_its_last_contact(tmp_path, monkeypatch):
+def test_a_place_is_given_away_half_a_minute_after_its_enrolment_and_its_last_contact(tmp_path, monkeypatch, capsys):
     clock = SimpleNamespace(now=0.0)
     monkeypatch.setattr(enrolment, "time", SimpleNamespace(monotonic=lambda: clock.now))
     provisioning.init(tmp_path / "net", "test", ["127.0.0.1"])
@@ -36,6 +37,7 @@ def test_a_place_is_given_away_half_a_minute_after_its_enrolment_and_its_last_co
     assert [gets_in(time) for time in (100, 129, 131)] == [True, False, True]
     contacts[0] = 200
     assert [gets_in(time) for time in (229, 231)] == [False, True]
+    assert capsys.readouterr().out.count("a new worker was refused") == 2
 
 
 @pytest.fixture
@@ -71,3 +73,13 @@ def test_after_its_secret_has_expired_a_member_returns_only_to_a_new_server(enro
     with pytest.raises(AccessDenied, match="expired"):
         restore_member(tmp_path / "net", displaced.certificate, [1])
     assert restore_member(tmp_path / "copy", displaced.certificate, []) == displaced
+
+
+def test_the_same_refusal_is_logged_once_a_minute(monkeypatch):
+    clock = Clock(monkeypatch, enrolment)
+    logged = []
+    enroller = enrolment.Enroller(None, dict, lambda _: logged.append(clock.now))
+    for now, text in ((100, "full"), (160, "full"), (161, "full"), (162, "expired"), (163, "expired")):
+        clock.now = now
+        enroller.log_refusal(text)
+    assert logged == [100, 161, 162]

@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.optim import Adam, AdamW
 
-from quorate.loops._federation.optimizers import compare_optimizers, describe_optimizers
+from quorate.loops._federation.optimizers import compare_optimizers, describe_optimizers, is_adam
 
 
 def create(kind=Adam, second=None, **settings):
@@ -33,3 +33,36 @@ def test_a_scheduler_that_is_further_is_no_difference():
     optimizer.step()
     schedule.step()
     assert describe_optimizers([optimizer]) == before
+
+
+def test_the_settings_of_all_optimizers_are_described_but_not_a_scripts_own_entries():
+    def build(**defaults):
+        return torch.optim.Optimizer([{"params": [torch.zeros(1)], "label": "mine"}], defaults)
+
+    first = build(lr=1 / 3, momentum=0.5, nesterov=True, mode=None, search="wolfe", betas=[0.5, 1])
+    assert describe_optimizers([first, build(scales=torch.ones(2), rule=object())]) == {
+        "optimizer": "Optimizer and Optimizer",
+        "`lr`": "0.333333",
+        "`momentum`": "0.5",
+        "`nesterov`": "True",
+        "`search`": "wolfe",
+        "`betas`": "(0.5, 1)",
+        "`mode`": "None",
+        "`scales` of parameter group 1": "Tensor",
+        "`rule` of parameter group 1": "object",
+    }
+
+
+def test_at_most_four_differences_are_named_and_only_in_settings_that_both_have():
+    text = compare_optimizers(dict.fromkeys("abcdef", "1"), dict.fromkeys("bcdefg", "2"))
+    assert text == "has " + "; ".join(f"the {name} 2, where the run has 1" for name in "bcde")
+
+
+def test_the_settings_of_another_class_are_not_compared():
+    text = compare_optimizers({"optimizer": "SGD", "lr": "1"}, {"optimizer": "Adam", "lr": "2"})
+    assert text == "has the optimizer Adam, where the run has SGD"
+
+
+def test_only_a_single_adam_counts_as_adam():
+    kinds = ("Adam", "AdamW", "Adamax", "Adam and SGD")
+    assert [is_adam({"optimizer": each}) for each in kinds] == [True, True, False, False]

@@ -9,6 +9,7 @@ import pytest
 
 from quorate.cli import _loops, federation, runs
 from quorate.core.jsonl import read_lines
+from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.loops._federation.server import progress
 from quorate.loops._federation.server.connections import Traffic, _Writer
 from quorate.loops._federation.server.recorded import read_killed_status, record_rewind
@@ -179,3 +180,175 @@ def test_bytes_add_up_over_messages_and_restarts(run):
         run.train()
         run.start()
     assert run.read("bytes_up", "bytes_down") == [(7, 300), (14, 600)]
+
+
+def report(run, name="anna", traffic=(1, 1), **values):
+    run.progress.add_report(name, Report(steps=6, seconds=2, waited=0.5, values=values), run.step, traffic)
+
+
+def test_the_clock_stands_still_between_servers_and_after_the_end(run):
+    run.train()
+    run.now += 50
+    restarted = progress.Progress(run.where, print, Traffic())
+    restarted.begin(make_saved(4)._replace(seconds=3.0))  # the stored state is newer than the last line
+    for expected in (3, 13, 23):
+        run.now += 10
+        assert restarted.seconds == expected
+        restarted.start_clock()
+    restarted.add_round(make_saved(STEPS), {}, [], streams=True)
+    run.now += 10
+    assert restarted.seconds == 23
+
+
+def test_a_line_has_the_time_of_its_last_round_or_else_the_present_one(run):
+    run.train(2)
+    run.wait(3)
+    for workers in ({"anna"}, {"anna", "ben"}):
+        run.progress.set_workers(workers, 3)
+        run.wait(5)
+    assert run.read("clock_seconds", "workers", "steps_per_second") == [(1, 1, 4), (2, 1, 4), (6, 1, 0), (11, 2, 0)]
+
+
+def test_rounds_share_a_line_only_within_two_seconds_of_a_stream(run):
+    for step, streams in ((4, True), (8, True), (12, False), (STEPS, True)):
+        run.now += 0.5
+        run.progress.add_round(make_saved(step), {}, [], streams)
+        run.progress.write_if_due()
+    assert run.read("step") == [(4,), (12,), (STEPS,)]
+
+
+def test_another_model_ends_the_line_and_is_recorded_after_half_a_minute(run):
+    run.train(2)
+    run.progress.begin(make_saved(40))
+    run.progress.set_workers(set(), 1)
+    run.wait(29)
+    assert run.read("step") == [(4,), (8,)]
+    run.wait(1)
+    assert run.read("step")[2:] == [(40,)]
+
+
+def test_a_server_without_a_model_writes_nothing(run):
+    run.train()
+    restarted = progress.Progress(run.where, print, Traffic())
+    restarted.write_if_due()
+    restarted.close()
+    assert run.read("step") == [(4,)]
+
+
+def test_closing_records_only_what_no_line_has(run):
+    longer = make_saved(40)
+    longer.setup.settings.steps = 500
+    run.train()
+    run.progress.close()
+    run.progress.add_round(make_saved(4), {}, [], streams=True)
+    run.progress.close()
+    report(run, val=2)
+    run.progress.close()
+    for saved in (make_saved(40), longer):
+        run.progress.begin(saved)
+        run.progress.close()
+    expected = [(4, 400, None), (4, 400, None), (4, 400, 2), (40, 400, None), (40, 500, None)]
+    assert run.read("step", "total_steps", "worker/anna/val") == expected
+
+
+def test_after_the_end_only_new_values_get_a_line(run):
+    run.train()
+    run.step = STEPS
+    report(run, "ben", val=9)
+    run.progress.add_round(make_saved(STEPS), {}, [], streams=True)
+    assert run.progress.describe_worker("anna").steps_per_second == 0
+    run.progress.set_workers(set(), 1)
+    run.progress.add_means({"test": 1}, STEPS)
+    report(run)
+    run.progress.add_means({}, STEPS)
+    report(run, val=2)
+    run.wait(5)
+    run.progress.close()
+    columns = run.read("workers", "val", "worker/ben/val", "worker/anna/steps_per_second")
+    assert columns[1:] == [(1, 9, 9, None), (None, None, None, None), (None, 2, None, 3)]
+
+
+@pytest.mark.parametrize("is_masked", [False, True])
+def test_a_repeated_value_ends_the_line_only_if_that_has_a_round(run, is_masked):
+    def log(**values):
+        if is_masked:
+            run.progress.add_means(values, run.step)
+        else:
+            report(run, **values)
+
+    run.train()
+    log(val=1)
+    log(val=2)
+    run.train()
+    log(loss=3)
+    log(val=4)
+    assert run.read("val", "loss") == [(None, None), (2, 3)]
+
+
+def test_a_workers_bytes_add_up_over_restarts(run):
+    for traffic in ((10, 200), (3, 40)):
+        report(run, "ben", traffic)
+        run.train()
+        run.start()
+    assert run.read("worker/ben/bytes_up", "worker/ben/bytes_down") == [(10, 200), (13, 240)]
+
+
+def test_the_status_has_a_waiting_share_only_while_the_run_moves(run):
+    assert run.progress.describe_run() == TrainingStatus(0, STEPS)
+    run.now += 2
+    report(run)
+    run.train()
+    run.now += 2
+    assert run.progress.describe_run() == TrainingStatus(4, STEPS, 1.3333, 0.1667, age=2)  # 4 and 0.5 in 3 seconds
+    run.now += 50
+    assert run.progress.describe_run() == TrainingStatus(4, STEPS, 0, None, age=52)
+
+
+def test_a_worker_is_shown_with_its_latest_report_and_without_a_speed_unless_it_trains(run):
+    def describe(name):
+        status = run.progress.describe_worker(name)
+        return status and (status.step, status.steps_per_second, status.waiting_share)
+
+    assert (describe("anna"), describe("ben")) == ((0, None, None), None)
+    report(run)
+    report(run, "ben")
+    run.train()
+    run.progress.add_round(make_saved(8), {"anna": 3, "carl": 2}, [], streams=True)
+    assert [describe(each) for each in ("anna", "ben", "carl")] == [(7, 4, 0), (0, 0, None), (2, 0, None)]
+    run.now += 50
+    assert describe("anna") == (7, 0, None)
+
+
+def test_only_the_worker_that_leaves_is_recorded_as_absent(run):
+    run.progress.set_workers({"anna", "ben", "carl"}, 1)
+    run.progress.set_workers({"anna", "carl"}, 1)
+    run.train()
+    assert run.read("worker/ben/steps_per_second", "worker/carl/steps_per_second") == [(0, None)]
+
+
+def test_a_late_worker_is_named_again_after_it_has_joined_again(run):
+    run.progress.set_workers({"anna", "ben"}, 1)
+    for name in ("ben", "anna", "ben"):
+        run.progress.add_round(make_saved(4), {}, [name], streams=True)
+    run.progress.add_event("joined", "ben", 2)
+    run.progress.add_round(make_saved(8), {}, [], streams=True)
+    assert run.log == [
+        "round 1, step 4: 2 workers, `ben` is late",
+        "round 1, step 4: 2 workers, `anna` is late",
+        "step 4: `ben` has joined; workers now: 2",
+        "round 2, step 8: 2 workers, `ben` is late",
+    ]
+
+
+def test_more_than_eight_late_workers_are_only_counted(run):
+    run.train(late="abcdefgh")
+    run.train(late="abcdefghi")
+    assert [each.split(", ")[-1] for each in run.log] == ["`h` is late", "9 are late"]
+
+
+def test_the_line_before_a_halt_has_the_workers_columns_even_in_a_long_run(run):
+    run.now += 1000
+    run.train(2)
+    run.progress.set_workers({"anna"}, 3)
+    run.wait(1)
+    assert run.read("step", "worker/anna/bytes_up") == [(4, 1), (8, 1)]

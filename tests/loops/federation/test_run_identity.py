@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from quorate.core.errors import RunError
+from quorate.loops._federation.server import run_identity
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.wire import RunClaim
 
@@ -71,3 +72,33 @@ def test_a_damaged_list_is_refused_and_a_folder_that_cannot_be_written_is_named(
     (tmp_path / "net" / "runs.json").write_text("[")
     with pytest.raises(RunError, match="is damaged"):
         serve("run", "id")
+
+
+def test_the_end_of_a_run_covers_its_lost_folders_but_no_run_that_began_meanwhile(serve, tmp_path):
+    lost = serve("a/run", "first", "other machine").claim
+    continued = serve("b/run", "second")
+    assert continued.judge(lost, 7) is None
+    parallel = serve("c/run", "third").claim
+    continued.end()
+    later = serve("d/run", "fourth")
+    assert "has ended" in later.judge(lost, 7).why
+    assert "still exists" in later.judge(parallel, 7).why
+
+
+def test_beside_another_run_a_worker_of_0_6_needs_this_runs_model_or_none(serve):
+    serve("other", "first")
+    run = serve("run", "second", training=7)
+    assert [run.judge(None, training) is None for training in (0, 7, 8)] == [True, True, False]
+
+
+def test_a_resumed_run_can_be_lost_again(serve):
+    serve("run", "first").end()
+    resumed = serve("run", "first").claim
+    assert serve("run", "second").judge(resumed, 7) is None
+
+
+def test_only_the_latest_runs_are_remembered(serve, monkeypatch):
+    monkeypatch.setattr(run_identity, "_REMEMBERED", 2)
+    claims = [serve(f"{each}/run", each).claim for each in "abc"]
+    run = serve("run", "d")
+    assert [run.judge(each, 7) is None for each in claims] == [True, False, False]

@@ -7,11 +7,12 @@ from contextlib import suppress
 import pytest
 import torch
 
-from quorate.loops._federation import session
+from quorate.loops._federation import session, wire
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.wire import Alive, Head, Piece, Position
-from quorate.network.frames import unframe
+from quorate.network.frames import Spec, unframe
 from quorate.programs._rounds.messages import Call, Packet
+from tests.loops.federation.server.stand_ins import Clock
 
 MODEL = 1 << 22
 
@@ -90,3 +91,95 @@ def test_packets_that_nobody_confirms_do_not_pile_up(monkeypatch):
 
     monkeypatch.setattr(session, "_MOST_IN_FLIGHT", 250_000)
     asyncio.run(run())
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    return Clock(monkeypatch, session, wire)
+
+
+def read_head(receiver, size):
+    spec = Spec(name="content", ragged=False, tensors=(("uint8", (size,)),))
+    receiver.read(Head(header={"kind": "call", "step": 1}, tensors=(spec,)), memoryview(b""))
+
+
+def read_piece(receiver, size):
+    return receiver.read(Piece(), memoryview(bytes(size)))
+
+
+@pytest.mark.parametrize(("model", "large"), [(4 << 20, 1 << 20), (24 << 20, 3 << 20), (1 << 30, 16 << 20)])
+def test_a_transfer_is_large_from_an_eighth_of_the_model_within_1_to_16_mib(model, large):
+    for size, heartbeat, expected in ((large - 64, 5.0, False), (large, 5.0, True), (large, None, False)):
+        receiver = Session(1, model, heartbeat)
+        read_head(receiver, size)
+        assert receiver.has_large_transfer == expected
+
+
+def test_the_timeout_is_eight_times_the_longest_gap_within_the_present_packet(clock):
+    receiver = Session(1, MODEL, 5.0)
+    for _ in range(2):
+        clock.now += 100
+        read_head(receiver, 256)
+        timeouts = []
+        for gap in (1, 6, 2, 9):
+            clock.now += gap
+            read_piece(receiver, 64)
+            timeouts.append(receiver.patience)
+        assert timeouts == [30, 48, 48, 10]  # at least `stall`; between packets, two heartbeats
+
+
+def test_an_outage_counts_neither_as_a_gap_nor_as_the_time_of_a_transfer(clock):
+    receiver = Session(1, MODEL, 5.0)
+    read_head(receiver, 192)
+    clock.now += 2
+    read_piece(receiver, 64)
+    clock.now += 100
+    receiver.resume(Position(0, None))
+    clock.now += 1
+    read_piece(receiver, 64)
+    assert receiver.patience == 30
+    assert read_piece(receiver, 64).seconds == 3
+
+
+@pytest.mark.parametrize(("heartbeat", "expected"), [(5.0, [(1, 2), (3, 4), (8, 5)]), (None, [])])
+def test_packets_are_confirmed_after_each_mebibyte_and_with_each_heartbeat(clock, heartbeat, expected):
+    began = clock.now
+    confirmed = []
+
+    async def send(data):
+        confirmed.append((clock.now - began, unframe(data, (Alive,))[0].packets))
+
+    async def run():
+        receiver = Session(1, MODEL, heartbeat)
+        writing = asyncio.create_task(receiver.write(send))
+        size = (512 - 8) << 10  # a header counts as 8 KiB
+        for _ in range(5):
+            read_head(receiver, size)
+            read_piece(receiver, size)
+            await asyncio.sleep(1)
+        await asyncio.sleep(4)
+        writing.cancel()
+
+    clock.run(run())
+    assert confirmed == expected
+
+
+def test_repeated_packets_count_once_for_the_limit_of_unconfirmed_bytes(clock, monkeypatch):
+    async def run():
+        sender = Session(1, MODEL, 5.0)
+        for number in range(4):
+            sender.put(make_packet(number, 64))
+        for _ in range(3):
+            await carry(sender, None, arriving=0, lost=100)
+            assert not sender.resume(Position(0, None))
+            assert sender.resume(Position(1, 0))
+            assert sender.has_large_transfer
+
+    monkeypatch.setattr(session, "_MOST_IN_FLIGHT", 2 * (8192 + 64))
+    clock.run(run())
+
+
+def test_a_confirmation_of_packets_that_were_never_sent_is_ignored():
+    sender = Session(1, MODEL, 5.0)
+    sender.read(Alive(packets=3), memoryview(b""))
+    assert sender.resume(Position(0, None))

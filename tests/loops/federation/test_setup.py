@@ -9,10 +9,12 @@ from torch import nn
 from quorate.core.errors import RecipeError
 from quorate.core.prng import Rand
 from quorate.exchange.aggregators import configured_f
+from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.programs._rounds.method import count_needed_updates
 from tests.loops.federation.machines import create
+from tests.loops.federation.server.stand_ins import AUDITED, MASKED, change, make_setup
 
 
 @pytest.mark.parametrize(
@@ -159,3 +161,57 @@ def test_the_settings_reach_the_rounds():
     assert method.downlink.message_bytes(like) == 2 * len(like)
     assert method.rand.seed == Rand(5).seed
     assert method.outer_optimizer.lr == 0.3
+
+
+def test_masked_words_are_longer_for_audits_and_without_a_codec():
+    cases = ({}, AUDITED, {"codec": "identity"}, {"codec": "identity", **AUDITED})
+    assert [Settings(**each).word_bits for each in cases] == [8, 16, 32, 32]
+
+
+def test_keys_are_pinned_as_bytes_and_stay_out_of_the_description():
+    settings = Settings(members=["ab" * 32], **AUDITED)
+    assert (settings.pinned, Settings().pinned) == ({b"\xab" * 32}, None)
+    assert "abab" not in settings.describe()
+
+
+def test_under_masks_only_the_servers_changes_have_a_codec_and_it_stays():
+    method = make_setup(program="auto", codec="bf16", has_default_codec=True, **MASKED).make_method()
+    like = torch.zeros(64)
+    assert (method.uplink.message_bytes(like), method.downlink.message_bytes(like)) == (256, 128)
+    assert (method.summed, method.may_coarsen) == (3, False)
+
+
+def test_a_protected_run_allows_packets_of_four_models():
+    assert [make_setup(**each).count_packet_bytes() for each in ({}, MASKED, AUDITED)] == [256, 1024, 1024]
+
+
+def test_the_optimizers_properties_reach_the_rounds():
+    cases = ({"has_fixed_length": True}, {"is_adaptive": True}, {"optimizers": {"optimizer": "AdamW"}})
+    methods = [change(make_setup(), **each).make_method() for each in cases]
+    assert [each.has_bounded_steps for each in methods] == [False, True, True]
+    assert [each.has_fixed_length for each in methods] == [True, False, False]
+
+
+def test_a_worker_completes_only_what_an_earlier_version_has_not_stored():
+    current = make_setup()
+    of_0_5 = change(current, optimizers={})
+    of_0_6 = change(of_0_5, naming=Naming(aliases={"old": "weight"}))
+    worker = change(current, naming=Naming(aliases={"new": "weight"}), optimizers={"optimizer": "Adam"})
+    assert of_0_5.complete(worker) == worker
+    assert of_0_6.complete(worker) == change(worker, naming=of_0_6.naming)
+    assert current.complete(worker) is current
+    assert of_0_5.complete(of_0_5) is of_0_5
+
+
+def test_other_arithmetic_needs_a_tolerance():
+    exact = make_setup(**AUDITED)
+    tolerant = make_setup(**AUDITED, tolerance=0.01)
+    assert "rounds differently" in exact.describe_difference(change(exact, arithmetic="other"))
+    assert tolerant.describe_difference(change(tolerant, arithmetic="other")) is None
+
+
+def test_another_kind_of_optimizer_is_named_if_it_is_known():
+    run = make_setup()
+    other = change(run, is_adaptive=True, optimizers={"optimizer": "Adam"})
+    assert run.describe_difference(other).endswith(": it has the optimizer Adam, where the run has SGD")
+    assert run.describe_difference(change(other, optimizers={})).endswith("other local steps")

@@ -17,6 +17,7 @@ from quorate.loops._federation.server import storage
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.steering import export_model
 from quorate.loops._federation.server.storage import StateWriter, load_run
+from tests.loops.federation.server.stand_ins import make_saved
 
 RELEASED = Path(tests.released.__file__).with_name("v0_5")
 
@@ -140,3 +141,12 @@ def test_a_later_format_is_refused(store, monkeypatch):
         writer.store(saved)
     with pytest.raises(RunError, match="a later version"):
         load_run(store)
+
+
+def test_a_model_is_kept_after_each_tenth_of_the_forecast_steps(tmp_path, clock):
+    earlier = EarlierModels(tmp_path)
+    with closing(StateWriter(None, earlier)) as writer:
+        for step in (4, 8, 12):
+            clock.now += 1
+            writer.keep_if_due(make_saved(step, clock=step + 40), False)  # its clock is at 100 after 60 steps
+    assert earlier.list_steps() == [4, 12]

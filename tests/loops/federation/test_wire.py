@@ -3,9 +3,11 @@ from __future__ import annotations
 import pytest
 import torch
 
+from quorate.loops._federation import wire
 from quorate.loops._federation.wire import Head, PacketReader, Piece, iterate_frames
 from quorate.network.frames import MalformedMessage, Spec, unframe
 from quorate.programs._rounds.messages import Packet, Schedule, Update
+from tests.loops.federation.server.stand_ins import Clock
 
 UPDATE = Update(
     sequence=3, version=2, step=8, fragments=(1,), schedule=Schedule(rates=(0.5,), numbers={"0.last_epoch": 3})
@@ -52,3 +54,18 @@ def test_invalid_frames_are_refused(messages, says):
         reader.add(*each)
     with pytest.raises(MalformedMessage, match=says):
         reader.add(*last)
+
+
+@pytest.mark.parametrize(("outage", "seconds"), [(7, 5), (50, 2)])
+def test_a_packet_continues_after_its_head_and_its_time_leaves_out_the_outage(monkeypatch, outage, seconds):
+    clock = Clock(monkeypatch, wire)
+    packet = Packet(UPDATE, {"0.0": (torch.ones(64),)})
+    reader = PacketReader(100)
+    reader.add(*unframe(next(iterate_frames(packet)), (Head,)))
+    assert (reader.position, reader.size) == ((0, 0), 256)
+    clock.now += 10
+    reader.skip_outage(outage)
+    clock.now += 2
+    (rest,) = iterate_frames(packet, 0)
+    assert reader.add(*unframe(rest, (Piece,))).seconds == seconds
+    assert (reader.position, reader.size) == ((1, None), 0)

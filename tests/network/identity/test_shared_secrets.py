@@ -2,9 +2,15 @@ from __future__ import annotations
 
 import pytest
 
-from quorate.core.errors import RecipeError
+from quorate.core.errors import DataError, RecipeError
 from quorate.network.identity import client_registry, provisioning, x509
-from quorate.network.identity._shared_secrets import NoPlace, create_secret, enrol_member, withdraw_secret
+from quorate.network.identity._shared_secrets import (
+    NoPlace,
+    create_secret,
+    enrol_member,
+    restore_member,
+    withdraw_secret,
+)
 from quorate.network.identity.credentials import AccessDenied, ClientIdentity, ServerIdentity
 
 
@@ -79,3 +85,22 @@ def test_a_federation_without_secrets_is_written_as_earlier_releases_read_it(tmp
     provisioning.init(tmp_path / "net", "test", ["127.0.0.1"])
     provisioning.invite(tmp_path / "net", "anna", tmp_path / "anna.json")
     assert "secret" not in (tmp_path / "net" / client_registry.FILE).read_text()
+
+
+def test_a_displaced_member_gets_one_place_again_and_each_place_counts_its_predecessors(net):
+    displaced, *_ = (enrol(net, absent=[1]) for _ in range(3))
+    assert restore_member(net, displaced.certificate, [1]) == displaced
+    assert [each.predecessors for each in client_registry.read(net).clients] == [0, 2, 0]
+    with pytest.raises(DataError, match="a place already"):
+        restore_member(net, displaced.certificate, [2])
+
+
+def test_the_newest_member_cannot_return_if_its_secret_has_expired_or_is_unknown(net, monkeypatch):
+    first, _, newest = (enrol(net, absent=[1]) for _ in range(3))
+    restore_member(net, first.certificate, [1])
+    monkeypatch.setattr(client_registry, "has_expired", lambda _: True)
+    with pytest.raises(AccessDenied, match="expired"):
+        restore_member(net, newest.certificate, [1])
+    client_registry.write(net, client_registry.read(net).model_copy(update={"secrets": ()}))
+    with pytest.raises(AccessDenied, match="newer than this server's"):
+        restore_member(net, newest.certificate, [1])

@@ -1,0 +1,18 @@
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from quorate.cli.federation_attendance import approve
+from quorate.sites.site import _promise
+
+
+@pytest.mark.parametrize(
+    ("promise", "refuse", "shown"), [("text", False, ["text"]), ("text", True, []), ("", False, [])]
+)
+def test_only_an_approval_repeats_the_sites_promise(monkeypatch, capsys, tmp_path, promise, refuse, shown):
+    monkeypatch.setattr("quorate.sites.site.site.Site.decide", lambda *_: SimpleNamespace(name="study", plan=None))
+    monkeypatch.setattr(_promise, "read_promise", lambda _: promise)
+    approve(tmp_path, "study", refuse)
+    assert capsys.readouterr().out.splitlines()[:-1] == shown

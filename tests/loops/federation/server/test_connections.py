@@ -1,0 +1,213 @@
+"""Admission, sessions and timeouts on a virtual clock, without any rounds."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+import torch
+
+from quorate.engines.grpc import protocol
+from quorate.loops._federation import wire
+from quorate.loops._federation.server import connections, enrolment
+from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.network.frames import frame
+from quorate.network.identity._shared_secrets import Enrolled
+from quorate.programs._rounds.messages import Call, Hello, Packet, Upload
+from tests.loops.federation.server.stand_ins import (
+    AUDITED,
+    AUDITOR,
+    MASKED,
+    Identity,
+    change,
+    connect,
+    make_setup,
+    settle,
+)
+
+OF_0_6 = {"own loop": "2"}
+OTHER_RUN = wire.RunClaim(name="other", folder="gone")
+LARGE = Packet(Upload(), {"parameters": (torch.zeros(1 << 18),)})
+SMALL = Packet(Upload(), {"parameters": (torch.zeros(4),)})
+
+
+@pytest.fixture
+def lines():
+    return []
+
+
+@pytest.fixture
+def server(tmp_path, lines):
+    run = RunIdentity(tmp_path, tmp_path / "run", "id", lines.append)
+    run.training = 7
+    return connections.Connections(Identity(tmp_path), run, None, lines.append)
+
+
+async def begin_upload(stream, packet=LARGE):
+    await stream.send_frames(next(wire.iterate_frames(packet)))
+
+
+def list_events(server):
+    return [each.content and type(each.content).__name__ for each in server.events]
+
+
+async def test_a_worker_learns_its_run_and_how_its_optimizer_differs(server):
+    first = await connect(server)
+    other = await connect(server, "ben", change(make_setup(), optimizers={"optimizer": "Adam"}))
+    assert first.admitted.run == wire.RunClaim(name="run", folder="id")
+    assert (first.admitted.position, first.admitted.warning) == (None, "")
+    assert other.admitted.warning == "has the optimizer Adam, where the run has SGD"
+    assert server.setup == make_setup()
+    server.count_violation(server.peers[1], "nonsense")
+    assert [each.problem for each in server.describe()] == [
+        "",
+        f"it has sent nonsense; it {other.admitted.warning}",
+        "",
+    ]
+
+
+async def test_a_worker_of_0_6_gets_only_messages_that_it_can_read(server):
+    replaced = await connect(server, configuration=OF_0_6)
+    old = await connect(server, configuration=OF_0_6)
+    new = await connect(server, "ben")
+    server.describe()  # which adds the workers that were never seen
+    await asyncio.sleep(6)
+    server.announce_stop()
+    await settle()
+    assert replaced.last.is_final
+    assert old.served.done()
+    assert old.written == [frame(wire.AdmittedWithoutSession(federation="test"))]
+    assert new.written[1:] == [frame(wire.Alive()), frame(wire.Stopping())]
+
+
+@pytest.mark.parametrize("name", ["anna", "stranger", "secret"])
+async def test_a_refusal_has_the_form_that_its_client_reads(server, name, monkeypatch):
+    monkeypatch.setattr(connections, "find_secret", lambda _, pem: {b"secret": "fleet"}.get(pem))
+    of_recipe = await connect(server, name, configuration={"recipe": "hash"})
+    of_loop = await connect(server, name, configuration=OF_0_6, run=OTHER_RUN)
+    assert isinstance(of_recipe.last, protocol.Refusal)
+    assert of_loop.last.is_final
+
+
+async def test_a_worker_of_another_run_is_shown_as_refused_unless_it_has_this_runs_model(server):
+    await connect(server, run=OTHER_RUN)
+    await connect(server, "ben", hello=Hello(process=1, training=7), run=OTHER_RUN)
+    assert [each.state for each in server.describe()] == ["refused", "asked", "never seen"]
+
+
+async def test_a_member_with_an_outdated_number_is_told_its_place(server):
+    outdated = await connect(server, "ben", number=0)
+    assert outdated.last == wire.Enrolled(number=1, name="ben", certificate="ben")
+    assert (await connect(server, "ben", number=1)).admitted
+
+
+async def test_an_unlisted_member_gets_a_place_only_in_its_own_run(server, lines, monkeypatch):
+    monkeypatch.setattr(connections, "is_unlisted_member", lambda *_: True)
+    monkeypatch.setattr(enrolment, "restore_member", lambda folder, pem, absent: Enrolled(3, "gpu-1", pem))
+    own = await connect(server, "member", hello=Hello(process=1, training=7), number=0, run=OTHER_RUN)
+    assert own.last == wire.Enrolled(number=3, name="gpu-1", certificate="member")
+    without_number = await connect(server, "member")
+    assert without_number.last == wire.Rejected(why="it is not invited", is_final=True)
+    other = await connect(server, "member", number=0, run=OTHER_RUN)
+    assert lines == [f"a running worker was refused: {other.last.why}"]
+
+
+async def test_the_auditor_waits_for_the_first_worker_and_takes_its_settings(server):
+    hello = Hello(process=1, auditor=AUDITOR["key"])
+    assert not (await connect(server, "carl", hello=hello)).last.is_final
+    await connect(server, setup=make_setup(**AUDITED))
+    assert (await connect(server, "carl", hello=hello)).admitted
+    assert server.setup == make_setup(**AUDITED)
+
+
+async def test_a_first_worker_without_a_key_for_masks_does_not_decide_the_setup(server):
+    stream = await connect(server, setup=make_setup(**MASKED))
+    assert "no valid key" in stream.last.why
+    assert server.setup is None
+
+
+async def test_a_packet_is_announced_by_its_header_and_a_break_ends_a_small_transfer(server):
+    stream = await connect(server)
+    await stream.send(*SMALL)
+    await begin_upload(stream, SMALL)
+    assert server.describe()[0].state == "sending"
+    await stream.cut()
+    assert list_events(server) == ["Hello", "Upload", "Arrival", "Upload", None]
+    assert server.is_empty
+
+
+async def test_an_invalid_frame_ends_even_a_large_transfer(server):
+    stream = await connect(server)
+    await begin_upload(stream)
+    await begin_upload(stream)
+    assert "wrong order" in stream.last.why
+    assert server.is_empty
+
+
+async def test_a_session_continues_although_the_server_has_not_noticed_the_break(server):
+    old = await connect(server)
+    await old.send(*SMALL)
+    for packet in (Packet(Call(step=4)), SMALL):
+        server.peers[0].connection.session.put(packet)
+    await settle()
+    new = await connect(server, session=old.admitted.session, position=(1, None))
+    assert new.admitted == change(old.admitted, position=wire.Position(1, None))
+    assert new.kinds == ["upload"]
+    assert (old.served.done(), old.last) == (True, None)
+    assert list_events(server) == ["Hello", "Upload", "Arrival"]
+    assert server.traffic.down == sum(map(len, old.written[1:] + new.written[1:]))
+
+
+@pytest.mark.parametrize(("offset", "packets"), [(1, 0), (0, 5)])
+async def test_an_unknown_session_or_position_begins_a_new_session(server, offset, packets):
+    old = await connect(server)
+    new = await connect(server, session=old.admitted.session + offset, position=(packets, None))
+    assert new.admitted.position is None
+    assert list_events(server) == ["Hello", "Hello", None]
+    assert server.describe()[0].state == "asked"
+
+
+# Two heartbeats of 5 seconds; `stall` of 30 seconds within a packet; 30 more for the return to a large transfer.
+@pytest.mark.parametrize(("case", "seconds"), [("idle", 10), ("upload", 60), ("download", 60), ("break", 30)])
+async def test_the_timeout_of_a_silent_worker_depends_on_its_transfer(server, clock, case, seconds):
+    stream = await connect(server)
+    if case == "download":
+        server.peers[0].connection.session.put(LARGE)
+    elif case != "idle":
+        await begin_upload(stream)
+    if case == "break":
+        clock.now += 20
+        await stream.cut()
+        assert server.describe()[0].state == "away"
+    clock.now += seconds - 1
+    watching = asyncio.create_task(server.disconnect_silent())
+    await asyncio.sleep(0.75)
+    assert not server.is_empty
+    await asyncio.sleep(1)
+    assert server.is_empty
+    watching.cancel()
+
+
+async def test_a_second_eviction_needs_five_minutes_or_a_broken_stream(server, clock):
+    for process in (1, 2):
+        assert (await connect(server, hello=Hello(process=process))).admitted
+    clock.now += 299
+    assert not (await connect(server, hello=Hello(process=3))).last.is_final
+    clock.now += 2
+    stream = await connect(server, hello=Hello(process=3))
+    assert stream.admitted
+    await begin_upload(stream)
+    await stream.cut()
+    assert (await connect(server, hello=Hello(process=4))).admitted
+
+
+async def test_the_server_waits_for_last_messages_only_when_all_sessions_have_ended(server, clock):
+    await server.wait_for_streams()
+    stream = await connect(server)
+    server.describe()  # which adds the workers that were never seen
+    began = clock.now
+    await server.wait_for_streams()
+    assert clock.now == began
+    server.announce_stop()
+    await server.wait_for_streams()
+    assert stream.last == wire.Stopping()

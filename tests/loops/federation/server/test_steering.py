@@ -1,0 +1,56 @@
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from quorate.core.errors import RecipeError, RunError
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.loops._federation.server.earlier_models import EarlierModels
+from quorate.loops._federation.server.recorded import read_recorded
+from quorate.loops._federation.server.server import _create_folder
+from quorate.loops._federation.server.steering import change_length, export_model, rewind
+from quorate.loops._federation.server.storage import STORE, commit, load_run, read_run
+from tests.loops.federation.server.stand_ins import change, make_saved, make_setup
+
+
+def create_run(where, present, *earlier):
+    _create_folder(where)
+    with closing(ServerStore(where / STORE)) as store:
+        commit(store, present)
+    for each in earlier:
+        EarlierModels(where / STORE).add(each.record, each.state["model"])
+
+
+def test_a_rewind_restores_the_model_but_keeps_the_verdicts_of_audits(tmp_path):
+    present = make_saved(40, suspects=[1], excluded=[2])._replace(setup=make_setup(steps=None))
+    create_run(tmp_path, present, make_saved(12))
+    rewind(tmp_path, 12)
+    saved = read_run(tmp_path / STORE)
+    assert (saved.record.step, saved.record.suspects, saved.record.excluded) == (12, [1], [2])
+    assert saved.state["model"]["parameters"].tolist() == [12] * 64
+    assert read_recorded(tmp_path).step == 12
+
+
+def test_a_rewind_to_the_end_of_the_steps_or_of_the_clock_is_refused(tmp_path):
+    create_run(tmp_path, make_saved(100), make_saved(40, clock=100), make_saved(100))
+    for step in (40, 100):
+        with pytest.raises(RunError, match="the run's last one"):
+            rewind(tmp_path, step)
+
+
+@pytest.mark.parametrize("saved", [make_saved(40), make_saved(12, clock=40)])
+def test_a_new_length_must_exceed_the_steps_that_are_done(tmp_path, saved):
+    lines = []
+    create_run(tmp_path, saved)
+    with closing(ServerStore(tmp_path / STORE)) as store:
+        with pytest.raises(RecipeError, match="--steps 80"):
+            change_length(store, tmp_path, 40, lines.append)
+        change_length(store, tmp_path, 41, lines.append)
+        assert load_run(store).setup.settings.steps == 41
+    assert "from step 40 to 41" in lines[0]
+
+
+def test_the_export_of_an_earlier_versions_run_warns_of_missing_entries(tmp_path):
+    create_run(tmp_path, make_saved(12)._replace(setup=change(make_setup(), optimizers={})))
+    assert "tied weights" in export_model(tmp_path, None, tmp_path / "out")[1]
