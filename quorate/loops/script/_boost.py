@@ -58,7 +58,6 @@ class _Replacement(float):
 
     own: float
     was_converted = False
-    __array_priority__ = 100  # NumPy's scalars then leave the arithmetic to this class
 
     def __new__(cls, value: float, own: float) -> _Replacement:
         made = super().__new__(cls, value)
@@ -72,8 +71,18 @@ class _Replacement(float):
     def __reduce__(self) -> tuple[Any, ...]:
         return float, (self.real,)
 
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
+        """Follow a sum or product that begins with a scalar of NumPy; otherwise act as a plain number."""
+        if method == "__call__" and not options and isinstance(inputs[0], np.floating | np.integer):
+            if ufunc is np.add:
+                return self + inputs[0]
+            if ufunc is np.multiply:
+                return self * inputs[0]
+        plain = [each.real if isinstance(each, _Replacement) else each for each in inputs]
+        return getattr(ufunc, method)(*plain, **options)
+
     def _combine(self, function: Callable[[float, float], float], other: Any) -> Any:
-        if not isinstance(other, int | float | np.floating):
+        if not isinstance(other, int | float | np.floating | np.integer):
             return NotImplemented
         value = float(other.real)
         return _Replacement(function(self.real, value), function(self.own, getattr(other, "own", value)))

@@ -234,3 +234,19 @@ def test_a_closure_does_not_change_how_an_optimizer_without_a_rate_is_boosted():
     expected, plain = create(optimizers.WithoutRate, 0.03, 0.2)
     plain.step()
     torch.testing.assert_close(weight, expected)
+
+
+@pytest.mark.parametrize("kind", [np.float64, np.float32, np.int64])
+def test_a_hook_may_compute_with_the_rate_in_numpy(kind):
+    _, optimizer = create(torch.optim.SGD, 0.5, 0.0)
+    group = optimizer.param_groups[0]
+    with Boost(optimizer, try_optimizer(optimizer)).apply(RateFactors(4), has_hooks=True):
+        rate = group["lr"]
+        assert kind(1) < rate < kind(3)
+        assert rate == kind(2)
+        assert (kind(7) - rate, kind(6) / rate, np.square(rate)) == (5, 3, 4)
+        weights = alias = np.ones(2)
+        weights *= rate
+        assert (alias * rate).tolist() == [4, 4]
+        group["lr"] = kind(1) + kind(3) * rate * kind(5)
+    assert group["lr"] == 1 + 3 * 0.5 * 5
