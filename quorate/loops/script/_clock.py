@@ -144,12 +144,13 @@ class Clock:
     def save(self, group: dict[str, Any]) -> None:
         """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""
         if self.is_used:
-            group[_KEY] = {name: getattr(self, name) for name in _STATE}
+            group[_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self._updates}
 
     def load(self, optimizer: Optimizer) -> None:
         """Continue from the state in an optimizer, if it has one."""
         state = optimizer.param_groups[0].pop(_KEY, {})
         self.surplus = 0.0
+        self._updates = state.get("updates", 0)
         if isinstance(optimizer, Adam | AdamW):  # whose bias correction depends on it
             self._updates = int(next((each["step"] for each in optimizer.state.values() if "step" in each), 0))
         for name in state.keys() & _STATE:

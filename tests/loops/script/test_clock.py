@@ -109,3 +109,11 @@ def test_the_clock_is_saved_between_passes_too():
     clock.save(group)
     assert group
     assert clock.gain == 1
+
+
+def test_the_mean_gain_is_resumed_from_an_optimizer_that_counts_no_steps():
+    optimizer = torch.optim.SGD([torch.zeros(1)])
+    run_clock(2.5, 1.25, 4).save(optimizer.param_groups[0])
+    resumed = Clock()
+    resumed.load(optimizer)
+    assert resumed.mean_gain == (2.5 + 1.25 + 4 + 1) / 4
