@@ -56,7 +56,10 @@ def case_a_slow_worker_sits_out_steps_but_misses_no_event(folder):
         assert all(each.events == plain.events for each in results), (script, results, plain.events)
         assert results[slowness.index(4)].made < results[slowness.index(1)].made < plain.made, results
         assert len({each.decayed for each in results}) == 1
-        assert results[0].decayed == pytest.approx(plain.decayed, rel=0.1), results
+        # On a busy machine the pause slows a worker less than `auto` is told, and its further steps decay, too.
+        announced = results[slowness.index(1)].made * sum(1 / each for each in slowness)
+        excess = max(1, sum(each.made for each in results) / announced)
+        assert 0.9 * plain.decayed**excess < results[0].decayed < 1.1 * plain.decayed, results
 
 
 def case_the_scripts_own_collectives_meet_and_a_checkpoint_resumes(folder):
