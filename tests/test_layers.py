@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import gc
 import subprocess
 import sys
+from functools import cache
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -14,7 +16,6 @@ import quorate
 from quorate.core.moved import find_new_path
 
 ROOT = Path(quorate.__file__).parent
-TREES = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
 MAY_LOOP = (
     "runs/federation/_server_weights.py",
     "network/",
@@ -77,6 +78,15 @@ MAY_SEED = (
 )
 
 
+@cache
+def parse_package() -> dict[str, ast.Module]:
+    """Return the tree of each file. This takes seconds, which processes that only collect these tests save."""
+    trees = {str(path.relative_to(ROOT)): ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
+    gc.freeze()  # or each later collection would visit all their nodes
+    return trees
+
+
+@cache
 def imported(tree: ast.AST) -> set[str]:
     """Return the modules that a file imports, anywhere in it; `from a import b` counts as a and a.b."""
     found = set()
@@ -96,6 +106,7 @@ def dotted(node: ast.AST) -> str:
     return node.id if isinstance(node, ast.Name) else "?"
 
 
+@cache
 def names(tree: ast.AST) -> set[str]:
     return {dotted(node) for node in ast.walk(tree) if isinstance(node, ast.Attribute | ast.Name)}
 
@@ -104,7 +115,7 @@ def offenders(prefixes: str | tuple[str, ...], forbidden: tuple[str, ...]) -> li
     """Return (file, module) of every import, in files of these prefixes, of a forbidden module or one below it."""
     return [
         (file, module)
-        for file, tree in TREES.items()
+        for file, tree in parse_package().items()
         if file.startswith(prefixes)
         for module in sorted(imported(tree))
         if any(module == each or module.startswith(f"{each}.") for each in forbidden)
@@ -112,7 +123,9 @@ def offenders(prefixes: str | tuple[str, ...], forbidden: tuple[str, ...]) -> li
 
 
 def test_files_are_found():
-    assert {"core/node.py", "programs/gossip.py", "engines/simulator/simulator.py", "runs/report/page.py"} <= set(TREES)
+    assert {"core/node.py", "programs/gossip.py", "engines/simulator/simulator.py", "runs/report/page.py"} <= set(
+        parse_package()
+    )
 
 
 def test_benchmarks_recipes_and_examples_import_modules_that_are_there():
@@ -132,7 +145,9 @@ def test_programs_use_no_engine_clock_or_global_rng():
     forbidden = ("quorate.engines", "asyncio", "time", "random", "threading", "torch.distributed", "numpy")
     assert offenders("programs/", forbidden) == []
     drawing = {"torch.manual_seed", "torch.rand", "torch.randn", "torch.randint", "torch.randperm"}
-    assert [file for file, tree in TREES.items() if file.startswith("programs/") and names(tree) & drawing] == []
+    assert [
+        file for file, tree in parse_package().items() if file.startswith("programs/") and names(tree) & drawing
+    ] == []
 
 
 @pytest.mark.parametrize(
@@ -201,7 +216,9 @@ def test_the_report_reads_folders_only():
 
 def test_async_functions_appear_only_in_allowed_modules():
     found = [
-        file for file, tree in TREES.items() if any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))
+        file
+        for file, tree in parse_package().items()
+        if any(isinstance(node, ast.AsyncFunctionDef) for node in ast.walk(tree))
     ]
     assert [file for file in found if not file.startswith(MAY_WAIT)] == []
 
@@ -213,11 +230,13 @@ def test_only_federations_across_machines_run_an_event_loop():
 def test_global_torch_rng_is_seeded_only_in_allowed_modules():
     seeding = {"torch.manual_seed", "torch.random.manual_seed", "torch.seed", "torch.set_rng_state"}
     seeding |= {"torch.random.fork_rng", "torch.default_generator.manual_seed"}
-    assert [file for file, tree in TREES.items() if names(tree) & seeding and file not in MAY_SEED] == []
+    assert [file for file, tree in parse_package().items() if names(tree) & seeding and file not in MAY_SEED] == []
 
 
 def test_every_module_has_a_docstring():
-    assert [file for file, tree in TREES.items() if file != "__main__.py" and not ast.get_docstring(tree)] == []
+    assert [
+        file for file, tree in parse_package().items() if file != "__main__.py" and not ast.get_docstring(tree)
+    ] == []
 
 
 def test_nothing_is_unpickled_or_evaluated():
@@ -226,10 +245,10 @@ def test_nothing_is_unpickled_or_evaluated():
         ("engines/local_training/shared_memory.py", "pickle"),
         ("runs/recipe/handover.py", "cloudpickle"),
     ]
-    assert [file for file, tree in TREES.items() if names(tree) & {"eval", "exec", "torch.load"}] == []
+    assert [file for file, tree in parse_package().items() if names(tree) & {"eval", "exec", "torch.load"}] == []
     allowing = [
         file
-        for file, tree in TREES.items()
+        for file, tree in parse_package().items()
         for node in ast.walk(tree)
         if isinstance(node, ast.keyword) and node.arg == "allow_pickle"
         if not (isinstance(node.value, ast.Constant) and node.value.value is False)
@@ -249,7 +268,7 @@ def imports_between_folders() -> set[tuple[str, str, str]]:
     """Return (file, its layer, the imported layer) for the imports of the package."""
     return {
         (file, own, other)
-        for file, tree in TREES.items()
+        for file, tree in parse_package().items()
         if (own := Path(file).with_suffix("").parts[0]) in ORDER
         for module in imported(tree)
         if module.startswith("quorate.") and (other := module.split(".")[1]) in ORDER
@@ -266,15 +285,17 @@ def test_applications_do_not_import_one_another():
 
 
 def test_the_package_imports_no_module_by_an_old_path():
-    found = {(file, module) for file, tree in TREES.items() for module in imported(tree)}
+    found = {(file, module) for file, tree in parse_package().items() for module in imported(tree)}
     assert sorted(each for each in found if each[1].startswith("quorate.") and find_new_path(each[1])) == []
 
 
 def test_there_are_no_import_cycles():
     """Annotations and `import_module` count, too; `from package import module` is one of the module."""
-    modules = {".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__") for file in TREES}
+    modules = {
+        ".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__") for file in parse_package()
+    }
     needs = {}
-    for file, tree in TREES.items():
+    for file, tree in parse_package().items():
         name = ".".join(("quorate", *Path(file).with_suffix("").parts)).removesuffix(".__init__")
         found = imported(tree) & modules
         by_name = imported_by_name(tree, name) & modules
@@ -375,16 +396,18 @@ def is_general(file: str) -> bool:
 
 
 def test_general_code_imports_no_feature():
-    general = [file for file in TREES if is_general(file)]
+    general = [file for file in parse_package() if is_general(file)]
     assert {"runs/run.py", "runs/open_run.py", "runs/recipe/recipe.py", "runs/report/page.py"} <= set(general)
-    assert [(file, each) for file in general for each in sorted(imported(TREES[file])) if is_feature(each)] == []
+    assert [
+        (file, each) for file in general for each in sorted(imported(parse_package()[file])) if is_feature(each)
+    ] == []
 
 
 def test_serving_and_placing_name_no_task():
     """A file in `serving/endpoint/tasks/` does, which is found by its name."""
     general = [
         file
-        for file in TREES
+        for file in parse_package()
         if file.startswith(("cli/serve.py", "cli/place.py", "serving/endpoint/", "serving/placement/"))
     ]
     known = ("quorate.serving.generation", "quorate.serving.language", "quorate.tasks.language")
@@ -396,7 +419,7 @@ def test_recorder_and_program_are_constructed_only_in_open_run():
     calling = ("RunRecorder", "Program")
     found = {
         (file, name)
-        for file, tree in TREES.items()
+        for file, tree in parse_package().items()
         for node in ast.walk(tree)
         if isinstance(node, ast.Call) and (name := dotted(node.func)) in calling
     }

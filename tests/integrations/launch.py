@@ -26,6 +26,7 @@ import torch
 import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
+from tests import copies
 from tests.tiers import read_integration_list
 
 ROOT = Path(__file__).parents[2]
@@ -77,7 +78,8 @@ def require_cases_pass(
         names = [name for name in names if (f"{file}::case_{name}" in listed) == (tier == "rest")]
     command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tier else ())]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
-    with (folder / "output.txt").open("w") as output:
+    copied = "all" if tier == "quick" else "commands"  # a new interpreter takes seconds to import torch
+    with (folder / "output.txt").open("w") as output, copies.copying(copied):
         subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, timeout=280, check=False)
     failures = []
     for name in names:
