@@ -232,3 +232,27 @@ def test_a_follower_does_not_send_its_rounding_error_as_progress():
     group.exchange(2)
     assert leader.average.equal(average)
     assert view_unrounded(follower.local, follower.own_state()).read(slice(0, 2), torch.empty(2)).equal(average)
+
+
+def test_each_round_carries_an_equal_piece_of_the_trail():
+    group = Group((0,), {1: SLOW}, spacing=4)
+    group.followers.clear()  # so that the messages stay queued
+    group.exchange(4)
+    assert len({len(each) for each in group.nodes[1].list_queued(0)}) == 1
+
+
+def test_a_late_change_keeps_the_residuals_of_other_fragments():
+    group = Group((0,), {1: SLOW}, HALVES)
+    group.exchange(3)
+    assert group.workers[0].own_state()["residuals"].keys() == {"0_5", "5_10"}
+
+
+def test_no_answer_is_compared_with_a_change_of_the_last_average():
+    group = Group((0,), {1: SLOW}, replace(WHOLE, fragments=4))
+    recorded = group.record_rounds(0)
+    group.exchange()
+    group.move([1.0, 0.0])
+    group.finish()
+    group.move([0.0, randn(10)])
+    group.exchange(3)  # of the other fragments, while the follower answers the first
+    assert [each[0] for each in recorded] == [1] * 4

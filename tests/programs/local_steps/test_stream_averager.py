@@ -99,3 +99,18 @@ def test_a_checkpoint_has_the_exact_factors_of_a_round_in_transit():
     assert {name: each.tolist() for name, each in coming.items()} == {"step": 9, "shares": [0.3, 0.7]}
     assert worker.own_state()["sent"]["1_stretch"].item() == 1 + 1 / (2 * 3 / 2 + 4)
     assert worker.own_state().keys() == {"parameters", *OWN_STATE}
+
+
+def test_the_last_average_drops_what_the_codec_has_left_out():
+    workers, _ = make_workers(Rounds(1), torch.tensor([[7.0, 1.3], [-2.1, 4.0]]), exchange=Exchange(Int2()))
+    run(*(each.finish(1, ()) for each in workers))
+    assert all(each.local.equal(workers[0].average) for each in workers)
+
+
+def test_a_resumed_round_has_the_saved_message_and_not_the_later_progress():
+    (first,), _ = make_workers(Rounds(1), torch.tensor([[1.0, 2.0]]))
+    first.send(0, 4)
+    (resumed,), _ = make_workers(Rounds(1), torch.tensor([[11.0, 12.0]]))
+    assert resumed.send_again(first.shared_state(), first.own_state()) == {0: 4}
+    run(resumed.receive(0, 4, 5))
+    assert resumed.average.tolist() == [1, 2]

@@ -87,6 +87,9 @@ class Observer:
     def note_problem(self, worker, kind, text):
         self.problems.append((worker, kind))
 
+    def note_recovery(self, worker):
+        self.problems.append((worker, "recovered"))
+
     def note_model(self, record, state, summary):
         self.summaries.append(summary)
 

@@ -227,3 +227,12 @@ def test_a_packer_can_forbid_the_upload_of_the_model():
     with pytest.raises(PermissionError):
         run(averager.handle_next())
     assert link.sent == []
+
+
+def test_a_worker_keeps_its_progress_on_top_of_a_downloaded_model():
+    averager, link, model = connect()
+    model.parameters += torch.tensor([1.0, 2.0])
+    link.model["parameters"] += 10
+    link.queue_welcome(tensors=link.model)
+    run(averager.handle_next())
+    assert model.parameters.tolist() == [11, 12]

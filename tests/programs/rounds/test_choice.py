@@ -251,3 +251,9 @@ def test_with_different_data_and_a_clock_the_best_pace_is_not_replaced_by_itself
         report(chooser, worker, up=50.0)
     chosen = choose(chooser, 3, pace, has_clock=True)
     assert (chosen.fragments, chosen.period, chosen.number) == (2, 1, pace.number)
+
+
+def test_a_follower_that_is_left_alone_leads(planner):
+    chooser = make_chooser()
+    assert find_followers(chooser, [30, 1]) == {0}
+    assert not find_followers(chooser, [30])

@@ -139,3 +139,11 @@ def test_a_piece_is_averaged_in_float32_and_a_late_one_waits_for_its_turn():
     assert first == 258 / 3
     assert mean.take(make_round(step=17 + 2), WHOLE) == 7
     assert mean.take(make_round(step=17 + 3), WHOLE) is None
+
+
+def test_a_fragment_without_entries_is_not_measured():
+    watch = make_watch(RARE)
+    empty = make_change(make_method(0), [])
+    for _ in range(3):
+        watch.add(make_round({1: contribute(empty), 2: contribute(empty)}), RARE, 1.0)
+    watch.add_measurement.assert_not_called()

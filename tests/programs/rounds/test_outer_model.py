@@ -66,3 +66,17 @@ def test_negative_or_infinite_mean_squares_are_unusable():
     for value in (-1.0, torch.inf):
         with pytest.raises(Unusable):
             model.measure(make_change(method, [1.0, 2.0]), {"squares": torch.tensor([1.0, value]).bfloat16()})
+
+
+def test_the_answer_to_several_totals_has_all_their_fragments():
+    method = make_method()
+    pace = vary(WHOLE, fragments=2)
+    coding = Coding(method, pace)
+    totals = {}
+    for fragment, value in enumerate([3.0, 5.0]):
+        change = make_change(method, [value])._replace(fragment=coding.get_fragment(fragment, is_up=True))
+        totals[fragment] = Total(change, 1.0, {}, Measured(1.0, 0.0))
+    contributions = {fragment: {1: contribute()} for fragment in totals}
+    round = make_round(weights={1: 1.0}, totals=totals)._replace(contributions=contributions)
+    answer = OuterModel(method, {"model": make_parts()}).update(round, coding, 0, pace)
+    assert read_lists(answer.messages) == {"0.0": [3], "1.0": [5]}

@@ -151,7 +151,7 @@ def test_an_update_that_is_over_64_steps_late_is_reported_and_not_used(monkeypat
     run.send(2, 36, {0: [3.0, 0.0]})
     run.send(3, 35, {0: [0.0, 3.0]})
     run.send(4, 35, {})
-    assert read_lists(run.advance(seconds=2)[1].tensors) == {"0.0": [1.5, 0]}
+    assert read_lists(run.advance(seconds=2)[1].tensors) == {"0.0": [3 / 4, 0]}
     assert run.observer.lines == ["the update of `w3` is 65 steps late, and is not used"]
 
 
@@ -277,3 +277,29 @@ def test_a_follower_leads_when_the_last_leader_has_stalled_or_left(monkeypatch, 
     run.send(2, 2)
     header = run.advance()[2].header
     assert (header.step, header.lag) == (2, 0)
+
+
+def test_a_stalled_worker_takes_part_again_with_its_next_update(monkeypatch):
+    run = Run(monkeypatch)
+    run.send(1, 1, made=1)
+    run.advance(seconds=60)
+    run.send(2, 2, made=1)
+    run.send(1, 2, made=2)
+    run.advance()
+    assert run.observer.problems == [(2, "stalled"), (2, "recovered")]
+    assert run.observer.summaries == [({1: 1}, [], {}), ({1: 1, 2: 1}, [], {})]
+
+
+def test_an_update_for_an_earlier_pace_calls_nobody(monkeypatch):
+    run = Run(monkeypatch, pace=vary(WHOLE, number=1))
+    run.server.announce(1, make_update(9, pace=0))
+    assert run.server.advance(0.0) == []
+    run.server.announce(1, make_update(9, pace=1))
+    assert run.server.advance(0.0) == [(2, Packet(Call(step=9)))]
+
+
+def test_the_last_round_is_not_repeated(monkeypatch):
+    run = Run(monkeypatch, size=1, steps=1)
+    run.send(1, 1, has_ended=True, is_done=True)
+    assert run.advance()[1].header.version == 1
+    assert run.advance() == {}
