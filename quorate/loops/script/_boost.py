@@ -71,7 +71,7 @@ class _Replacement(float):
     def __reduce__(self) -> tuple[Any, ...]:
         return float, (self.real,)
 
-    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
+    def _apply_ufunc(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
         """Follow a sum or product that begins with a scalar of NumPy; otherwise act as a plain number."""
         if method == "__call__" and not options and isinstance(inputs[0], np.floating | np.integer):
             if ufunc is np.add:
@@ -103,6 +103,10 @@ class _Replacement(float):
 
     __radd__ = __add__
     __rmul__ = __mul__
+    if np.lib.NumpyVersion(np.__version__) >= "2.1.0":
+        __array_ufunc__ = _apply_ufunc
+    else:  # an older `float64` leaves the arithmetic with a float only to a class with a priority
+        __array_priority__ = 100
 
 
 class _Replaced(NamedTuple):

@@ -236,6 +236,7 @@ def test_a_closure_does_not_change_how_an_optimizer_without_a_rate_is_boosted():
     torch.testing.assert_close(weight, expected)
 
 
+@pytest.mark.skipif(np.lib.NumpyVersion(np.__version__) < "2.1.0", reason="needs NumPy 2.1")
 @pytest.mark.parametrize("kind", [np.float64, np.float32, np.int64])
 def test_a_hook_may_compute_with_the_rate_in_numpy(kind):
     _, optimizer = create(torch.optim.SGD, 0.5, 0.0)
