@@ -2,11 +2,18 @@ from __future__ import annotations
 
 import json
 import runpy
+from contextlib import nullcontext
+from types import SimpleNamespace
 
 import pytest
 import torch
 
+from quorate.core.errors import QuorateError
+from quorate.loops._federation.worker import loop as federated
+from quorate.loops._work.split_work import OPEN
+from quorate.loops.distributed import _find_loop_class, distributed
 from quorate.loops.group.split_batches import split_batches
+from quorate.loops.group.training_loop import DistributedLoop
 from tests.forked import as_torchrun
 from tests.integrations.launch import in_both_tiers, require_cases_pass
 
@@ -172,3 +179,51 @@ def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path, tier):
 @in_both_tiers
 def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path, tier):
     require_cases_pass("parity_cases", tmp_path, package="loops", tier=tier)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"use_masks": True}, "hides each"),
+        ({"dp": True}, "Opacus"),
+        ({"spot_checks": 1}, "check the workers"),
+        ({"audited": object()}, "needs a server"),
+        ({"federation": "none.json", "offload": "yes"}, "`offload` must be"),
+        *(({"federation": "none.json", "run": each}, "`run` must be") for each in (3, "", "a/b", "x" * 256)),
+    ],
+)
+def test_misplaced_or_wrong_settings_of_a_federation_are_explained(settings, message):
+    with pytest.raises(QuorateError, match=message), distributed(None, None, "auto", **settings):
+        pass
+
+
+@pytest.mark.parametrize("program", ["mine.py:train", print])
+def test_a_users_program_may_have_a_setting_named_like_a_protection(monkeypatch, program):
+    monkeypatch.setattr("quorate.loops.distributed.LoopSettings", lambda *_: None)
+    with distributed(None, None, program, mask=1) as loop:
+        assert loop is None
+
+
+def test_a_framework_learns_the_class_of_the_loop():
+    assert _find_loop_class(None) is DistributedLoop
+    assert _find_loop_class("invitation.json") is federated.FederatedLoop
+
+
+def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_work(monkeypatch):
+    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run):
+        loop = nullcontext()
+        loop._script = SimpleNamespace()
+        loop.settings = (chosen.steps, timeout, offload, audited, run)
+        return loop
+
+    monkeypatch.setattr(federated, "FederatedLoop", make_loop)
+    monkeypatch.setattr("quorate.loops.distributed.Work", lambda loop, objects, steps: (loop, steps))
+    audited = SimpleNamespace(steps=7)
+    common = {"federation": "none.json", "audited": audited}
+    with distributed(None, None, "auto", offload=True, run="a", **common) as outer:
+        with distributed(None, None, "auto", timeout=9, steps=5, **common) as inner:
+            assert OPEN.get() == ((outer, 7), (inner, 5))
+        assert OPEN.get() == ((outer, 7),)
+    assert outer.settings == (7, 300, True, audited, "a")
+    assert inner.settings == (5, 9, None, audited, None)
+    assert outer._script.may_repeat_data

@@ -5,7 +5,8 @@ import torch
 
 from quorate.engines.simulator.simulator import Simulator
 from quorate.programs._auto.drift import Drift, DriftMonitor, Limits
-from quorate.programs._auto.ways import Way
+from quorate.programs._auto.ways import DIFFERENT_DATA, UNSTABLE_STEPS, Way
+from tests.tiny import randn
 
 D, WORKERS = 1000, 3
 
@@ -62,3 +63,58 @@ def test_gradient_growth_estimate_is_reset_when_the_period_shortens():
     assert limits.period == 4
     assert limits.adapt_to_drift(Drift(growth=1.1), Way(period=4, overlap=2), 64, mixed=True).period == 4
     assert limits.adapt_to_drift(Drift(growth=7.0), Way(period=4, overlap=2), 64, mixed=True).period == 1
+
+
+def measure_updates(changes, period, weights=(0.5, 0.3, 0.2)):
+    """Return the skew of changes (workers, periods, d) at a momentum of 0.9. Short vectors are their own sketches."""
+
+    async def program(node):
+        parameters = torch.ones(changes.shape[2])
+        monitor = DriftMonitor(parameters, 0, {})
+        for number, change in enumerate(changes[node.rank], 1):
+            monitor.begin_update(parameters)
+            monitor.end_update(parameters.add_(change), number * period - 1, period)
+        drift, seconds = await monitor.measure_updates(node, weights[node.rank], 10 / weights[node.rank], period, 0.9)
+        assert seconds == pytest.approx(10 * node.size)
+        assert not any(each.any() for each in monitor.state().values())
+        return drift.systematic
+
+    return Simulator(len(weights)).run(program)[0]
+
+
+@pytest.mark.parametrize(
+    ("period", "periods", "earlier", "later"),
+    [(4, 8, [0, 1], [6, 7]), (4, 5, [0], [4]), (8, 10, [2, 3, 4, 5], [5, 6, 7, 8]), (32, 4, [0, 1], [2, 3])],
+)
+def test_the_skew_is_the_correlation_of_deviations_24_steps_apart_beyond_momentum(period, periods, earlier, later):
+    changes = 1 + randn(3, 1, 20) + randn(3, periods, 20, seed=1)
+    weights = torch.tensor([[0.5], [0.3], [0.2]])
+    deviations = []
+    for chosen in (earlier, later):
+        directions = torch.nn.functional.normalize(changes[:, chosen].flatten(1))
+        deviations.append((weights.sqrt() * (directions - (weights * directions).sum(0))).flatten())
+    correlation = torch.cosine_similarity(*deviations, dim=0).item()
+    remembered = 0.9 ** ((later[0] - earlier[0] - 0.5) * period)
+    assert measure_updates(changes, period) == pytest.approx((correlation - remembered) / (1 - remembered), rel=1e-4)
+
+
+def test_too_few_periods_give_no_verdict():
+    assert measure_updates(randn(3, 4, 2), 4) is None
+    assert measure_updates(randn(3, 2, 2), 32) is None
+
+
+def test_a_lasting_difference_counts_from_a_fifth_of_the_steps_squared_length():
+    for cosine, skew in ((1.0, 0), (0.81, 0), (0.79, 1)):
+        changes = torch.tensor([[1, 0], [cosine, (1 - cosine**2) ** 0.5]])[:, None].expand(2, 3, 2)
+        assert measure_updates(changes, 16, (0.75, 0.25)) == pytest.approx(skew, abs=1e-4)
+
+
+def test_only_clear_evidence_of_different_data_is_a_skew_which_then_needs_no_new_proof():
+    assert Limits(period_reason=UNSTABLE_STEPS, period_evidence=3.0).skew == 0
+    assert Limits(period_reason=DIFFERENT_DATA, period_evidence=0.2).skew == 0
+    known = Limits(period_reason=DIFFERENT_DATA, period_evidence=0.3)
+    assert known.weigh_skew(Drift(0.25), 2) == (Drift(0.25), known)
+    assert Limits().weigh_skew(Drift(0.2), 2) == (Drift(0.0), Limits())
+    suspicious = Limits(suspicion=0.75, suspected=1.0)
+    assert suspicious.weigh_skew(Drift(), 2) == (Drift(), suspicious)
+    assert suspicious.weigh_skew(Drift(0.5), 2) == (Drift(0.625), Limits())

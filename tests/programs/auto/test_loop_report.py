@@ -1,0 +1,41 @@
+from __future__ import annotations
+
+import torch
+
+from quorate.exchange.encoding import _cpu_kernels
+from quorate.programs._auto.drift import Limits
+from quorate.programs._auto.loop_report import LoopReport
+from quorate.programs._auto.policy import Choice
+from quorate.programs._auto.timings import Timings
+from tests.programs.auto.stand_ins import STREAM, Node, Script
+
+CHOICE = Choice(STREAM, Limits(), Timings((10.0,) * 3, 3.0))
+
+
+def test_the_speed_is_that_since_the_last_change():
+    node = Node()
+    script = Script(boost=2.5, program_seconds=7.0)
+    report = LoopReport(node, script, torch.zeros(1), 0)
+    report.add_choice(CHOICE, 10, 1.0)
+    node.time += 4
+    script.program_seconds += 1
+    report.end_steps()
+    report.add_speed(30, 3.0)
+    assert script.lines[1:] == [
+        "steps 11 to 30: measured 5 steps a second; rank 0 spent 25% of the time on communication and waiting;"
+        " the learning rate is now 2.5 times yours"
+    ]
+
+
+def test_missing_kernels_are_recommended_for_a_large_model_on_the_cpu(monkeypatch):
+    monkeypatch.setattr(_cpu_kernels, "LARGE", 8)
+    for entries, device, is_installed, hints in (
+        (8, "cpu", False, 1),
+        (7, "cpu", False, 0),
+        (8, "meta", False, 0),
+        (8, "cpu", True, 0),
+    ):
+        monkeypatch.setattr(_cpu_kernels, "is_installed", lambda answer=is_installed: answer)
+        script = Script()
+        LoopReport(Node(), script, torch.empty(entries, device=device), 0).add_choice(CHOICE, 0, 1.0)
+        assert sum("compiled kernels" in each for each in script.lines) == hints
