@@ -64,3 +64,31 @@ def test_each_process_that_repeats_a_seed_gets_its_own_also_after_a_restart(worl
     world.start(count_up, 1, at=1.5, **settings)
     world.run()
     assert [len(set(each)) for each in seeds.values()] == [len(each) for each in seeds.values()] == [3, 2]
+
+
+def test_the_checksum_of_samplers_depends_on_their_seeds_and_ranks_but_not_their_order():
+    def describe(*pairs):
+        return draws.describe_samplers(list_seeds(DistributedSampler(DATA, 2, rank, seed=seed) for rank, seed in pairs))
+
+    assert describe() == 0
+    assert len({describe((0, 0)), describe((1, 0)), describe((0, 1))}) == 3
+    assert describe((0, 5), (0, 6)) == describe((0, 6), (0, 5), (0, 5))
+
+
+def test_samplers_with_different_seeds_keep_different_ones():
+    samplers = [DistributedSampler(DATA, 1, 0, seed=seed) for seed in (1, 2)]
+    draws.reseed_samplers(list_seeds(samplers), Rand(0))
+    assert samplers[0].seed != samplers[1].seed
+
+
+def test_a_latecomer_may_repeat_samples_unless_all_loaders_shuffle_and_a_pass_is_over(monkeypatch):
+    def may_repeat(step, *loaders):
+        monkeypatch.setattr(draws._search, "find_loaders", lambda: loaders)
+        return draws.may_repeat_samples(step)
+
+    shuffled = DataLoader(DATA, 10, shuffle=True)
+    assert not may_repeat(10, shuffled, DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0)))
+    assert may_repeat(9, shuffled)
+    assert may_repeat(10)
+    assert may_repeat(10, shuffled, DataLoader(DATA, 10, sampler=DistributedSampler(DATA, 2, 0, shuffle=False)))
+    assert may_repeat(10, DataLoader(DATA, sampler=iter(DATA)))

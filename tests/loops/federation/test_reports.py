@@ -160,3 +160,50 @@ def test_a_last_evaluation_arrives_under_the_name_of_the_training_loss(logs_firs
         reports.add({} if logs_first else {"loss": 9.0})
     reports.add({"loss": 2.0})
     assert reports.take(has_ended=True).values == {"loss": 2.0}
+
+
+def test_the_last_steps_value_counts_as_a_batchs_from_three_steps_in_a_row_on():
+    for logged, is_sent in [((5, 6), True), ((4, 5, 6), False), ((1, 2, 3, 5, 6), True)]:
+        reports = Reports(lambda: 0.0, None, print)
+        for step in range(1, 7):
+            reports.begin_exchange()
+            reports.take(has_ended=step == 6)
+            reports.add({"loss": step} if step in logged else {})
+        assert (reports.take(has_ended=True) is not None) == is_sent
+
+
+def test_a_usual_value_is_reported_once_a_second_and_a_gap_restarts_its_mean():
+    clock = SimpleNamespace(now=0.0)
+    reports = Reports(lambda: clock.now, None, print)
+    sent = {}
+    for step in range(1, 9):
+        reports.add({} if step == 6 else {"loss": step})
+        clock.now += 0.25
+        reports.begin_exchange()
+        if report := reports.take(has_ended=False):
+            sent[step] = report.values["loss"]
+    assert sent == {4: 2.5, 8: 7.5}
+
+
+def test_only_the_first_32_names_are_reported_also_later():
+    warnings = []
+    reports = Reports(lambda: 0.0, None, warnings.append)
+    names = [str(each) for each in range(33)]
+    for order in (names, reversed(names)):
+        reports.add(dict.fromkeys(order, 1.0))
+        assert reports.take(has_ended=True).values.keys() == set(names[:32])
+    assert "over 32 names" in warnings[0]
+
+
+def test_a_late_value_gets_a_warning_only_between_the_last_report_and_the_next_loop(monkeypatch):
+    switches = []
+    receivers = []
+    monkeypatch.setattr(f"{Reports.__module__}.set_late_warning", switches.append)
+    monkeypatch.setattr(f"{Reports.__module__}.RECEIVERS", receivers)
+    reports = Reports(lambda: 0.0, None, print)
+    reports.take(has_ended=True)  # of a worker that sends no values
+    receivers.append(reports.add)
+    reports.take(has_ended=False)
+    assert switches == [False]
+    reports.take(has_ended=True)
+    assert switches == [False, True]

@@ -232,3 +232,40 @@ def test_a_run_of_version_0_5_continues_its_schedulers():
     stored = _read_pace({"origin 0": 0, "rate 0": 1.0, "origin 1": 0, "rate 1": 0.1})
     assert Schedules([optimizer], lambda: schedulers, 1, 1, pytest.fail).begin_step(25, 0, stored) is None
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.05 * 0.9**25 * 0.5**2)
+
+
+@pytest.mark.parametrize(("rate", "warnings"), [(0.25, [0, 0, 0, 1, 1]), (0.48, [0] * 5)])
+def test_a_rate_far_from_the_runs_gets_one_warning_in_the_fourth_step_after_a_resume(rate, warnings):
+    weight = torch.zeros(1)
+    optimizer = torch.optim.Adam([weight], 0.5)
+    optimizer.state[weight]["step"] = 20
+    lines = []
+    schedules = Schedules([optimizer], list, 2, 1, lines.append)
+    for made, count in enumerate(warnings):
+        assert schedules.begin_step(20 + made, made, Schedule(step=19, made=19, rates=(rate,))) == (rate,)
+        assert len(lines) == count
+
+
+@pytest.mark.parametrize(("source", "step", "warnings"), [(2, 23, 1), (2, 22, 0), (3, 23, 0)])
+def test_a_latecomer_is_warned_when_its_epochs_have_become_the_runs(source, step, warnings):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 0.5)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    lines = []
+    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, lines.append)
+    schedules.begin_step(20, 0, None)
+    schedules.begin_step(24, 1, Schedule(step=step, rates=(0.5,), sources=(source,)))
+    assert sum("counts the epochs of this worker" in each for each in lines) == warnings
+
+
+@pytest.mark.parametrize(
+    ("source", "steps", "takes_over"),
+    [(2, [0], False), (2, [0, 1], False), (3, [0, 1], True), (2, [5], True), (2, [0, 1, 0], True)],
+)
+def test_the_source_takes_over_a_schedule_only_as_a_replacement_or_after_a_return(source, steps, takes_over):
+    optimizer = torch.optim.SGD([torch.zeros(1)], 0.5)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 100)
+    schedules = Schedules([optimizer], lambda: [scheduler], 2, 1, print)
+    for made, step in enumerate(steps):
+        common = Schedule(step=step, rates=(0.5,), numbers={"0.last_epoch": 7}, sources=(source,))
+        schedules.begin_step(step, made, common)
+    assert scheduler.last_epoch == (7 if takes_over else 0)
