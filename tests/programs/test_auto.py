@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from quorate.engines.simulator.simulator import Simulator
 from quorate.engines.trace import Trace
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
+from quorate.programs import auto as auto_module
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.timings import Forecaster, Timings
 from quorate.programs._auto.ways import DIFFERENT_DATA, OWN_WEIGHTS, Way
@@ -32,7 +34,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
 from quorate.training.training import Training
 from tests.programs.recorders import Memory
-from tests.tiny import classes, training
+from tests.tiny import classes, simulate, training
 
 ADAM, LARGE = Optimizer("adam", {"lr": 0.01}), 10_000  # parameters
 
@@ -378,3 +380,26 @@ def test_any_worker_can_continue_from_a_checkpoint_of_one_that_trains_alone():
 def test_robust_aggregation_disables_single_machine_training():
     _, _, ways = run(cluster(1e4, speeds=(1e-3, 1e-3, 1e-3)), 20, exchange=Exchange(aggregator=partial(median, f=1)))
     assert {each.alone for each in ways} == {-1}
+
+
+@pytest.mark.parametrize(("adaptive_rate", "skew"), [(True, 0.4), (False, 0.0)])
+def test_a_script_and_the_rounds_learn_what_has_been_chosen(monkeypatch, adaptive_rate, skew):
+    settings = {}
+    boosts = []
+
+    async def stream(node, made, exchange, **given):
+        settings.update(given)
+
+    monkeypatch.setattr(auto_module, "streaming_sgd", stream)
+    made = training(size=2)
+    made.script = SimpleNamespace(set_factors=boosts.append)
+    node = SimpleNamespace(shared={}, rank=0, size=2, worker=SimpleNamespace(rank=0, size=2))
+    chooser = SimpleNamespace(node=node, training=made, exchange=Exchange(), steps=20, find_boost=lambda choice: 1.3)
+    way = Way(period=3, codec="int4", overlap=2, adaptive_rate=adaptive_rate)
+    choice = SimpleNamespace(way=way, timings=None, limits=SimpleNamespace(skew=0.4))
+    simulate(lambda _: auto_module._train(chooser, choice, ADAM, 4, None, 12, False), 1)
+
+    assert boosts == [1.3]
+    assert made.script.streams
+    assert node.skew == skew
+    assert [settings[name] for name in ("fragments", "overlap", "adaptive_rate", "steps")] == [3, 2, adaptive_rate, 12]

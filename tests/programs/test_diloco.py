@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -197,3 +198,13 @@ def test_a_16_bit_outer_state_of_version_0_6_continues_in_float32():
     ends, _ = run(steps=2, simulator={"recorder": resumed})
     assert {resumed.kept[0, 2][0][name].dtype for name in narrowed} == {torch.float32}
     assert ends[0].dtype == torch.bfloat16
+
+
+@pytest.mark.parametrize(("finish_rounds", "overlap", "count"), [(True, 1, 2), (False, 1, 0), (True, 0, 0)])
+def test_a_script_may_finish_overlapping_rounds_before_each_step(finish_rounds, overlap, count):
+    offers = []
+    made = training(size=1)
+    made.script = SimpleNamespace(offer_average=offers.append)
+    settings = {"optimizer": Optimizer("sgd", {"lr": 0.1}), "steps": 2, "batch": 4, "period": partial(every, tau=2)}
+    train(diloco, made, overlap=overlap, finish_rounds=finish_rounds, **settings)
+    assert len(offers) == count

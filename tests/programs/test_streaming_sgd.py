@@ -338,7 +338,9 @@ def test_a_script_keeps_its_fixed_boost_unless_the_rate_adapts(adaptive_rate, bo
 
 
 def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
-    node = run_chosen(Script(has_clock=True), interval=3, load_balancing=True)
+    script = Script(has_clock=True)
+    node = run_chosen(script, interval=3, load_balancing=True)
+    assert script.factors[1] == node.averager.control.stretch > 1  # already for the first step
     assert node.watched == [(1, pytest.approx(2), 3)]
     assert node.averager.control.efforts == [Effort(), Effort()]
 
@@ -354,3 +356,12 @@ def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_
 
 def test_no_rate_is_measured_while_some_scripts_lack_inputs():
     assert run_chosen(Script(is_uneven=True)).averager.rate is None
+
+
+def test_a_clock_that_begins_during_a_step_is_noticed():
+    class Starting(Script):
+        @property
+        def has_clock(self):
+            return hasattr(self, "factors")
+
+    assert len(run_chosen(Starting()).watched) == 1

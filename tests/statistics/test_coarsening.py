@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from quorate.tasks._disclosure.people.grouping import coarsen_by_class, coarsen_values
+from quorate.tasks._disclosure.people.grouping import _cut_groups, coarsen_by_class, coarsen_values
 
 
 @pytest.mark.parametrize("seed", range(12))
@@ -29,3 +29,9 @@ def test_sites_with_one_event_and_with_none_look_alike():
     without = coarsen_by_class(np.zeros(40), values, np.arange(40), 5)
     with_one = coarsen_by_class(np.eye(40)[-1], values, np.arange(40), 5)
     np.testing.assert_array_equal(without, with_one)
+
+
+def test_a_group_ends_once_it_has_enough_people_but_never_between_equal_values():
+    values = np.array([1.0, 2, 3, 3, 4, 5, 6, 7, 8, 9])
+    assert _cut_groups(np.arange(10), 3, values).tolist() == [0, 4, 7, 10]
+    assert _cut_groups(np.arange(9), 3, values[:9]).tolist() == [0, 4, 9]

@@ -15,7 +15,7 @@ def create():
     """A function that returns the queues of one of three ranks, given its sockets by rank."""
     with ExitStack() as stack:
 
-        def create_queues(rank, peers, timeout=float("inf"), connect=lambda: None):
+        def create_queues(rank, peers, timeout=20.0, connect=lambda: None):
             mesh = SocketMesh(None, rank, 3, timeout)
             mesh.peers = peers
             mesh.connect = connect
@@ -31,7 +31,7 @@ def ranks(create):
     """Ranks 1 and 2 are connected to rank 0."""
     to_1, of_1 = socket.socketpair()
     to_2, of_2 = socket.socketpair()
-    return create(0, {1: to_1, 2: to_2}), create(1, {0: of_1}), create(2, {0: of_2})
+    return create(0, {1: to_1, 2: to_2}), create(1, {0: of_1}), create(2, {0: of_2}, timeout=float("inf"))
 
 
 class Replay:
@@ -92,18 +92,18 @@ def test_messages_of_the_next_series_wait_for_it_even_after_their_sender_has_lef
     link = Replay(count=2)
     outlet = Replay(count=0)
     outlet.sendall = link.sendall
-    sender = create(1, {0: outlet})
-    receiver = create(0, {1: link})
+    sender = create(0, {1: outlet})
+    receiver = create(1, {0: link})
     sender.begin_series()
-    sender.send(0, b"early message")
-    sender.send(0, b"second")
+    sender.send(1, b"early message")
+    sender.send(1, b"second")
     assert link.is_drained.wait(60)
-    assert not receiver.has_message(1)
+    assert not receiver.has_message(0)
 
     receiver.begin_series()
-    assert [receiver.has_message(rank) for rank in range(3)] == [False, True, False]
-    assert [receiver.receive(1), receiver.receive(1)] == [b"early message", b"second"]
-    assert not receiver.has_message(1)
+    assert [receiver.has_message(rank) for rank in range(3)] == [True, False, False]
+    assert [receiver.receive(0), receiver.receive(0)] == [b"early message", b"second"]
+    assert not receiver.has_message(0)
 
 
 def test_an_abort_fails_the_waits_on_both_sides_but_not_those_for_other_ranks(ranks):

@@ -304,3 +304,12 @@ def test_a_donated_computation_on_the_same_tensors_runs_once():
     assert torch.equal(one, randn(5))  # it works on copies: another worker may hold the same tensor
     Batching(exact=True).run([Request(calls.append, (one,), donate=False)] * 3)
     assert len(calls) == 5
+
+
+def test_steps_in_16_bits_are_rounded_like_those_of_single_workers():
+    layout = Layout.from_module(mlp(torch.bfloat16))
+    update = Optimizer("sgd", {"lr": 0.37}).update(layout)
+    inputs = [(*randn(2, layout.numel, seed=rank).bfloat16(), {}, 1.0) for rank in range(WORKERS)]
+    expected = [parameters.add(gradient, alpha=-0.37) for parameters, gradient, *_ in inputs]
+    together = Batching(exact=True).run([Request(update, each, donate=True) for each in inputs])
+    torch.testing.assert_close([found for found, _ in together], expected, rtol=0, atol=0)

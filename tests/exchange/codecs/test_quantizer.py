@@ -232,3 +232,18 @@ def test_stochastic_rounding_is_unbiased_between_adjacent_levels(value):
     assert abs(float(decoded.mean()) - value) < 6 * (0.25 / d) ** 0.5
     other = decoded_of(Stepped(7, random=True), torch.full((d,), value), at(1, 0)).double()
     assert not torch.equal(decoded, other)
+
+
+def test_messages_are_decoded_in_float32_before_they_are_added_to_a_16_bit_sum():
+    codec = Int8()
+    shares = [0.3, 0.7]
+    messages = []
+    expected, added, summed = torch.zeros(3, 64, dtype=torch.bfloat16)
+    for update, share in zip(randn(2, 64).bfloat16(), shares, strict=True):
+        head, side, _ = codec.encode(update, {}, at(0, 0))
+        messages.append((head, *side))
+        expected.add_(codec.decode(head, side, update.float(), at(0, 0)), alpha=share)
+        codec.add(added, head, side, share, at(0, 0))
+    codec.sum_into(summed, messages, shares)
+    assert torch.equal(added, expected)
+    assert torch.equal(summed, expected)

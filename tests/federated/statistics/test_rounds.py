@@ -171,3 +171,17 @@ def test_a_client_of_a_program_without_training_refuses_what_its_recipe_lacks(ki
     vars(clients)["statistics"] = World().clients.statistics
     with pytest.raises(RunError, match=r"the server (sends|asks)|upgrade the server"):
         clients(ClientTask(0, {}, Request(0, {}, {}, kind), torch.arange(9)))
+
+
+def test_the_masks_stay_on_a_sum_that_one_sites_answer_voids():
+    class Voided(Parts):
+        def compute(self, site, arguments):
+            return super().compute(site, arguments)._replace(own={"rows": np.array([site.number])})
+
+        def _voids_sum(self, own):
+            return own["rows"][0] == 2
+
+    world = World(statistic=Voided())
+    (answers,), _ = world.study(1.0)
+    assert np.isnan(total(answers)).all()
+    assert world.kinds[-1] == "parts"

@@ -161,3 +161,12 @@ def test_real_and_simulated_clients_have_the_same_comparison(tmp_path):
     by_asking = simulator.run(lambda server: compare(server, home, made.initial(), settings, tmp_path))
     simulated = Comparison(home, made.shards, settings).run(made.initial(), nothing, tmp_path)
     assert {**by_asking, "tested_on": ""} == {**simulated, "tested_on": ""}
+
+
+def test_the_notes_give_the_largest_error_of_the_sites_accuracies(tmp_path):
+    def reply(client, request):
+        return InMemoryReply(
+            client, request.round, {}, {"value": 0.5, "within": (0.02, 0.08, 0.03, 0.05)[client]}, request.kind
+        )
+
+    assert any(each.endswith("accuracies within 0.08") for each in asked(Scripted(reply), tmp_path)["notes"])

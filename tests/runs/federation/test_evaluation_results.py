@@ -24,7 +24,9 @@ def record(tmp_path, monkeypatch):
     def record_study(rows=100, fitted=(), task=(), **values):
         (tmp_path / "recipe.toml").write_text(tomli_w.dumps({"task": dict(fitted)}))
         program = SimpleNamespace(keywords={"split": "test"})
-        recipe = SimpleNamespace(folder=tmp_path, program=program, tables={"task": {"weights": ".", **dict(task)}})
+        recipe = SimpleNamespace(
+            folder=tmp_path.parent, program=program, tables={"task": {"weights": tmp_path.name, **dict(task)}}
+        )
         run = SimpleNamespace(recipe=recipe, where=tmp_path, facts={"engine": "federation"})
         pooled = Performance(rows=rows, measures={name: Estimate(value=each) for name, each in values.items()})
         validation = Validation(design="external", pooled=pooled, warnings=("earlier",))

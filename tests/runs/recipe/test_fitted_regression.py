@@ -69,7 +69,7 @@ def test_settings_that_contradict_the_model_are_refused(tmp_path):
     write_fit(tmp_path, **MODEL)
     for key in MODEL:
         with pytest.raises(RecipeError, match=f"leave out `{key}`"):
-            inherit_regression({"weights": ".", key: "other"}, tmp_path)
+            inherit_regression({"weights": tmp_path.name, key: "other"}, tmp_path.parent)
 
 
 def test_a_task_inherits_only_once(tmp_path):

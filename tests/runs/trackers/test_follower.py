@@ -131,7 +131,7 @@ def write_loops(folder, steps):
 
 def test_a_partly_written_line_of_loops_is_sent_when_it_is_complete(tmp_path):
     tracker = Memory()
-    write_loops(tmp_path, [5, 5, 3])
+    write_loops(tmp_path, [1, 5, 5, 3])
     path = tmp_path / "metrics.jsonl"
     whole = path.read_text()
     path.unlink()
@@ -139,7 +139,7 @@ def test_a_partly_written_line_of_loops_is_sent_when_it_is_complete(tmp_path):
     for text in (whole[:-4], whole, whole):
         path.write_text(text)
         assert follow(tmp_path, tracker)
-    assert tracker.values == [("a", 5, 0), ("a", 5, 1), ("a", 3, 2)]
+    assert tracker.values == [("a", 1, 0), ("a", 5, 1), ("a", 5, 2), ("a", 3, 3)]
 
 
 def test_lines_of_loops_continue_after_the_last_call_that_has_succeeded(tmp_path):

@@ -1,12 +1,14 @@
 """The live page of a federation of own loops."""
 
+import re
 from types import SimpleNamespace
 
 import pytest
 
+from quorate.core.jsonl import write_lines
 from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import Status
-from quorate.sites.pages import markup
+from quorate.sites.pages import _loops, markup
 from quorate.sites.pages._loops import _render
 
 
@@ -29,3 +31,13 @@ def test_curves_end_at_the_present_step_and_only_a_live_page_reports_a_halt(tmp_
 )
 def test_only_an_accuracy_from_0_to_1_is_drawn_in_percent(name, first, last, shown):
     assert f"<figcaption>{name}: {shown} after" in markup.chart([(1, first), (2, last)], name)
+
+
+def test_a_report_lists_the_last_30_problems_and_notes_with_the_latest_first(tmp_path, monkeypatch):
+    status = Status("run", "over", 3, None, 9.0, None, None, (), training=TrainingStatus(8))
+    monkeypatch.setattr(_loops, "read_facts", lambda where: {})
+    monkeypatch.setattr(_loops, "read_recorded", lambda where: SimpleNamespace(curves={}, describe=lambda *_: status))
+    events = [{"step": step, "text" if step % 2 else "note": "something"} for step in range(32)]
+    write_lines(tmp_path / "events.jsonl", [*events, {"step": 32, "joined": "north"}])
+    page = _loops.write_report(tmp_path, tmp_path / "report.html").read_text()
+    assert re.findall(r'data-name="step">(\d+)', page) == [str(step) for step in range(31, 1, -1)]

@@ -148,3 +148,9 @@ def test_a_study_that_needs_true_values_waits_for_them_even_after_a_refusal(tmp_
     training.overlap = held.value.overlap
     assert training.overlap.covers == (TITLE,)
     assert appears_to_wait(site, ASK, training)
+
+
+def test_a_refusal_keeps_the_operators_own_reason(tmp_path):
+    site, training = offer(tmp_path, overlap=Overlap(recipe="", files={}, covers=(TITLE,)))
+    assert site.decide(training.id, True, why="not this year", who="Ada").why == "not this year"
+    assert site.decide(training.id, True, who="Ada").true_values == "refused"

@@ -15,6 +15,7 @@ from quorate.statistics import Disclosure, Site, evaluation, run_locally
 from quorate.statistics._disclosure.answers import metric_reports
 from quorate.statistics._disclosure.answers.predictions import ComparisonView
 from quorate.statistics.evaluation.predictions import Source
+from quorate.statistics.evaluation.text import _describe_briefly
 from quorate.statistics.results import Estimate
 
 RULES = Disclosure(has_rules=True, min_sites=3, own_min_cell=5)
@@ -194,3 +195,19 @@ def test_the_difference_of_two_models_needs_enough_people_and_is_rounded_for_eve
     found = view.read(site, {})
     assert found.difference[0] == pytest.approx(expected, nan_ok=True)
     assert view.count_support(site, found).people == [people]
+
+
+@pytest.mark.parametrize("is_approved", [False, True])
+def test_the_summary_promises_intervals_and_gains_only_if_it_has_them(is_approved):
+    found = validate([draw_site(np.random.default_rng(0), "classes")] * 3, "classes", [is_approved] * 3)
+    line = _describe_briefly(found)[0]
+    assert ("95 % intervals" in line) == is_approved
+    assert ("no pooled metrics" in line) != is_approved
+    assert ("A gain is" in found.method) == is_approved
+
+
+def test_a_sites_withheld_metrics_are_explained_also_if_nothing_is_pooled():
+    rows = np.arange(40)
+    risks = np.linspace(0.1, 0.9, 40)
+    sample = Sample((rows < 2).astype(float), risks, risks, rows, 1.0 + rows)
+    assert "people with the event" in validate([sample] * 2, "survival", [False, True]).by_site[1].note

@@ -8,11 +8,13 @@ import pytest
 
 from quorate.core.errors import DataError
 from quorate.core.prng import Rand
+from quorate.core.settings import StudySettings
 from quorate.sites._disclosure.overlaps.plans import describe_coding
-from quorate.statistics import Site
+from quorate.statistics import Site, cohort, run_locally
 from quorate.statistics._disclosure.screening.cells import mark_finer
 from quorate.statistics._disclosure.screening.recoding import Recoding, asks_for_true_values, count_numbers
 from quorate.statistics._disclosure.screening.scope import Scope
+from quorate.statistics._screening import notes
 from quorate.statistics._screening.procedure import Screening
 from quorate.statistics.regression.design import RegressionSettings, build_design
 from quorate.statistics.regression.models import Models
@@ -126,3 +128,31 @@ def test_only_with_true_values_pearsons_statistic_is_exact(has_true_values):
     (pearson,) = NewtonSums(POISSON, Models()).compute(recoding.apply(COUNTS, site), AT_ZERO).summed["pearson"]
     assert (pearson == pytest.approx(1e6, rel=1e-4)) == has_true_values
     assert replace(POISSON, recoding=recoding)._limits_residuals != has_true_values
+
+
+@pytest.mark.parametrize(
+    ("medians", "changes", "is_withheld"),
+    [
+        (True, {"min_cell": 2}, True),
+        (True, {"min_cell": 1}, False),
+        (True, {"has_rules": False}, False),
+        (True, {"has_true_values": True}, False),
+        (False, {}, False),
+    ],
+)
+def test_rules_withhold_medians_unless_true_values_are_approved(monkeypatch, medians, changes, is_withheld):
+    def describe(schema, settings, *_, **__):
+        yield from ()
+        return settings.medians
+
+    monkeypatch.setattr(cohort, "describe", describe)
+    monkeypatch.setattr(notes, "relabel_description", lambda found, *others: (found, others[-1]))
+    screening = Screening(Scope(SCHEMA, 3), replace(PLAIN, **changes), warnings=("earlier",))
+    found = run_locally(screening.describe_cohort(StudySettings(medians=medians)), [], [])
+    assert found == ((False, ("earlier", notes.NO_MEDIANS)) if is_withheld else (medians, ("earlier",)))
+
+
+def test_residuals_are_limited_only_for_counts_at_sites_with_a_min_cell():
+    for recoding in (None, replace(PLAIN, has_rules=False), replace(PLAIN, min_cell=1)):
+        assert not replace(POISSON, recoding=recoding)._limits_residuals
+    assert not replace(make_design(), recoding=PLAIN)._limits_residuals

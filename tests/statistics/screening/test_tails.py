@@ -10,12 +10,13 @@ from sklearn.linear_model import LogisticRegression
 from quorate.core.errors import DataError, Forbidden, RecipeError
 from quorate.core.settings import PrivacySettings, StudySettings
 from quorate.privacy.secure_aggregation._vaults import SimulatedSecrets
-from quorate.statistics import Answers, cohort
+from quorate.statistics import Answers, Disclosure, cohort
 from quorate.statistics._disclosure.answers.exits import Grid, _Series
 from quorate.statistics._disclosure.screening import queries
+from quorate.statistics._disclosure.screening.counting import count_for_tests
 from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._disclosure.screening.recoding import Recoding
-from quorate.statistics._disclosure.screening.scope import Scope
+from quorate.statistics._disclosure.screening.scope import COMBINATIONS, Scope
 from quorate.statistics._disclosure.screening.screened import add_screening
 from quorate.statistics._disclosure.screening.tails import _choose_scale, count_tails
 from quorate.statistics._screening.procedure import screen, screen_and_describe
@@ -215,3 +216,38 @@ def test_a_regression_begins_with_true_values_if_all_approve_or_it_has_medians(
     recoding = Recoding.decode(SCHEMA, procedure.send(Answers({"sites": np.array(3.0)}, own)).arguments["recoding"])
     assert recoding.has_true_values == is_asked
     assert recoding.has_rules == (approvals[0] is not None)
+
+
+@pytest.mark.parametrize(
+    ("is_masked", "has_true_values", "tested"),
+    [(True, False, ["tails", "decimals"]), (False, False, ["decimals"]), (True, True, [])],
+)
+def test_true_values_need_no_test_and_open_counts_show_no_tails(is_masked, has_true_values, tested):
+    wards = make_wards()
+    wards.dose = wards.dose.round()
+    wards.age = np.append(97.5, wards.age[1:].round())
+    site = wards._build_site(0, RULES, SimulatedSecrets(3, PrivacySettings()) if is_masked else None)
+    site = replace(Recoding.begin(SCHEMA, RULES), has_true_values=has_true_values).apply(SCHEMA, site)
+    counts = count_for_tests(Scope(SCHEMA, 3), site, COMBINATIONS)
+    assert [name for name in ("tails", "decimals") if counts[name].is_required.any()] == tested
+
+
+@pytest.mark.parametrize(
+    ("warning", "is_changed"), [("Robust errors may be too low: one person", True), ("Few rows", False)]
+)
+def test_other_warnings_of_a_stored_fit_remove_its_claim_only_if_they_name_a_change(warning, is_changed):
+    stored = {"family": "cox", "coefficients": [], "rows": 9, "log_likelihood": 0, "iterations": 1, "converged": True}
+    stored |= {"method": "Newton's method, which gives the same estimates as the pooled rows.", "warnings": [warning]}
+    assert ("same estimates" in Regression.model_validate(stored).method) != is_changed
+
+
+@pytest.mark.parametrize("pilots", [2, 60])
+def test_the_claim_of_the_pooled_estimates_is_limited_if_categories_were_merged(pilots):
+    wards = make_wards()
+    wards.set_pilots(np.arange(pilots))
+    wards.screen(Disclosure(), masked=False)
+    method = wards.summarize().method
+    assert method.startswith("Logistic")
+    assert "negative times" not in method
+    for words in ("`job` were merged", "with these changes"):
+        assert (words in method) == (pilots == 2)

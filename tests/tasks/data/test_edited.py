@@ -99,3 +99,9 @@ def test_targets_of_unequal_lengths_are_refused():
     data = Samples([(x, torch.ones(1 + y)) for x, y in PAIRS])
     with pytest.raises(DataError, match="changes targets"):
         edit_samples(data, POSITIONS, shift_targets)
+
+
+def test_each_appended_input_keeps_its_place_in_samples_that_are_lists():
+    data = Samples(list(map(list, PAIRS)))
+    added = edit_samples(data, POSITIONS, lambda given: Data(-given.x, given.y))
+    assert [x for x, _ in append_samples(data, added).dataset] == [10, 11, 12, 13, -13, -10, -12]

@@ -62,7 +62,7 @@ def test_a_metric_is_rounded_to_two_digits_of_its_interval_width(name, numbers, 
         ("sensitivity", (0.0042, 0, 0.1), ("0.4%", "0% to 10%")),
         ("sensitivity", (0.99, 0.01, 1), ("99%", "1% to 100%")),
         ("sensitivity", (0.5432, 0.5, 0.59), ("54.3%", "50.0% to 59.0%")),
-        ("rmse", (12.345, None, None), ("12.3", "")),
+        ("rmse", (0.012345, None, None), ("0.0123", "")),
     ],
 )
 def test_rounding_at_the_limits_of_widths_and_values(name, numbers, expected):
