@@ -5,7 +5,7 @@ reads expensive figures from the stored results of other benchmarks. `--only dra
 count.
 
 `--quick` reads no stored figure, but runs a small form of every claim, whose verdict may differ. A claim is skipped,
-with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning, deep leakage and NoPeek
+with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning and deep leakage
 need MNIST or CIFAR-10.
 
 Reading: "Faster" means at least 1.2x. Claims are paraphrased. Models are
