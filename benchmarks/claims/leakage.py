@@ -90,7 +90,8 @@ def nopeek(quick: bool) -> Outcome:
     figures = run_quick_form("nopeek") if quick else read_stored("nopeek")
     share = figures["claim: share of the attack's gain that remains"]
     lost = figures["claim: points of accuracy lost"]["value"]
-    text = f"{100 * share['value']:.1f} % of the attack's gain remains (goal: 50), for {lost:.1f} points"
+    spread = f"{100 * min(share['seeds']):.0f} to {100 * max(share['seeds']):.0f}"
+    text = f"{100 * share['value']:.1f} % of the attack's gain remains (seeds: {spread}), for {lost:.1f} points"
     return Outcome(text, share["value"] <= 0.5 and lost <= 2, "at a deep cut, with noise")
 
 

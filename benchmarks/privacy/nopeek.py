@@ -16,7 +16,7 @@ Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reducti
 deep learning", ICDM workshops 2020. Their CIFAR-10 notebook (github.com/tremblerz/nopeek) cuts a ResNet after the
 eighth of nine blocks, adds no noise, and minimises the biased, unsquared distance correlation for 100 epochs.
 
-Reading: With noise and a deep cut, NoPeek halves a decoder's gain in SSIM over the mean image.
+Reading: With noise and a deep cut, NoPeek about halves a decoder's gain in SSIM over the mean image.
 """
 
 from __future__ import annotations
