@@ -21,6 +21,7 @@ from tests.loops.work.stand_ins import Worker, run_script
 
 @pytest.mark.processes
 @pytest.mark.engine_run
+@pytest.mark.usefixtures("forked_workers")
 def test_scripts_do_the_work_of_one_machine(tmp_path):
     require_cases_pass("work_cases", tmp_path, package="loops.work")
 

@@ -93,7 +93,8 @@ def test_two_workers_have_only_one_link():
 
 
 @pytest.mark.parametrize(
-    ("slowdowns", "rank", "own"), [([1, 9, 1], 0, 1), ([1, 9, 1], 1, 9), ([1, 40, 5, 1, 1], 2, 5), ([2, 2, 2], 0, 2)]
+    ("slowdowns", "rank", "own"),
+    [([1, 9, 1], 0, 1), ([1, 9, 1], 1, 9), ([1, 40, 5, 1, 1], 2, 5), ([1, 40, 5, 1, 1], 3, 1), ([2, 2, 2], 0, 2)],
 )
 def test_each_worker_finds_the_rate_of_its_own_link_behind_thinner_ones(slowdowns, rank, own):
     node = Mesh(slowdowns, rank=rank, per_byte=1e-6)
