@@ -57,6 +57,7 @@ class _Replacement(float):
     """A number in place of the script's `own`. Arithmetic changes both, so that `lr *= 0.5` halves the script's."""
 
     own: float
+    origin: _Replacement | None = None  # the setting that this number was computed from
     was_converted = False
 
     def __new__(cls, value: float, own: float) -> _Replacement:
@@ -65,27 +66,32 @@ class _Replacement(float):
         return made
 
     def __float__(self) -> float:
-        self.was_converted = True
+        self._get_origin().was_converted = True
         return self.real
 
     def __reduce__(self) -> tuple[Any, ...]:
         return float, (self.real,)
 
+    def _get_origin(self) -> _Replacement:
+        return self if self.origin is None else self.origin
+
     def _apply_ufunc(self, ufunc: np.ufunc, method: str, *inputs: Any, **options: Any) -> Any:
-        """Follow a sum or product that begins with a scalar of NumPy; otherwise act as a plain number."""
+        """Follow a sum or product that begins with a scalar of NumPy; all else counts as a conversion."""
         if method == "__call__" and not options and isinstance(inputs[0], np.floating | np.integer):
             if ufunc is np.add:
                 return self + inputs[0]
             if ufunc is np.multiply:
                 return self * inputs[0]
-        plain = [each.real if isinstance(each, _Replacement) else each for each in inputs]
+        plain = [float(each) if isinstance(each, _Replacement) else each for each in inputs]
         return getattr(ufunc, method)(*plain, **options)
 
     def _combine(self, function: Callable[[float, float], float], other: Any) -> Any:
         if not isinstance(other, int | float | np.floating | np.integer):
             return NotImplemented
         value = float(other.real)
-        return _Replacement(function(self.real, value), function(self.own, getattr(other, "own", value)))
+        made = _Replacement(function(self.real, value), function(self.own, getattr(other, "own", value)))
+        made.origin = self._get_origin()
+        return made
 
     def __add__(self, other: Any) -> Any:
         return self._combine(operator.add, other)
@@ -100,6 +106,19 @@ class _Replacement(float):
         if isinstance(other, _Replacement):  # a ratio is no setting, and the script's rate may be 0
             return self.real / other.real
         return self._combine(operator.truediv, other)
+
+    def __neg__(self) -> Any:
+        return self * -1
+
+    def __rsub__(self, other: Any) -> Any:
+        return -self + other
+
+    # These count as conversions, since they may be undefined for the script's value, which can be 0.
+    def __rtruediv__(self, other: Any) -> Any:
+        return other / float(self)
+
+    def __pow__(self, other: Any, modulus: None = None) -> Any:
+        return float(self) ** other
 
     __radd__ = __add__
     __rmul__ = __mul__
@@ -228,7 +247,7 @@ class Boost:
     def _refuse_write(self, key: str) -> NoReturn:
         raise QuorateError(
             f"`{type(self._optimizer).__name__}` or its hook has changed `{key}` within a step, in place or by way of"
-            " `float()`; that value is replaced there, so the script's own is no longer known",
+            " a function such as `float()`; that value is replaced there, so the script's own is no longer known",
             f'give it a float and write `group["{key}"] *= factor`, or change it between steps',
         )
 

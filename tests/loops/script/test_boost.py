@@ -251,3 +251,33 @@ def test_a_hook_may_compute_with_the_rate_in_numpy(kind):
         assert (alias * rate).tolist() == [4, 4]
         group["lr"] = kind(1) + kind(3) * rate * kind(5)
     assert group["lr"] == 1 + 3 * 0.5 * 5
+
+
+def write_raised_rate(change):
+    """Return the script's rate of 0.5 after a hook has changed it within a step at four times that rate."""
+    _, optimizer = create(torch.optim.SGD, 0.5, 0.0)
+    group = optimizer.param_groups[0]
+    with Boost(optimizer, try_optimizer(optimizer)).apply(RateFactors(4), has_hooks=True):
+        assert group["lr"] == 2
+        group["lr"] = change(group["lr"])
+    return group["lr"]
+
+
+def test_a_subtracted_rate_is_the_scripts_own():
+    assert write_raised_rate(lambda rate: 3 - rate) == 2.5
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda rate: np.maximum(rate, 1e-5),
+        lambda rate: np.clip(rate / 2, 0, 9),
+        lambda rate: float(rate / 2 + 1),
+        lambda rate: rate**2,
+        lambda rate: 1 / rate,
+    ],
+    ids=["maximum", "clip", "float", "power", "inverse"],
+)
+def test_a_write_that_loses_the_scripts_rate_is_refused(change):
+    with pytest.raises(QuorateError, match="no longer known"):
+        write_raised_rate(change)
