@@ -44,7 +44,7 @@ class Clock:
             return runner.run(coroutine)
 
 
-class _Selector(selectors.SelectSelector):
+class JumpingSelector(selectors.SelectSelector):
     def __init__(self, clock):
         super().__init__()
         self._clock = clock
@@ -57,7 +57,7 @@ class _Selector(selectors.SelectSelector):
 
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self, clock):
-        super().__init__(_Selector(clock))
+        super().__init__(JumpingSelector(clock))
         self.time = clock.monotonic
 
     def run_in_executor(self, executor, function, *arguments):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import selectors
 from contextlib import nullcontext
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -20,26 +19,19 @@ from quorate.loops._federation.worker import link
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, WantsModel
+from tests.loops.federation.server.stand_ins import JumpingSelector
 from tests.loops.federation.worker.stand_ins import make_state
 
 ANSWER_SECONDS = 20  # longer than a session may be silent
 
 
-class Selector(selectors.SelectSelector):
-    now = 0.0
-
-    def select(self, timeout=None):
-        self.now += timeout
-        return []
-
-
 class VirtualLoop(asyncio.SelectorEventLoop):
     def __init__(self):
-        self._virtual = Selector()
-        super().__init__(self._virtual)
+        self.now = 0.0
+        super().__init__(JumpingSelector(self))
 
     def time(self):
-        return self._virtual.now
+        return self.now
 
     async def run_in_executor(self, executor, function):
         await asyncio.sleep(ANSWER_SECONDS)
