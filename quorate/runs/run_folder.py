@@ -140,7 +140,7 @@ def create(
             `quorate.tasks.models.identity.BaseIdentity`.
         data_notes: notes on the data's content, and on what was assumed or left out when they were read.
         data_warnings: the notes that are warnings, such as about a predictor that gives the outcome away.
-        changed_rows: the warning that sites with rules have replaced rare and extreme values.
+        changed_rows: the warning that sites with rules have replaced rare and extreme values, or coarsened a metric.
         self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
         skipped: damaged samples that were left out, for "train" and "test": their number, the total, and the first few.
         tokens_per_second: the tokens that all workers have trained on per second of wall time; text tasks only.

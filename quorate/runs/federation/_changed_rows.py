@@ -18,13 +18,17 @@ _TRAINING = (
     " changed rows; so is a metric of early stopping, unless the operators have approved the run."
 )
 _REMEDY = "`true_rows = true` in [study] asks their operators to approve the true rows."
+_STOPPING = (
+    "The metric of early stopping may be approximate: sites with rules coarsen accuracies and AUCs, unless their"
+    ' operators have approved the run. `metric = "loss"` in [early_stopping] is not coarsened.'
+)
 
 
-def record_changed_rows(folder: Path, recipe: Recipe) -> str:
-    """Add the warning to the folder of a run at sites with rules, and return it; "" if they change no rows."""
-    if not recipe.task_properties.reads_table or not recipe.plan(recipe.workers).trains:
-        return ""
-    if recipe.study.true_rows or recipe.program.keywords.get("audits") or not (folder / "run.json").exists():
+def _describe_changes(recipe: Recipe) -> str:
+    """Return what sites with rules change in a training; "" if nothing."""
+    if not recipe.task_properties.reads_table:
+        return "" if recipe.early_stopping.metric in (None, "loss") else _STOPPING
+    if recipe.study.true_rows or recipe.program.keywords.get("audits"):
         return ""
     if recipe.privacy.example_clip_norm is not None:  # DP-SGD trains on the true rows
         return ""
@@ -34,7 +38,16 @@ def record_changed_rows(folder: Path, recipe: Recipe) -> str:
     if hides_losses(find_privacy(recipe.exchange)):
         exempt.append("an epsilon budget")
     exception = f", except at sites with {' or '.join(exempt)}" if exempt else ""
-    warning = f"{_TRAINING.format(exception=exception)} {_REMEDY}"
+    return f"{_TRAINING.format(exception=exception)} {_REMEDY}"
+
+
+def record_changed_rows(folder: Path, recipe: Recipe) -> str:
+    """Add the warning to the folder of a run at sites with rules, and return it; "" if they change nothing."""
+    if not recipe.plan(recipe.workers).trains or not (folder / "run.json").exists():
+        return ""
+    warning = _describe_changes(recipe)
+    if not warning:
+        return ""
     facts = run_folder.read(folder)
     notes = list(dict.fromkeys([*facts.get("data_notes", ()), warning]))
     warnings = list(dict.fromkeys([*facts.get("data_warnings", ()), warning]))

@@ -60,3 +60,10 @@ def test_only_an_existing_report_is_written_again(folder, monkeypatch):
     report.write_text("old")
     record_changed_rows(folder, make_recipe())
     assert report.read_text() == "new"
+
+
+@pytest.mark.parametrize(("metric", "warns"), [("accuracy", True), ("loss", False)])
+def test_a_task_without_a_table_is_warned_of_a_coarse_stopping_metric(folder, metric, warns):
+    recipe = make_recipe(f'early_stopping.metric = "{metric}"', task='task.name = "digits"')
+    record_changed_rows(folder, recipe)
+    assert ("may be approximate" in " ".join(_list_warnings(folder, run_folder.read(folder)))) == warns
