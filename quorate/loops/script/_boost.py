@@ -110,6 +110,12 @@ class _Replacement(float):
     def __neg__(self) -> Any:
         return self * -1
 
+    def __abs__(self) -> Any:
+        return abs(float(self))
+
+    def __round__(self, digits: Any = None) -> Any:
+        return round(float(self), digits)
+
     def __rsub__(self, other: Any) -> Any:
         return -self + other
 

@@ -275,8 +275,10 @@ def test_a_subtracted_rate_is_the_scripts_own():
         lambda rate: float(rate / 2 + 1),
         lambda rate: rate**2,
         lambda rate: 1 / rate,
+        lambda rate: round(rate / 2, 6),
+        abs,
     ],
-    ids=["maximum", "clip", "float", "power", "inverse"],
+    ids=["maximum", "clip", "float", "power", "inverse", "round", "abs"],
 )
 def test_a_write_that_loses_the_scripts_rate_is_refused(change):
     with pytest.raises(QuorateError, match="no longer known"):
