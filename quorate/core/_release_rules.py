@@ -18,24 +18,29 @@ class ReleaseRules:
             `test = 0.2` that the recipe states. See also `quorate.federated._running_statistics`.
         before_0_6: Whether the run began with version 0.5 or earlier, which reads fewer forms of amounts, and takes a
             second header row for data.
+        before_0_8: Whether the run began with version 0.7 or earlier, which reads `2_IU` as a number, and takes a
+            workbook's dates for missing values if their column also has numbers.
     """
 
     old_reading: bool = False
     old_splits: bool = False
     before_0_5: bool = False
     before_0_6: bool = False
+    before_0_8: bool = False
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> ReleaseRules:
         """Return the rules of a stored run, given its `run.json`."""
         if "rules" in facts:
             rules = cls.from_names(facts["rules"])
-            return replace(rules, before_0_6=rules.before_0_6 or began_before(facts, 6))
+            before_0_6 = rules.before_0_6 or began_before(facts, 6)
+            return replace(rules, before_0_6=before_0_6, before_0_8=rules.before_0_8 or began_before(facts, 8))
         return cls(
             old_reading=began_before(facts, 4),
             old_splits="splits" not in facts,
             before_0_5=began_before(facts, 5),
             before_0_6=began_before(facts, 6),
+            before_0_8=began_before(facts, 8),
         )
 
     @classmethod
@@ -48,9 +53,9 @@ class ReleaseRules:
         return [name for name, applies in asdict(self).items() if applies]
 
 
-RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True, before_0_6=True)
-RULES_OF_0_4 = ReleaseRules(before_0_5=True, before_0_6=True)
-RULES_OF_0_5 = ReleaseRules(before_0_6=True)
+RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True, before_0_6=True, before_0_8=True)
+RULES_OF_0_4 = ReleaseRules(before_0_5=True, before_0_6=True, before_0_8=True)
+RULES_OF_0_5 = ReleaseRules(before_0_6=True, before_0_8=True)
 
 
 def began_before(facts: Mapping[str, Any], minor: int) -> bool:

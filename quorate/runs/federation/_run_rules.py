@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 _RULES = "rules:"  # begins the `why` of a settled answer, which earlier clients ignore
 _KNOWS_0_6 = "knows_0_6"  # among the rules, since a server of version 0.5 can't state `before_0_6`
+_KNOWS_0_8 = "knows_0_8"  # likewise for `before_0_8`
 _RUN_OF_0_3 = "the run began with an earlier version"  # the `why` of a server of version 0.4
 _SINCE_0_4 = {"predictors", "rows", "group", "time", "event", "threshold", "class_weights", "split_seed"}  # of [task]
 _STARTING = 20.0  # seconds that a server may need if it is started together with its clients
@@ -40,7 +41,7 @@ _PAUSE = 0.3  # seconds between two questions
 
 def format_rules(rules: ReleaseRules) -> str:
     """Return the text by which a server's answer states the rules."""
-    return " ".join([_RULES, _KNOWS_0_6, *rules.list_names()])
+    return " ".join([_RULES, _KNOWS_0_6, _KNOWS_0_8, *rules.list_names()])
 
 
 def parse_rules(answer: Answer) -> ReleaseRules | None:
@@ -51,6 +52,8 @@ def parse_rules(answer: Answer) -> ReleaseRules | None:
         names = answer.why.split()
         if _KNOWS_0_6 not in names:
             names.append("before_0_6")
+        if _KNOWS_0_8 not in names:
+            names.append("before_0_8")
         return ReleaseRules.from_names(names)
     return None
 
@@ -79,8 +82,11 @@ def read_columns(recipe: Recipe, data: Path | None) -> tuple[ByName[Column], str
     """Read this site's columns by the recipe's rules, and return them with the name of the target."""
     from quorate.tasks.columns.counting import own_columns
 
-    options = get_split_options()._replace(overrides_test=recipe.rules.before_0_5, before_0_6=recipe.rules.before_0_6)
-    with use_old_reading(recipe.rules.old_reading), use_split_options(options):
+    rules = recipe.rules
+    options = get_split_options()._replace(
+        overrides_test=rules.before_0_5, before_0_6=rules.before_0_6, before_0_8=rules.before_0_8
+    )
+    with use_old_reading(rules.old_reading), use_split_options(options):
         return own_columns(recipe.tables["task"], recipe.folder, data)
 
 
@@ -166,7 +172,7 @@ async def ask_for_other_rules(
         answer = await ask(identity, question, recipe.federation)
     if answer is None or answer.state != "settled":
         return None
-    rules = parse_rules(answer) or replace(recipe.rules, before_0_5=True, before_0_6=True)
+    rules = parse_rules(answer) or replace(recipe.rules, before_0_5=True, before_0_6=True, before_0_8=True)
     if rules == recipe.rules:
         return None
     return rules

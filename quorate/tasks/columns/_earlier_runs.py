@@ -15,3 +15,8 @@ def began_before_0_5() -> bool:
 def began_before_0_6() -> bool:
     """Return whether the run whose task is being loaded began with version 0.5 or earlier."""
     return began_before_0_5() or get_split_options().before_0_6
+
+
+def began_before_0_8() -> bool:
+    """Return whether the run whose task is being loaded began with version 0.7 or earlier."""
+    return began_before_0_6() or get_split_options().before_0_8

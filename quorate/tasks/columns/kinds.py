@@ -18,7 +18,7 @@ from quorate.core.errors import DataError
 from quorate.tasks.columns import UNCOMPUTED, ByName, Cells, Table
 from quorate.tasks.columns._amounts import describe_amounts, has_many_amounts
 from quorate.tasks.columns._bounds import is_measured, list_bounds, replace_bounds, suggest_settings
-from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6
+from quorate.tasks.columns._earlier_runs import began_before_0_5, began_before_0_6, began_before_0_8
 from quorate.tasks.columns._new_rows import is_reading_new_rows
 from quorate.tasks.columns._order import read_declared_order
 from quorate.tasks.columns._value_labels import apply_labels, format_labels
@@ -36,6 +36,10 @@ MOST_STRAYS = 0.25
 FEW = 20
 """The number of distinct texts up to which a column is always categorical."""
 _EMPTY = "empty"
+_SERIAL_DATES = (
+    "if the numbers are a spreadsheet's serial dates, such as 44701, give their cells a date format, and save the file"
+    " again"
+)
 _LEAST_FILLED = 0.9  # share of the rows that have an identifier
 _YEARS = 300  # in a table with a row for each year, at most
 _FIRST = 1000  # rows that show a file's decimal mark
@@ -245,6 +249,21 @@ class _Reader:
             row = cells.text.cast(pl.String).index_of(bounds[0]) or 0
             raise self._cell_error(row, bounds[0], "is not a number, but a bound", suggest_settings(bounds[0]))
 
+    def _refuse_serial_dates(self, cells: Cells, asked: Kind | None) -> None:
+        """Refuse plain numbers among dates. A workbook counts days from 1900 or from 1904, so neither is assumed."""
+        if cells.numbers is None or not cells.numbers.is_not_null().any() or began_before_0_8():
+            return
+        if asked != "date" and (cells.dates is None or not cells.dates.is_not_null().any()):
+            return
+        row = int(cells.numbers.is_not_null().arg_true()[0])
+        cell = cells.as_text()[row]
+        raise DataError(
+            f"`{self.table.path}`: row {self.table.place(row)} has the number {excerpt(cell)} as `{self.source}`,"
+            " which holds dates; a spreadsheet stores a date as such a serial number if its cell has no date format",
+            "give all cells of the column one format in the spreadsheet, and save it again; or "
+            + self._setting_hint(f"missing = [{cell!r}]"),
+        )
+
     def _require_computed(self, cells: Cells) -> None:
         """Refuse a column of a workbook in which a formula has no stored value."""
         if cells.dates is not None and cells.numbers is not None:
@@ -271,6 +290,7 @@ class _Reader:
             return self._parse_categories(cells, exact=True)
         if asked in ("category", "text", "key"):
             return self._make_column(asked, cells.as_text())
+        self._refuse_serial_dates(cells, asked)
         if asked != "date" and (numbers := self._parse_numbers(cells, asked == "number")) is not None:
             return numbers
         if asked != "number" and (dates := self._parse_dates(cells, asked == "date")) is not None:

@@ -32,7 +32,7 @@ from quorate.tasks.columns.encoding import (
     require_clear_markers,
     sort_classes,
 )
-from quorate.tasks.columns.kinds import Column
+from quorate.tasks.columns.kinds import _SERIAL_DATES, Column
 
 LEAST = 5
 """The minimum number of an owner's rows with a category for the owner to disclose the category's name."""
@@ -198,6 +198,8 @@ def merge_schemas(
             continue
         held = " or ".join(sorted(HOLDS[kind] for kind in kinds))
         where = f"{len(own)} of {len(owners)} sites have it" if len(own) < len(owners) else f"it holds {held}"
+        if kinds == {"date", "number"}:
+            where += f" ({_SERIAL_DATES})"
         if normalize_name(name) == normalize_name(owners[0][-1].name):
             raise DataError(f"column `{name}` can't be predicted: {where}", "agree on its name, and on what it holds")
         if is_required:

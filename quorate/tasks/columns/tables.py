@@ -20,7 +20,7 @@ from quorate.tasks.columns._new_rows import LINE, reading_new_rows
 from quorate.tasks.columns._notes import FileNote, HeaderNote
 from quorate.tasks.columns._trained import TrainedColumns, list_written_units, warn_of_mixed_units
 from quorate.tasks.columns.files import clean_codes, read, report_failures
-from quorate.tasks.columns.kinds import Column, parse_columns
+from quorate.tasks.columns.kinds import _SERIAL_DATES, Column, parse_columns
 from quorate.tasks.columns.permission import get_table_gate
 from quorate.tasks.columns.settings import ColumnSettings, Kind
 from quorate.tasks.columns.site_files import SiteMapping, list_site_files, read_site_file
@@ -385,7 +385,8 @@ def _concatenate_column(name: str, parts: Sequence[ByName[Column]], paths: Seque
         kinds = {"key"}
     if len(kinds) > 1:
         held = ", ".join(f"`{path.name}`: {each.kind}" for each, path in zip(found, paths, strict=True))
-        raise DataError(f"column `{name}` differs between files: {held}", f"write its `kind` below [columns.{name}]")
+        hint = _SERIAL_DATES if kinds == {"date", "number"} else f"write its `kind` below [columns.{name}]"
+        raise DataError(f"column `{name}` differs between files: {held}", hint)
     kind = kinds.pop() if kinds else "ignore"
     dtype = pl.Float64 if kind in ("number", "date") else pl.String
     if kind == "category":  # a marker that is a category in one file is one in all

@@ -13,7 +13,7 @@ import polars as pl
 
 from quorate.tasks.columns import MISSING
 from quorate.tasks.columns._amounts import CURRENCY, LONG_UNIT, normalize_amounts
-from quorate.tasks.columns._earlier_runs import began_before_0_6
+from quorate.tasks.columns._earlier_runs import began_before_0_6, began_before_0_8
 from quorate.tasks.readers.old_reading import is_old_reading
 
 _SIGNS = {"\u2212": "-", "\u2013": "-", "\u00a0": " ", "\u202f": " ", "\u2009": " ", "\u2019": "'"}
@@ -153,6 +153,8 @@ def _split_cells(text: pl.Series) -> pl.DataFrame:
     if began_before_0_6():
         return text.str.extract_groups(_CELL_OF_0_5).struct.unnest()
     parts = normalize_amounts(text).str.extract_groups(_CELL).struct.unnest()
+    if not began_before_0_8():  # an underscore joins the parts of a code, such as `2_IU` or `1_000`, and begins no unit
+        parts = parts.select(pl.when(~pl.col("after").str.contains("^ ?_").fill_null(False)).then(pl.all()).name.keep())
     number = parts["number"].str.strip_chars()
     is_in_lakhs = number.str.contains(_IN_LAKHS).fill_null(False)
     return parts.with_columns(number.str.replace_all(",", "", literal=True).zip_with(is_in_lakhs, number))

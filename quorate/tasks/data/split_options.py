@@ -20,6 +20,7 @@ class SplitOptions(NamedTuple):
         overrides_test: Whether `held_out` also replaces a `test = 0.2` that the recipe states, as in version 0.4.
         before_0_6: Whether the run began with version 0.5 or earlier.
         only_evaluates: Whether nothing is trained, so that any task may have `test = 0`.
+        before_0_8: Whether the run began with version 0.7 or earlier.
     """
 
     seed: int = 0
@@ -29,6 +30,7 @@ class SplitOptions(NamedTuple):
     overrides_test: bool = False
     before_0_6: bool = False
     only_evaluates: bool = False
+    before_0_8: bool = False
 
 
 _DEFAULT = SplitOptions()

@@ -106,7 +106,7 @@ def test_counting_with_preprocessing_of_0_3_has_the_fingerprints_of_a_site_witho
 def test_a_run_of_a_later_version_has_no_old_rules():
     for version in ("0.5.0.dev0", "0.10.0", "1.0.0"):
         assert ReleaseRules.from_facts({"quorate": version, "splits": "stratified"}) == ReleaseRules(
-            before_0_6=version.startswith("0.5.")
+            before_0_6=version.startswith("0.5."), before_0_8=version.startswith("0.5.")
         )
 
 
