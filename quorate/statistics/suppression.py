@@ -131,12 +131,19 @@ def withhold_means(flags: Floats, pooled_flag: float, closed: Mask) -> Mask:
 
 
 def round_coarsely(mean: float, std: float, least_step: float) -> tuple[float, float]:
-    """Round a mean and a standard deviation to a step of at least `least_step`, so that they don't reveal the count."""
+    """Round a mean and a standard deviation to a step of at least `least_step`, so that they don't reveal the count.
+
+    A step below 1 is a power of ten, so that each decimal is true: steps of 0.5 would turn 8.23 into 8.0.
+    """
     if not least_step > 0:
         return mean, std
     power = 10.0 ** np.floor(np.log10(least_step))
-    step = next(digit * power for digit in (1, 2, 5, 10) if digit * power >= least_step)
-    return float(f"{np.round(mean / step) * step:.15g}"), float(f"{np.round(std / step) * step:.15g}")
+    digits = (1, 2, 5, 10) if power >= 1 else (1, 10)
+    step = next(digit * power for digit in digits if digit * power >= least_step)
+    rounded_mean, rounded_std = (float(f"{np.round(each / step) * step:.15g}") for each in (mean, std))
+    if std > 0 and rounded_std == 0:  # which would claim that all values are equal
+        rounded_std = np.nan
+    return rounded_mean, rounded_std
 
 
 def reveals_small_count(by_site: Floats, by_outcome: Floats, outcome_by_site: Floats, min_cell: int) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quorate.runs.report.page import write_text_file
 from quorate.runs.report.table_file import csv_text
-from quorate.statistics.results import Cohort, Study, SurvivalCurve
+from quorate.statistics.results import Cell, Cohort, Study, SurvivalCurve
 
 COHORT, SURVIVAL = "cohort.csv", "survival.csv"
 
@@ -42,10 +42,17 @@ def _list_cells(cohort: Cohort, sites: Mapping[int, str]) -> Iterator[Sequence[o
                 site,
                 cell.count,
                 cell.share,
-                cell.mean,
-                cell.std,
+                _drop_false_decimal(cell.mean, cell),
+                _drop_false_decimal(cell.std, cell),
                 *(cell.quartiles or [None] * len(more)),
             )
+
+
+def _drop_false_decimal(value: float | None, cell: Cell) -> float | None:
+    """Return a rounded mean or deviation such as 8.0 as 8. They are rounded if the cell's count is withheld."""
+    if value is not None and cell.count is None and value.is_integer():
+        return int(value)
+    return value
 
 
 def _list_points(curves: Sequence[SurvivalCurve]) -> Iterator[Sequence[object]]:

@@ -114,8 +114,12 @@ def _format_mean(cell: Cell, decimals: int) -> Text:
     """Format a cell as "mean (SD)", marking missing and withheld values."""
     if cell.mean is None:
         return "no values" if cell.count == 0 else WITHHELD, ""
-    if cell.count is None:  # the values are rounded, so zeros at their end mean nothing
-        values = (cell.mean, cell.std or 0.0)
-        decimals = next((i for i in range(decimals) if all(round(each, i) == each for each in values)), decimals)
-    spread = WITHHELD if cell.std is None else format_number(cell.std, decimals)
-    return f"{format_number(cell.mean, decimals)} ({spread})", ""
+    write = format_number if cell.count is not None else _format_rounded
+    spread = WITHHELD if cell.std is None else write(cell.std, decimals)
+    return f"{write(cell.mean, decimals)} ({spread})", ""
+
+
+def _format_rounded(value: float, most_decimals: int) -> str:
+    """Format a value that was rounded coarsely, so that zeros at its end mean nothing."""
+    decimals = next((each for each in range(most_decimals) if round(value, each) == value), most_decimals)
+    return f"\N{ALMOST EQUAL TO}{format_number(value, decimals)}"

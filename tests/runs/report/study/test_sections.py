@@ -72,7 +72,9 @@ def test_hundreds_of_sites_are_left_to_the_csv_file(tmp_path):
 
 def test_the_cohort_has_means_counts_and_marks_for_withheld_cells(page):
     text = text_of(page)
-    assert "All n = 1,200 x: x n = 300 age x mg, mean (SD) 53.5 (9.4) 53.5 (9.4) sex x n (%) x 726 (60.5%) †" in text
+    assert (
+        "All n = 1,200 x: x n = 300 age x mg, mean (SD) ≈53.5 (≈9.4) ≈53.5 (≈9.4) sex x n (%) x 726 (60.5%) †" in text
+    )
     assert "† Withheld to protect groups of fewer than 5 people" in text
 
 
