@@ -80,6 +80,13 @@ def _begins_as_copy(words: Sequence[str]) -> bool:
     return words[0] == sys.executable and (_copied == "all" or (_copied == "commands" and is_command))
 
 
+def _imports_other_quorate(env: Mapping[str, str]) -> bool:
+    """Return whether `PYTHONPATH` leads to the package of a release, in place of which a copy would run today's."""
+    own = Path(__file__).parents[1].resolve()
+    folders = [Path(each).resolve() for each in env.get("PYTHONPATH", "").split(os.pathsep) if each]
+    return any(each != own and (each / "quorate" / "__init__.py").exists() for each in folders)
+
+
 def _spawn_copy(path: bytes | str, words: Sequence[str | bytes], files: Sequence[int]) -> int:
     """Do what `multiprocessing` does to start a process; return its id."""
     texts = [os.fsdecode(path), *map(os.fsdecode, words[1:])]
@@ -92,13 +99,13 @@ def _begin_copy(popen: Any, *given: Any) -> None:
     """Do what `Popen` does to start a process."""
     told = signature(_begin).bind(popen, *given).arguments
     words = [told["args"]] if isinstance(told["args"], str | os.PathLike) else list(map(os.fspath, told["args"]))
-    if not _begins_as_copy(words):
+    env = dict(os.environ if told["env"] is None else told["env"])
+    if not _begins_as_copy(words) or _imports_other_quorate(env):
         _begin(popen, *given)
         return
     ends = (told["p2cread"], told["c2pwrite"], told["errwrite"])
     files = {number: number if end == -1 else end for number, end in enumerate(ends)}
     files |= {number: number for number in told["pass_fds"]}
-    env = dict(os.environ if told["env"] is None else told["env"])
     popen.pid = _start((words, os.fspath(told["cwd"] or os.getcwd()), env, told["start_new_session"]), files)
     popen._child_created = True
     popen._close_pipe_fds(
