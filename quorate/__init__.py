@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from quorate.loops._start import finish as finish
     from quorate.loops._start import start as start
     from quorate.loops._work.split_work import split_work as split_work
+    from quorate.loops._work.weights import iteration_weight as iteration_weight
     from quorate.loops.ddp.ddp_hook import ddp_hook as ddp_hook
     from quorate.loops.ddp.overlap import Overlap as Overlap
     from quorate.loops.ddp.overlap_tuning import Tuning as Tuning
@@ -61,6 +62,7 @@ _PUBLIC = {
     "distributed": "loops.distributed",
     "finish": "loops._start",
     "group": "engines.processes.process_group",
+    "iteration_weight": "loops._work.weights",
     "load": "api",
     "log": "loops._log",
     "own_training": "tasks.own_training",

@@ -131,6 +131,35 @@ def count_loaded_batches(iterator: Any) -> int:
     return int(iterator._num_yielded)
 
 
+def get_index_sampler(iterator: Any) -> Any:
+    """Return the sampler of a `DataLoader`'s iterator that gives it the indices of each item."""
+    return iterator._index_sampler
+
+
+def rebuild_loader(iterator: Any) -> torch.utils.data.DataLoader[Any]:
+    """Return a `DataLoader` that loads as the one did from which an iterator comes."""
+    sampler = iterator._index_sampler
+    order = {"batch_sampler": sampler} if iterator._auto_collation else {"sampler": sampler, "batch_size": None}
+    if isinstance(iterator._dataset, torch.utils.data.IterableDataset):
+        order = {"batch_size": getattr(sampler, "batch_size", None), "drop_last": iterator._drop_last}
+    return torch.utils.data.DataLoader(
+        iterator._dataset,
+        num_workers=iterator._num_workers,
+        collate_fn=iterator._collate_fn,
+        pin_memory=iterator._pin_memory,
+        timeout=iterator._timeout,
+        worker_init_fn=getattr(iterator, "_worker_init_fn", None),
+        **order,
+    )
+
+
+def stop_loading(iterator: Any, loader: Any) -> None:
+    """End the processes of a `DataLoader`'s iterator, even persistent ones."""
+    if iterator._num_workers:
+        iterator._shutdown_workers()
+        loader._iterator = None
+
+
 DDP_BEFORE_FORWARD, DDP_AFTER_FORWARD = "_pre_forward", "_post_forward"
 """The methods in which `DistributedDataParallel` broadcasts buffers, and prepares to average gradients."""
 

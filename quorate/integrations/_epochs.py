@@ -12,10 +12,11 @@ from math import ceil
 from typing import Any, Literal, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.items import Items, find_length, has_indices
+from quorate.loops._work.items import Items
+from quorate.loops._work.loaders import find_length, has_indices
 from quorate.loops._work.passes import Passes
-from quorate.loops._work.split_work import OPEN
 from quorate.loops._work.stops import SHORTEST_PERIOD, STEPS, LoopSource, Stop
+from quorate.loops._work.work import OPEN
 from quorate.loops.script._loop import Loop
 
 _KEY = "quorate_batches"  # in the first parameter group, beside the clock

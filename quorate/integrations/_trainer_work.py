@@ -15,7 +15,7 @@ from transformers import Trainer, optimization
 from quorate.core._library_versions import require_attributes, require_version
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.integrations._epochs import Epochs, Interval
-from quorate.loops._work.items import find_length
+from quorate.loops._work.loaders import find_length
 from quorate.loops.script._hooks import replace_attributes
 
 

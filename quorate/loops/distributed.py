@@ -14,6 +14,7 @@ from numbers import Real
 from typing import Any, ParamSpec, TypeVar
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
@@ -21,7 +22,7 @@ from quorate.core.extras import require
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
 from quorate.loops._protection_hints import suggest_protection
-from quorate.loops._work.split_work import OPEN, Work
+from quorate.loops._work.work import Work
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
@@ -131,7 +132,8 @@ def distributed(
             must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then compressed by default, and
             `timeout` also limits the wait for a server.
         scheduler: The loop's learning rate scheduler, or a list of them, which `split_work` and a federation keep at
-            the run's place. None searches for those of `torch.optim.lr_scheduler`.
+            the run's place. It may be of any class. None searches for those of `torch.optim.lr_scheduler`, and
+            `split_work` also among the loop's variables.
         sampler: The loop's sampler, loader, or generator of torch, NumPy or `random`, or a list of them, which get new
             seeds if another worker in a federation has the same. None searches for samplers.
         scaler: The loop's `GradScaler`, or a list of them, whose skipped steps a federation counts. None searches.
@@ -177,6 +179,7 @@ def distributed(
     if federation is None and not is_distributed():
         yield None
         return
+    knows_torchrun = federation is None and dist.is_initialized()
     with ExitStack() as stack:
         loop: Loop
         if federation is None:
@@ -195,8 +198,7 @@ def distributed(
             )
             stack.enter_context(loop)
         loop._script.may_repeat_data = True
-        stack.callback(OPEN.set, OPEN.get())
-        OPEN.set((*OPEN.get(), Work(loop, objects, chosen.steps)))
+        stack.enter_context(Work(loop, objects, chosen.steps, knows_torchrun).open())
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
         try:

@@ -174,6 +174,10 @@ async def streaming_sgd(
         averager.shares_squares = optimizer._memory.squares is not None
     averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
     averager.control.efforts = efforts if script is not None and script.has_clock else ()
+    if script is not None:
+        spacing = 1 if crew is None or crew.roster is None else crew.roster.spacing
+        script.cycle = rounds.cycle * spacing
+        script.average_cost = script.cycle * averager.count_final_cycles()
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)

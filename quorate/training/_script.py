@@ -52,6 +52,10 @@ class Script(Protocol):
     """Returns why all workers must take part in each round; "" if they need not."""
     has_same_data: bool
     """Whether the workers have compared a sample of their data, and found it equal."""
+    cycle: int
+    """The steps in which a stream renews the common model; the program sets it."""
+    average_cost: float
+    """The steps whose messages are as long as those of the average that a stream offers; the program sets it."""
     worth: float
     """The number of fast workers that all together stand for, if the program has measured it; otherwise 0."""
 

@@ -436,7 +436,7 @@ def a_loop_works_after_an_error_that_only_one_process_had_at_the_end():
     model, optimizer = create()
     with pytest.raises(KeyError), quorate.distributed(model, optimizer) as loop:  # noqa: PT012
         if dist.get_rank():  # stands for a wait that has failed
-            loop._node.compare_with_peers = lambda *_: {}["failed"]
+            loop._node._watch_peers = lambda *_: {}["failed"]
         else:
             raise KeyError
     with quorate.distributed(model, optimizer, timeout=20):

@@ -10,7 +10,7 @@ import torch
 
 from quorate.core.errors import QuorateError
 from quorate.loops._federation.worker import loop as federated
-from quorate.loops._work.split_work import OPEN
+from quorate.loops._work.work import OPEN
 from quorate.loops.distributed import _find_loop_class, distributed
 from quorate.loops.group.split_batches import split_batches
 from quorate.loops.group.training_loop import DistributedLoop

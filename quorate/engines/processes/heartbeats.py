@@ -14,7 +14,7 @@ import json
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import cached_property, partial
@@ -28,6 +28,7 @@ _INTERVAL_IN_TRIPS, _LONGEST_INTERVAL = 20, 30.0  # on a slow link, in round tri
 _TIMEOUT = 3.5  # seconds without a heartbeat after which a rank counts as failed
 _EXTRA_READS, _MAX_EXTRA = 5, 30.0  # the timeout grows by the time of so many reads, but by at most so many seconds
 _RECENT_READS = 16
+_REQUEST = "board/request"  # exists once a rank has asked the others to report each new position
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,7 @@ class Heartbeat:
         beat: a counter that grows with every heartbeat.
         read_seconds: the longest time that one of its recent reads of the heartbeats took.
         delay: the seconds by which the next heartbeat is put off, on a slow link.
+        position: numbers that tell how far the rank's script is.
     """
 
     host: str
@@ -55,6 +57,7 @@ class Heartbeat:
     beat: int
     read_seconds: float = 0.0
     delay: float = 0.0
+    position: tuple[int, ...] = ()
 
     @property
     def timeout(self) -> float:
@@ -95,6 +98,8 @@ class HeartbeatMonitor:
         self._read_seconds = deque([0.0], maxlen=_RECENT_READS)
         self._delay = 0.0
         self._next_delay = 0.0
+        self._describe_position: Callable[[], Sequence[int]] = tuple
+        self._is_requested = False
         self._writer = store
         with suppress(RuntimeError):  # a custom store may not implement `clone`
             self._writer = store.clone()  # type: ignore[attr-defined]  # a slow read blocks its own connection
@@ -118,8 +123,15 @@ class HeartbeatMonitor:
             step, calls, doing = self._state()
             slowest = max(self._read_seconds.copy())
             counts = (self._beat, round(slowest, 3), self._delay)
-            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, *counts)
+            position = tuple(self._describe_position())
+            heartbeat = Heartbeat(self._host, step, calls, doing, self._failed, self._ended, *counts, position)
             self._writer.set(f"board/{self._rank}", json.dumps(asdict(heartbeat), separators=(",", ":")))
+
+    def _request_positions(self) -> None:
+        """Ask all ranks to write a heartbeat at each new position; they learn of that within an interval."""
+        if not self._is_requested:
+            self._is_requested = True
+            self._store.set(_REQUEST, "")
 
     @property
     def interval(self) -> float:
@@ -138,10 +150,11 @@ class HeartbeatMonitor:
         return store
 
     def _time_round_trip(self) -> None:
-        """Choose the delay of later heartbeats by the time of a round trip to the store."""
+        """Look for a request, and choose the delay of later heartbeats by the time of that round trip."""
         store = self._timed_store
         began = time.monotonic()
-        store.check([f"board/{self._rank}"])
+        if store.check([_REQUEST]):
+            self._is_requested = True
         interval = min(_INTERVAL_IN_TRIPS * (time.monotonic() - began), _LONGEST_INTERVAL)
         # The link may be idle just now, so the delay shrinks slowly.
         self._next_delay = round(max(interval - _INTERVAL, 0.8 * self._delay - _INTERVAL / 10, 0.0), 1)
@@ -291,6 +304,7 @@ def _parse_heartbeat(raw: Any) -> Heartbeat:
             int(held["beat"]),
             float(held.get("read_seconds", 0.0)),
             float(held.get("delay", 0.0)),
+            tuple(map(int, held.get("position", ()))),
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return Heartbeat("unknown", 0, 0, "in an unreadable state", None, False, -1)

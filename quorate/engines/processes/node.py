@@ -14,7 +14,7 @@ import itertools
 import socket
 import time
 import zlib
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, TypeVar
@@ -48,6 +48,7 @@ T = TypeVar("T")
 
 _NODES = itertools.count()  # nodes without a store of their own share the default one
 _POLL = 0.02  # seconds between two reads of the store
+_QUICK_POLL = 0.004  # the same while the others may be waiting for this rank's next step
 _AHEAD = 2.0  # seconds for which a rank waits in a further call before that is taken for a mistake
 _CHECK_INTERVAL = 1.0  # seconds of waiting for a message after which a rank checks whether its peers are alive
 # The activities that heartbeats report.
@@ -348,6 +349,73 @@ class ProcessNode(RealRank, Communication):
                     raise self.failure(what, self._step, self._calls, self.now() - waited, error)
             if len(found) == self.size:
                 return found
+
+    @contextmanager
+    def _share_position(self, describe: Callable[[], Sequence[int]]) -> Iterator[None]:
+        """Add the result of a function to the heartbeats within this context."""
+        if self.heartbeats is None:
+            yield
+            return
+        before = self.heartbeats._describe_position
+        self.heartbeats._describe_position = describe
+        try:
+            yield
+        finally:
+            self.heartbeats._describe_position = before
+
+    @property
+    def _are_positions_requested(self) -> bool:
+        """Whether any rank has called `_request_positions`, as far as this one knows."""
+        return self.heartbeats is not None and self.heartbeats._is_requested
+
+    def _request_positions(self) -> None:
+        """Ask all ranks to report each new position from now on."""
+        if self.heartbeats is not None:
+            self.heartbeats._request_positions()
+
+    def _report_position(self) -> None:
+        """Write a heartbeat now if a rank has asked for that."""
+        if self.heartbeats is not None and self._are_positions_requested:
+            self.heartbeats.post()
+
+    def _post_to_peers(self, key: str, text: str) -> None:
+        """Publish a line for `_watch_peers`, without waiting."""
+        if self._store is not None:
+            StoreGather(self._store, key, self.rank, text, _POLL)
+
+    def _watch_peers(
+        self, key: str, text: str, what: str
+    ) -> Iterator[tuple[Mapping[int, str], Mapping[int, Sequence[int]]]]:
+        """Publish a line, and then yield again and again the lines under this key and the positions, by rank.
+
+        Args:
+            what: name of the wait, for an error.
+        """
+        if self._store is None or self.heartbeats is None:
+            yield dict.fromkeys(range(self.size), text), {}
+            return
+        gather = StoreGather(self._store, key, self.rank, text, _QUICK_POLL)
+        began = checked = time.monotonic()
+        position = self.heartbeats._describe_position()
+        while True:
+            positions = {}
+            departed: Collection[int] = ()
+            # Heartbeats are long, and tell nothing while the others may still be on their way.
+            is_due = time.monotonic() - checked > self.heartbeats.interval
+            if is_due:
+                checked = time.monotonic()
+                departed = self.heartbeats.departed_ranks().keys() - {self.rank}
+            if is_due or self._are_positions_requested:
+                heartbeats = self.heartbeats._read_heartbeats()
+                positions = {rank: each.position for rank, each in heartbeats.items() if each.position}
+            texts = gather.read()
+            yield texts, positions
+            if position != self.heartbeats._describe_position():  # this rank has gone on with the others
+                position = self.heartbeats._describe_position()
+                began = time.monotonic()
+            waited = time.monotonic() - began
+            if waited > self.timeout or any(rank not in texts for rank in departed):
+                raise self.failure(what, self._step, self._calls, self.now() - waited, TimeoutError("it never came"))
 
     def restore(self, shared: Tree, own: Tree) -> tuple[int, Tree, Tree]:
         """Return the checkpoint's step and its shared and own states, as writable tensors on this node's device."""

@@ -14,16 +14,25 @@ from contextlib import suppress
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
+from torch.distributed import distributed_c10d
+
 from quorate.core.library_files import is_library_file
 
-_COLLECTIVES = frozenset(
-    {
-        *("all_reduce", "all_gather", "all_gather_object", "all_gather_into_tensor", "barrier"),
-        *("broadcast", "broadcast_object_list", "gather_object", "gather_for_metrics", "wait_for_everyone"),
-    }
-)
-_AMBIGUOUS = frozenset({"reduce", "gather"})  # which count only beside one of the next names
+
+def _list_collectives() -> set[str]:
+    """Return the names of the collective calls of the installed PyTorch, which all take a group and wait for it."""
+    names = {"gather_for_metrics", "wait_for_everyone", "monitored_barrier"}  # the first two are Accelerate's
+    for name in distributed_c10d.__all__:
+        function = getattr(distributed_c10d, name, None)
+        is_function = type(function) is FunctionType
+        if is_function and ("async_op" in inspect.signature(function).parameters or "object" in name):
+            names.add(name)
+    return names
+
+
+_AMBIGUOUS = frozenset({"reduce", "gather", "scatter"})  # which count only beside one of the next names
 _OWNERS = frozenset({"dist", "distributed", "accelerator", "fabric"})
+_COLLECTIVES = frozenset(_list_collectives() - _AMBIGUOUS)
 
 
 class CallWatch:

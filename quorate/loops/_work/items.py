@@ -6,32 +6,26 @@ dealt out in turn, and so is seen whole.
 
 from __future__ import annotations
 
-import copy
+import inspect
 import itertools
 import random
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
 
 import numpy as np
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset
 
-from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.prng import Rand
+from quorate.loops._work.common_draws import draw_in_common, find_generators
+from quorate.loops._work.loaders import find_length, get_sampler, has_indices, load_in_order
+from quorate.loops._work.streams import Begun, Marks, Stream
 from quorate.loops.script._clock import Place
 from quorate.loops.script._script_objects import _list_nested_samplers
-from quorate.loops.script._seeds import list_seeds, use_seed
+from quorate.loops.script._seeds import list_seeds
 from quorate.programs._rounds.messages import Cursor
 
 _LISTED = 1 << 24  # samples up to which the order of a whole lap is kept in memory
-_ASSUMED_WORKERS = 8  # of a federation that has not said how many it has
-_NOTHING = object()
-
-_Marks = deque[Cursor]
-"""The cursors after the items that were dealt, but have not trained yet, since a loader reads ahead."""
 
 
 class PassItems(Protocol):
@@ -49,24 +43,23 @@ class PassItems(Protocol):
         """Return the next item."""
 
 
-def find_length(iterable: Any) -> int | None:
-    """Return an iterable's length, if it has one."""
-    try:
-        return len(iterable)
-    except (TypeError, NotImplementedError):
-        return None
+def is_sequence(iterable: Any) -> bool:
+    """Return whether an iterable's items have indices."""
+    return isinstance(iterable, Sequence | Tensor | np.ndarray)
 
 
-def has_indices(iterable: Any) -> bool:
-    """Return whether an iterable is a loader that can load any batch without those before it."""
-    return isinstance(iterable, DataLoader) and not isinstance(iterable.dataset, IterableDataset)
-
-
-def _read_lap(source: Iterable[Any], place: Place, seed: int) -> list[Any]:
+def read_lap(source: Iterable[Any], seed: int, most: int | None = None) -> list[Any]:
     """Return the entries of a sampler or a range, in the order that a seed gives them on any process."""
-    own_seeds = () if place.share is None else list_seeds(_list_nested_samplers(source))  # which differ between workers
-    with seed_all_temporarily(seed), use_seed(own_seeds, seed):
-        return list(source)
+    numbers = [each for each in list_seeds(_list_nested_samplers(source)) if isinstance(each, tuple)]
+    with draw_in_common([*numbers, *find_generators(source)]) as reseed:
+        reseed(seed)
+        return list(itertools.islice(source, most))
+
+
+def _deal_consecutive(length: int, place: Place, number: int) -> Iterator[int]:
+    """Yield indices one after the other, as a recurrent model's state needs; the processes begin equally far apart."""
+    first = (place.number + number) % place.size * length // place.size
+    return itertools.islice(itertools.cycle(range(length)), first, None)
 
 
 def _deal_listed(source: Iterable[Any], place: Place, number: int, first_lap: int = 0) -> Iterator[Any]:
@@ -74,7 +67,7 @@ def _deal_listed(source: Iterable[Any], place: Place, number: int, first_lap: in
     offset = (place.number + number) % place.size
     for lap in itertools.count(first_lap):
         seed = Rand(place.seed).fold("lap", number, lap, -1 if place.is_known else place.number).seed % (1 << 32)
-        entries = _read_lap(source, place, seed)
+        entries = read_lap(source, seed)
         if not entries:
             return
         # A lap that is not finished must not always lack the same entries.
@@ -86,12 +79,12 @@ def _deal_listed(source: Iterable[Any], place: Place, number: int, first_lap: in
         offset = (offset - len(entries)) % place.size
 
 
-def _deal_share(source: Iterable[Any], place: Place, number: int, marks: _Marks) -> Iterator[Any]:
+def _deal_share(source: Iterable[Any], place: Place, number: int, marks: Marks) -> Iterator[Any]:
     """Yield the rest of this process's share, which may change at any time, and otherwise entries of later laps."""
     share = place.share
     assert share is not None
     seed = Rand(place.seed).fold("lap", number, 0, -1).seed % (1 << 32)
-    entries = _read_lap(source, place, seed)
+    entries = read_lap(source, seed)
     if place.size == 1:  # further workers end the pass before the share
         random.Random(seed).shuffle(entries)
     later = _deal_listed(source, place, number, first_lap=1)
@@ -107,7 +100,7 @@ def _deal_share(source: Iterable[Any], place: Place, number: int, marks: _Marks)
         yield own[taken - 1] if taken <= len(own) else next(later)
 
 
-def _deal(source: Iterable[Any], place: Place, number: int, marks: _Marks) -> Iterator[Any]:
+def _deal(source: Iterable[Any], place: Place, number: int, marks: Marks) -> Iterator[Any]:
     if place.share is None:
         return _deal_listed(source, place, number)
     return _deal_share(source, place, number, marks)
@@ -127,134 +120,81 @@ def _take_over(entries: list[Any], place: Place, number: int) -> list[Any]:
     return left[fast.index(place.number) :: len(fast)] if left else []
 
 
-class _Stream:
-    """Reads an item for each process, and keeps this one's; the iterable begins again at its end."""
-
-    def __init__(self, iterable: Iterable[Any], place: Place, number: int, marks: _Marks) -> None:
-        self._place = place
-        self._number = number
-        self._marks = marks
-        self._began = 0 if place.share is None else place.share.clock.time
-        self._iterable = iterable
-        self._iterator = iter(iterable)
-        self._shift = 0
-        self.count = 0
-        self.length: int | None = None
-
-    def __iter__(self) -> _Stream:
-        return self
-
-    def __next__(self) -> Any:
-        place = self._place
-        start = None if place.share is None else place.share.find_start(self._number)
-        turn, taken = start or (place.number + self._number, 0)
-        is_known = place.is_known or (start is not None and place.size > 1)
-        size = place.size if is_known else max(place.size, _ASSUMED_WORKERS)
-        while self.count < taken * size or self.count % size:  # which a lost worker has had
-            self._read()
-        own = (turn + self._shift) % size
-        kept = None
-        for each in range(size):
-            item = self._read()
-            if each == own:
-                kept = item
-        if place.share is not None:
-            self._marks.append(Cursor(place.share.cursor.share, self._number, self.count // size))
-        return kept
-
-    def catch_up(self) -> None:
-        """Read on to the run's place, or to the end, so that a latecomer can skip there."""
-        share = self._place.share
-        if share is not None and share.clock.is_behind:
-            with suppress(StopIteration):
-                while self.length is None and self.count < share.clock.due - self._began:
-                    self._read()
-
-    def _read(self) -> Any:
-        item = next(self._iterator, _NOTHING)
-        if item is _NOTHING:
-            self.length = self.length or self.count
-            self._shift += 1 + self.length  # so that it gets the neighbours of its last lap's items
-            self._iterator = iter(self._iterable)
-            item = next(self._iterator)
-        self.count += 1
-        return item
-
-
-class _Order:
-    """The sampler of a loader's copy."""
-
+def _load_own_batches(loader: Any, place: Place, number: int, marks: Marks) -> Iterator[Any]:
+    """Return an iterator that loads only this process's batches."""
+    sampler = get_sampler(loader)
     entries: Iterator[Any]
-    length = 0
-
-    def __iter__(self) -> Iterator[Any]:
-        return self.entries
-
-    def __len__(self) -> int:
-        return self.length
-
-
-_COPIES: WeakKeyDictionary[DataLoader[Any], tuple[DataLoader[Any], _Order]] = WeakKeyDictionary()
-
-
-def _load_own_batches(loader: DataLoader[Any], length: int, place: Place, number: int, marks: _Marks) -> Iterator[Any]:
-    """Return an iterator of a loader's copy that loads only this process's batches."""
-    name = "sampler" if loader.batch_sampler is None else "batch_sampler"
-    sampler = getattr(loader, name)
-    if loader not in _COPIES or not loader.persistent_workers:
-        _COPIES[loader] = (copy.copy(loader), _Order())
-        vars(_COPIES[loader][0]).update({name: _COPIES[loader][1], "_iterator": None})  # it refuses `setattr`
-    own, order = _COPIES[loader]
-    order.length = length
-    if length * (loader.batch_size or 1) <= _LISTED:
-        order.entries = _deal(sampler, place, number, marks)
+    if len(loader) * (loader.batch_size or 1) <= _LISTED:
+        entries = _deal(sampler, place, number, marks)
     else:
-        order.entries = _Stream(sampler, place, number, marks)
-    return iter(own)
+        entries = Stream(Begun(sampler), place, number, marks)
+    return load_in_order(loader, entries, Rand(place.seed).fold("loader", number, place.number).seed % (1 << 32))
 
 
 class Items:
     """This process's items of one pass.
 
     Args:
+        iterable: Any iterable, or a `Begun`.
         number: That of the pass.
+        cursor: The last argument of `on_take` in an earlier run, if the iterable continues from there.
+        on_take: Takes the items of one machine that are done, those that were read, and their number if it is known.
     """
 
-    def __init__(self, iterable: Any, place: Place, number: int) -> None:
+    def __init__(
+        self,
+        iterable: Any,
+        place: Place,
+        number: int,
+        cursor: Sequence[int] = (),
+        on_take: Callable[[list[int]], None] | None = None,
+    ) -> None:
+        source = iterable if isinstance(iterable, Begun) else Begun(iterable)
+        iterable = source.iterable
         self._length = find_length(iterable)
         self._place = place
+        self._on_take = on_take
         self._taken = 0
-        self._marks: _Marks = deque()
-        self._stream: _Stream | None = None
+        self._done = 0  # before this object's first item
+        self._marks: Marks = deque()
+        self._stream: Stream | None = None
         self._iterator: Iterator[Any]
-        if has_indices(iterable) and self._length is not None:
-            self._iterator = _load_own_batches(iterable, self._length, place, number, self._marks)
-        elif isinstance(iterable, Sequence | Tensor | np.ndarray):
+        self.shares_first = inspect.isgenerator(iterable)
+        """Whether all processes get the first item; a generator may fail if it goes on before the body has run."""
+        if has_indices(iterable):
+            self._iterator = _load_own_batches(iterable, place, number, self._marks)
+        elif isinstance(iterable, range) and iterable.step > 1 and place.is_fixed:
+            self._iterator = map(iterable.__getitem__, _deal_consecutive(len(iterable), place, number))
+        elif is_sequence(iterable):
             self._iterator = map(iterable.__getitem__, _deal(range(len(iterable)), place, number, self._marks))
         else:
-            self._stream = _Stream(iterable, place, number, self._marks)
+            self._stream = Stream(source, place, number, self._marks, self.shares_first)
             self._iterator = self._stream
+            if cursor:
+                self._done, self._stream.count, length = cursor
+                self._stream.length = length or None
 
     @property
     def length(self) -> int | None:
         """The number of items that one machine would get; None until it is known."""
-        if self._length is None and self._stream is not None:
-            return self._stream.length
-        return self._length
+        length = self._length
+        if length is None and self._stream is not None:
+            length = self._stream.length
+        return None if length is None else length - self._done
 
     @property
     def last_reachable(self) -> int:
         """The furthest position at which the pass may go on. Its last item is never skipped, nor an unseen one."""
         if self.length is None:
             assert self._stream is not None
-            return self._stream.count - 1
+            return self._stream.count - self._done - 1
         if self._place.is_fixed:
             return min(self.length - 1, self._taken * self._place.size)
         return self.length - 1
 
     def take(self, position: int) -> Any:
         """Return the next item, which stands for one machine's at a position; raise `StopIteration` at the end."""
-        if position == self.length:
+        if self._has_ended(position):
             raise StopIteration
         item = next(self._iterator)
         self._taken += 1
@@ -262,9 +202,14 @@ class Items:
             self._place.share.advance(self._marks.popleft())
         if self._stream is not None and self.length is None:
             self._stream.catch_up()
-        if position == self.length:  # which has just become known
+        if self._has_ended(position):  # which has just become known
             raise StopIteration
+        if self._stream is not None and self._on_take is not None:
+            self._on_take([self._done + position + 1, self._stream.count, self._stream.length or 0])
         return item
+
+    def _has_ended(self, position: int) -> bool:
+        return self.length is not None and position >= self.length
 
     def pass_over(self, position: int) -> None:
         """Count an item as the other processes do, but keep it for later; only a stream must read on with them."""

@@ -6,11 +6,15 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
+from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
+from quorate.loops._work.own_counts import WEIGHT
+from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.report import TimeReport
+from quorate.loops._work.running_statistics import RunningStatistics
 from quorate.loops._work.sitting_out import SittingOut
-from quorate.loops._work.stops import INDEX, OWN, SHORTEST_PERIOD, LoopSource
-from quorate.loops.script._schedulers import Schedulers
+from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource
+from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import InStep, Transport
 from quorate.loops.script._watched import WatchedScript
@@ -36,23 +40,32 @@ class Passes:
     """
 
     def __init__(
-        self, script: WatchedScript, transport: Transport, schedulers: Sequence[Any], length: int | None
+        self,
+        script: WatchedScript,
+        transport: Transport,
+        schedulers: Sequence[Any],
+        length: int | None,
+        weight: Weight,
     ) -> None:
         self._script = script
         self._clock = script.clock
         self._transport = transport
         self._length = length
-        self._schedulers = Schedulers(schedulers)
-        self._last_calls = [0] * len(schedulers)  # in the last stride
-        self._owed = [0] * len(schedulers)  # the strides that were skipped after a first call
-        self._regular_calls = [0] * len(schedulers)
+        self._weight = weight
+        self.calls = RepeatedCalls(schedulers)
+        self._statistics = RunningStatistics(script.model)
         self._sitting_out = SittingOut(transport) if isinstance(transport, InStep) else None
-        self._follows_scheduler = False
-        self._stride: Stride | None = None
+        self._stride: Stride | None = None  # the last one
+        self._usual: Stride | None = None  # the last one that came twice in a row
+        self.is_regular = True
+        """Whether all strides of the last pass were the usual one, so that no process can have made more steps."""
         self._rates: list[tuple[float, ...]] = []
         self._checked: list[LoopSource] = []
+        self._has_skipped = False
+        self._findings: list[str] = []  # which matter only once something is skipped
         self._warned: set[str] = set()
         self._clock.is_used = True
+        self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()
         self.report = TimeReport(self._clock, transport)
 
@@ -62,6 +75,7 @@ class Passes:
         start: int | None,
         source: LoopSource,
         on_skip: Callable[[int, int], None] = lambda items, steps: None,
+        watch: BodyWatch | None = None,
     ) -> Iterator[tuple[int, Any]]:
         """Yield this process's items of a pass, each after the position that it stands for.
 
@@ -74,39 +88,88 @@ class Passes:
         number = clock.passes
         made_before = clock.made
         position = 0
+        self.is_regular = True
         clock.is_running = True
+        if watch is not None:
+            watch.begin_pass()
         try:
             while True:
                 first, made = position, clock.made
-                calls = self._schedulers.get_positions()
+                is_ordinary = self._meets_no_condition(position, start, source, SHORTEST_PERIOD)
                 self.report.begin_steps()
                 try:
                     position += self._sit_out(position, items, start, source)
+                    has_run = position == first
                     while clock.made == made:
-                        yield position, items.take(position)
+                        item = items.take(position)
+                        if position == first:
+                            self._begin_stride()
+                        yield position, item
+                        del item
                         position += 1
                         self._require_latest(number)
                 except StopIteration:
+                    self.is_regular &= position == first
                     self._check_end(position, items.length, clock.made - made_before)
                     return
                 finally:
                     if self._sitting_out is not None:
                         self._sitting_out.watch.stop()
                 stride = Stride(position - first, clock.made - made)
+                if has_run and watch is not None:
+                    watch.end_step(is_ordinary)
                 if self._sitting_out is not None and stride == self._stride:
-                    self._sitting_out.end_step(source, *stride)
+                    self._sitting_out.end_step(source, stride.steps, "" if watch is None else watch.obstacle)
                     self.report.steps_wait = self._sitting_out.has_collectives
-                count = self._count_skipped(stride, position, items, start, source)
-                self._skip(count, stride)
-                self._repeat_calls(calls, count)
-                position += count * stride.items
-                on_skip(count * stride.items, count * stride.steps)
-                self._check_script(stride, source, has_count=start is not None)
-                self._forecast(stride, position, items)
+                unit = self._find_unit(stride, source)
+                count = 0 if unit is None else self._count_skipped(unit, position, items, start, source)
+                unit = unit or stride
+                self._skip(count, unit)
+                if has_run:
+                    self.calls.end_stride(count, is_ordinary)
+                else:
+                    self.calls.repeat(count)
+                self.catch_up()
+                position += count * unit.items
+                on_skip(count * unit.items, count * unit.steps)
+                self._check_script(stride, source, start is not None, watch)
+                self._forecast(unit, position, items)
                 self._stride = stride
         finally:
             if clock.passes == number:
                 clock.is_running = False
+                self._weight.value = 1
+                self._statistics.end_step()
+
+    def _begin_stride(self) -> None:
+        """Let the next iterations stand for those that were skipped before them."""
+        weight = self._weight
+        skipped, weight.pending = divmod(weight.pending, self._usual.steps if self._usual else 1)
+        weight.value = 1 + skipped
+        self._statistics.begin_step(weight.value)
+        self.calls.begin_stride()
+
+    def _find_unit(self, stride: Stride, source: LoopSource) -> Stride | None:
+        """Return the stride of which some may be skipped after this one; None if that is not known."""
+        if stride == self._stride:
+            self._usual = stride
+        usual = self._usual
+        self.is_regular &= stride == usual
+        if usual is not None and source.is_read and stride.steps == usual.steps and stride.items >= usual.items:
+            if stride != usual:  # the script has left out a batch, and the other processes may not have
+                self._transport.expect_uneven_steps()
+            return usual
+        return stride if stride == self._stride else None  # the first one of a pass may be incomplete
+
+    def catch_up(self) -> None:
+        """Call the schedulers for the steps that only other processes have made."""
+        missed, self._clock.missed = self._clock.missed, 0
+        if missed:
+            self._weight.pending += missed
+            self.calls.repeat(missed // (self._usual.steps if self._usual else 1))
+
+    def _meets_no_condition(self, position: int, start: int | None, source: LoopSource, shortest_period: float) -> bool:
+        return all(self._list_distances(self._stride or Stride(1, 1), position, start, source, shortest_period))
 
     def _sit_out(self, position: int, items: PassItems, start: int | None, source: LoopSource) -> int:
         """Pass the next stride without the script if this process is behind, and may; return its number of items."""
@@ -115,15 +178,17 @@ class Passes:
             return 0
         # With accumulation, the first stride of a pass may be incomplete.
         is_ordinary = position > stride.items or (position > 0 and self._clock.made == 1)
-        is_ordinary &= items.length is None or position + stride.items < items.length
-        is_ordinary &= all(self._list_distances(stride, position, start, source, shortest_period=_RARE))
+        is_ordinary &= items.length is None or position + 2 * stride.items <= items.length
+        is_ordinary &= self._meets_no_condition(position, start, source, _RARE)
         if not self._sitting_out.is_due(is_ordinary):
             return 0
         if isinstance(items, Items):
             for offset in range(stride.items):
                 items.pass_over(position + offset)
         self._sitting_out.sit_out()
-        self._schedulers.call(self._regular_calls)
+        self.calls.repeat(1)
+        self._weight.pending += stride.steps
+        self._has_skipped = True
         self.report.sit_out()
         return stride.items
 
@@ -134,27 +199,14 @@ class Passes:
                 "wrap only the innermost loop that makes the steps; not the epochs, a second loader or a validation",
             )
 
-    def _repeat_calls(self, before: Sequence[int], skipped: int) -> None:
-        """Call each scheduler for skipped strides as the script has in the last one, given its position before that.
-
-        A single call may be a rare one, so it is repeated only when the next stride has one, too.
-        """
-        calls = [now - then for now, then in zip(self._schedulers.get_positions(), before, strict=True)]
-        regular = [max(0, min(each)) for each in zip(calls, self._last_calls, strict=True)]
-        self._schedulers.call([count * (skipped + owed) for count, owed in zip(regular, self._owed, strict=True)])
-        self._owed = [0 if each else skipped for each in regular]
-        self._last_calls = calls
-        self._regular_calls = regular
-        self._follows_scheduler |= any(regular)
-
     def _count_skipped(
         self, stride: Stride, position: int, items: PassItems, start: int | None, source: LoopSource
     ) -> int:
         """Return how many strides to skip from a position on."""
         clock = self._clock
-        if stride != self._stride:  # the first one of a pass may be incomplete
-            return 0
         limits = [clock.count_skippable() // stride.steps, (items.last_reachable - position) // stride.items]
+        if items.length is not None:  # an incomplete last accumulation can't stand for whole ones
+            limits.append((items.length - position) // stride.items - 1)
         return max(0, min(limits + self._list_distances(stride, position, start, source, SHORTEST_PERIOD)))
 
     def _list_distances(
@@ -171,13 +223,15 @@ class Passes:
                 count, size = (start or 0) + position, stride.items
             distance = stop.count_before(count)
             is_frequent = 0 < stop.period < shortest_period * size
-            if stop.counter != OWN and distance is not None and not is_frequent:
+            if distance is not None and not is_frequent:
                 limits.append(distance // size)
         return limits
 
     def _skip(self, count: int, stride: Stride) -> None:
         clock = self._clock
         self.report.end_steps(stride.steps, count * stride.steps)
+        self._weight.pending += count * stride.steps
+        self._has_skipped |= count > 0
         clock.skip(count * stride.steps, _MOST_CREDIT * stride.steps * clock.gain)
 
     def _forecast(self, stride: Stride, position: int, items: PassItems) -> None:
@@ -196,41 +250,49 @@ class Passes:
             self._warned.add(text)
             self._transport.warn(text)
 
-    def _check_script(self, stride: Stride, source: LoopSource, has_count: bool) -> None:
+    def _check_script(self, stride: Stride, source: LoopSource, has_count: bool, watch: BodyWatch | None) -> None:
         """Say in the first steps what of the script does not follow the clock."""
         if stride == self._stride and source not in self._checked:
             self._checked = [source]
             self._check_source(stride, source)
-        if len(self._rates) == _WATCHED:
-            return
+        if len(self._rates) < _WATCHED:
+            self._check_rates(has_count)
+        if watch is not None:
+            self._findings += watch.warnings
+            watch.warnings = []
+        while self._findings and self._has_skipped:
+            self.warn(self._findings.pop(0))
+
+    def _check_rates(self, has_count: bool) -> None:
         self._rates.append(read_rates(self._script.optimizers))
-        may_follow = self._follows_scheduler or self._clock.was_read or (has_count and not source.has_own_counter)
-        if len(set(self._rates)) > _WATCHED // 2 and not may_follow:
-            self.warn(
-                "the script changes its learning rate by a counter of its own, which misses the steps that"
-                f" `split_work` skips, so the schedule will not finish; {_REMEDY}, or use a scheduler of PyTorch"
+        if len(self._rates) < _WATCHED or self._weight.was_read or any(WEIGHT in each for each in self._said):
+            return
+        stepping = [] if self.calls.recorder is None else list(self.calls.recorder.stepping.values())
+        may_follow = self.calls.follows_scheduler or self._clock.was_read or has_count
+        if len(set(self._rates)) > _WATCHED // 2 and (stepping or not may_follow):
+            who = f"a `{type(stepping[0]).__name__}`" if stepping else "the script"
+            self._findings.append(
+                f"{who} changes the learning rate by a counter of its own, which misses the steps that `split_work`"
+                f" skips, so the schedule will not finish; add `{WEIGHT}` to that counter, or pass a scheduler with a"
+                " method `step()` as `scheduler=`"
             )
+
+    @property
+    def _said(self) -> list[str]:
+        return [*self._warned, *self._findings]
 
     def _check_source(self, stride: Stride, source: LoopSource) -> None:
         for stop in source.stops:
-            size = stride.items if stop.counter in (INDEX, OWN) else stride.steps
-            if stop.counter == OWN and (stop.period or stop.at) > size:  # not accumulation, nor the first step
-                self.warn(f"{stop.line} counts only this worker's iterations, which are fewer now; {_REMEDY}")
-            elif size < stop.period < SHORTEST_PERIOD * size:
-                self.warn(f"{stop.line} is skipped at times; periods of {SHORTEST_PERIOD} steps or more never are")
+            size = stride.items if stop.counter == INDEX else stride.steps
+            if stop.line and size < stop.period < SHORTEST_PERIOD * size:
+                self._findings.append(
+                    f"{stop.line} is skipped at times; periods of {SHORTEST_PERIOD} steps or more never are"
+                )
         for line in source.unknown:
-            self.warn(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
-        if source.divided_batch:
-            self.warn(
-                f"if {source.divided_batch} divides the work already, `split_work` does so again, and the model gets"
-                " too few samples; leave out that division"
-            )
+            self._findings.append(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
         if source.limit:
-            self.warn(f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}")
-        if source.wrong_mean:
-            self.warn(
-                f"{source.wrong_mean} is too small, since this worker gets fewer batches than that; count"
-                " what the loop adds up, and divide by that"
+            self._findings.append(
+                f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}"
             )
 
     def _check_end(self, position: int, length: int | None, steps: int) -> None:

@@ -7,7 +7,7 @@ iterations, which meet none of them, make no such call.
 from __future__ import annotations
 
 from quorate.loops._work.hidden_collectives import CallWatch
-from quorate.loops._work.stops import OWN, LoopSource
+from quorate.loops._work.stops import LoopSource
 from quorate.loops.script._transport import InStep
 from quorate.training._script import NOT_YET_KNOWN
 
@@ -44,8 +44,8 @@ class SittingOut:
         self._calls = None
         self._transport.sit_out()
 
-    def end_step(self, source: LoopSource, items: int, steps: int) -> None:
-        """Note that a number of items have made some steps."""
+    def end_step(self, source: LoopSource, steps: int, observed: str = "") -> None:
+        """Note that an iteration, or an accumulation, has made some steps; `observed` is an obstacle in its body."""
         calls = self._transport.count_collectives()
         if self._calls is not None and calls is not None and self._seen != _COLLECTIVE:
             if self._seen == NOT_YET_KNOWN:
@@ -54,16 +54,15 @@ class SittingOut:
             if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
                 self._seen = _COLLECTIVE
                 self._transport.log(f"all wait for the slowest, since {_COLLECTIVE}")
-        self._obstacle = _find_obstacle(source, items, steps) or self._seen
+        self._obstacle = _find_obstacle(source, steps) or observed or self._seen
         self._transport.note_obstacle(self._obstacle)
 
 
-def _find_obstacle(source: LoopSource, items: int, steps: int) -> str:
+def _find_obstacle(source: LoopSource, steps: int) -> str:
     if not source.is_read:
         return "the loop is a framework's, or its source is unknown; with `federation=`, nobody waits"
     if steps > 1:
         return "an iteration makes several steps"
-    own = [each.line for each in source.stops if each.counter == OWN and (each.period or each.at) > items]
-    for line in filter(None, (*own, *source.unknown, source.limit)):
+    for line in filter(None, (*source.unknown, source.limit)):
         return f"{line} does not follow the clock"
     return ""

@@ -1,108 +1,32 @@
-"""`quorate.split_work`, and the wrappers that a script may put within or around it."""
+"""`quorate.split_work`: finds the script's loop around it, and the data within it."""
 
 from __future__ import annotations
 
-import dis
 import inspect
-import itertools
 import os
 import sys
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from contextvars import ContextVar
-from math import ceil
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from functools import partial
+from itertools import chain
 from types import FrameType
 from typing import Any, TypeVar, cast
 
 import torch.distributed as dist
 
-from quorate.core._torch_internals import LoaderIterator
 from quorate.core.errors import QuorateError
+from quorate.core.library_files import is_library_file
 from quorate.core.torchrun import under_torchrun
-from quorate.loops._work.items import Counts, Items, find_length
-from quorate.loops._work.passes import Passes
-from quorate.loops._work.stops import INDEX, LoopSource, Stop, read_loop
-from quorate.loops.script import _search
-from quorate.loops.script._loop import Loop
-from quorate.loops.script._same_data import compute_fingerprint, is_split, may_select_samples
-from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops._work.source import find_loop, has_source, is_in_for_loop
+from quorate.loops._work.stops import INDEX, LoopSource, Stop, passes_items_on, read_loop
+from quorate.loops._work.variables import list_consumers, read_names
+from quorate.loops._work.work import OPEN, UNSPLIT, Work
+from quorate.loops._work.wrappers import find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
 
 _Item = TypeVar("_Item")
 # The script may test its count where its source does not show that, counting from 0 or from 1.
 _USUAL_STOPS = (Stop(INDEX, 0, 50), Stop(INDEX, -1, 50))
-_UNSPLIT: list[str] = []  # where `split_work` has last returned its argument
-
-
-class Work:
-    """What `split_work` knows of an open loop.
-
-    Args:
-        length: The argument `steps`.
-    """
-
-    def __init__(self, loop: Loop, objects: ScriptObjects, length: int | None) -> None:
-        self.loop = loop
-        self._objects = objects
-        self._length = length
-        self._passes: Passes | None = None
-        self._has_compared = False
-        if loop._has_server and _UNSPLIT:
-            loop._transport.warn(
-                f"`quorate.split_work` at {_UNSPLIT.pop()} came before the federation was known, and so has no effect;"
-                " call it within the `with`"
-            )
-
-    def open_passes(self, iterable: Any, source: LoopSource) -> Passes | None:
-        """Return the loop's passes; None if the data are split already. The first call is a collective."""
-        if not self._has_compared:
-            self._has_compared = True
-            if not self._compare_workers(iterable, source):
-                script = self.loop._script
-                schedulers = self._objects.list_schedulers(script.optimizers)
-                self._passes = Passes(script, self.loop._transport, schedulers, self._length)
-                self.loop._on_finish = self._passes.report.finish
-        return self._passes
-
-    def run_pass(self, iterable: Any, start: int | None, source: LoopSource) -> Iterator[tuple[int, Any]]:
-        """Return this process's items of a pass, each after its position; see `Passes.run`."""
-        passes = self.open_passes(iterable, source)
-        if passes is None or is_split(iterable):
-            return enumerate(iterable)
-        first = _find_first_count(iterable)
-        if first is not None:
-            return passes.run(Counts(first, find_length(iterable)), start, source)
-        return passes.run(Items(iterable, passes.place, self.loop._script.clock.passes), start, source)
-
-    def _compare_workers(self, iterable: Any, source: LoopSource) -> bool:
-        """Return whether each worker has its own part of the data; raise if they would make different steps."""
-        transport = self.loop._transport
-        self.loop._script.may_repeat_data = False
-        stops = [each._replace(line="") for each in source.stops]
-        own = [
-            is_split(iterable),
-            compute_fingerprint(iterable),
-            [find_length(iterable), stops],
-            may_select_samples(iterable),
-        ]
-        are_split, fingerprints, shapes, may_select = zip(*transport.gather(own), strict=True)
-        if any(are_split) or len(set(fingerprints)) > 1:
-            transport.log(
-                "each process has its own part of the data, so `split_work` leaves its passes and rates as they are;"
-                " for one machine's result, give it a loader that no `DistributedSampler` or Accelerate has split"
-            )
-            return True
-        if any(each != shapes[0] for each in shapes):
-            raise QuorateError(
-                "the loops over `quorate.split_work` differ between the processes, in their length or in the steps at"
-                " which they log, validate or save",
-                "give all the same iterable and intervals, and test the rank in the condition",
-            )
-        self.loop._script.has_same_data = bool(fingerprints[0]) and not any(may_select)
-        return False
-
-
-OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
-"""Those of the contexts of `quorate.distributed` that are open."""
+_PREFETCHED = 2  # items that a generator may load before it yields them
 
 
 def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
@@ -110,7 +34,8 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
 
     Each worker gets other batches. A step of all workers counts as several of one machine, as measured in the run. The
     loop skips as many iterations, and calls the script's schedulers for them. So it ends sooner, with the whole
-    schedule. A single process gets the iterable itself.
+    schedule. After the loop, and until the next step, all workers have one model and the same random numbers, so their
+    validations decide alike. A single process gets the iterable itself.
 
     Args:
         iterable: The same on all workers: a loader, a list or another iterable of batches, a `range` of steps, or one
@@ -119,7 +44,8 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
             a `DistributedSampler`, is used as it is.
 
     Raises:
-        QuorateError: When it is iterated, if two such loops or two contexts of `quorate.distributed` are nested.
+        QuorateError: When it is iterated, if the processes have drawn different hold-out sets, or if two such loops or
+            two contexts of `quorate.distributed` are nested.
 
     Example:
         >>> # in a script that `torchrun --nproc-per-node 2` starts
@@ -134,7 +60,7 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
         (39, 40)
     """
     if not (OPEN.get() or dist.is_initialized() or under_torchrun()):
-        _UNSPLIT[:] = [_describe_place(sys._getframe(1))]
+        UNSPLIT[:] = [_describe_place(sys._getframe(1))]
         return iterable
     return cast("Iterable[_Item]", _SplitWork(iterable))
 
@@ -143,74 +69,75 @@ def _describe_place(frame: FrameType) -> str:
     return f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
 
 
-def _is_bar(value: Any) -> bool:
-    return any(each.__name__ == "tqdm" for each in type(value).__mro__)
+def _is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
 
 
-def _find_first_count(iterable: Any) -> int | None:
-    """Return the first number of an iterable that counts steps. A range with larger steps has offsets into data."""
-    if isinstance(iterable, range) and iterable.step == 1:
-        return iterable.start
-    if isinstance(iterable, itertools.count):
-        with suppress(ValueError):
-            return int(repr(iterable).removeprefix("count(").removesuffix(")"))
-    return None
+def _read_source(work: Work, start: int | None, counts_at_end: bool) -> LoopSource:
+    """Read the conditions of all loops through which the items of a pass go.
+
+    Args:
+        start: The first count of the pass, if it yields counts.
+        counts_at_end: Whether only the outermost loop gets them.
+    """
+    counted = work.loop._script.clock.time - work.weight.pending
+    sources = []
+    own_start = None if counts_at_end else start
+    gets_items = True
+    for frame in list_consumers(sys._getframe()):
+        if counts_at_end and not _is_generator(frame):
+            own_start = start
+        if _is_generator(frame) and (is_library_file(frame.f_code.co_filename) or not is_in_for_loop(frame)):
+            continue
+        code = find_loop(frame)
+        if code is None:
+            if gets_items:
+                sources.append(_describe_unknown_loop(work, frame, own_start is not None))
+            continue
+        sources.append(read_loop(frame, code, own_start, work.loop, counted))
+        if not passes_items_on(code):
+            own_start = None
+            gets_items = counts_at_end
+    return LoopSource(
+        [*(stop for each in sources for stop in each.stops), *(() if start is None else _USUAL_STOPS)],
+        limit=max((each.limit for each in sources), default=""),
+        unknown=tuple(line for each in sources for line in each.unknown),
+        is_read=all(each.is_read for each in sources),
+    )
 
 
-def _find_iterable(iterator: Any) -> Any:
-    """Return the loader, progress bar or sequence of an unused iterator; otherwise, the iterator."""
-    if isinstance(iterator, LoaderIterator):
-        return next(iter(_search.find_loaders([iterator])), iterator)
-    if inspect.isgenerator(iterator) and iterator.gi_code.co_name == "__iter__":
-        is_unused = inspect.getgeneratorstate(iterator) == inspect.GEN_CREATED
-        return inspect.getgeneratorlocals(iterator).get("self", iterator) if is_unused else iterator
-    if type(iterator).__name__ in ("list_iterator", "tuple_iterator", "range_iterator"):
-        _, (sequence,), *used = iterator.__reduce__()
-        return iterator if any(used) else sequence
-    return iterator
+def _describe_unknown_loop(work: Work, frame: FrameType, has_counts: bool) -> LoopSource:
+    place = _describe_place(frame)
+    if not is_in_for_loop(frame):
+        return LoopSource([], limit=f"the loop that takes its items by a call at {place}")
+    if has_counts and has_source(frame.f_code):
+        return LoopSource(
+            [], unknown=(f"any condition of the loop at {place}, whose file has changed since its start,",)
+        )
+    if has_counts and not work.loop._script.clock.is_used:
+        work.loop._transport.log(f"the source at {place} is unknown, so only multiples of 50 are sure to be counted")
+    return LoopSource([])
 
 
-def _unwrap(iterable: Any) -> tuple[Any, int | None, list[Any]]:
-    """Return what is within `enumerate` and `tqdm`, the first count of the former, and the progress bars."""
-    start = None
-    bars = []
-    while True:
-        if _is_bar(iterable):
-            bars.append(iterable)
-            iterable = iterable.iterable
-        elif type(iterable) is enumerate and start is None:
-            reduced: Any = iterable.__reduce__()
-            iterator, start = reduced[1]
-            iterable = _find_iterable(iterator)
-        else:
-            return iterable, start, bars
-
-
-def _find_consumer(frame: FrameType) -> tuple[FrameType, list[Any]]:
-    """Return the frame of the script's loop, and the progress bars through which it gets its items."""
-    bars: list[Any] = []
-    while frame.f_code.co_flags & inspect.CO_GENERATOR and frame.f_back is not None:
-        bars += filter(_is_bar, [frame.f_locals.get("self")])
-        frame = frame.f_back
-    return frame, bars
-
-
-def _read_source(frame: FrameType, has_index: bool, loop: Loop) -> LoopSource:
-    source = read_loop(frame, has_index, loop)
-    if source is None:
-        place = _describe_place(frame)
-        is_for = dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
-        source = LoopSource([], limit="" if is_for else f"the loop that takes its items by a call at {place}")
-        if has_index and not loop._script.clock.is_used:
-            loop._transport.log(f"the source at {place} is unknown, so only multiples of 50 are sure to be counted")
-    return source._replace(stops=[*source.stops, *(_USUAL_STOPS if has_index else ())])
+def _get_work() -> Work:
+    if len(OPEN.get()) > 1:
+        raise QuorateError(
+            "`quorate.split_work` runs within several `quorate.distributed`, but a run has one clock",
+            "pass all models to one, in a `torch.nn.ModuleList`, with a list of their optimizers",
+        )
+    return OPEN.get()[0]
 
 
 class _SplitWork:
-    """Has the length and the attributes of its iterable, which are those of one machine."""
+    """Has the length and the attributes of its iterable, which are those of one machine.
 
-    def __init__(self, iterable: Any) -> None:
+    Args:
+        outer_counts: The counts of an `enumerate` around the generator that reads this, as far as it has come.
+    """
+
+    def __init__(self, iterable: Any, outer_counts: _OuterCounts | None = None) -> None:
         self._iterable = iterable
+        self._outer_counts = outer_counts
 
     def __getattr__(self, name: str) -> Any:
         if name == "_iterable":
@@ -224,37 +151,67 @@ class _SplitWork:
         if not OPEN.get():
             yield from self._iterable
             return
-        if len(OPEN.get()) > 1:
-            raise QuorateError(
-                "`quorate.split_work` runs within several `quorate.distributed`, but a run has one clock",
-                "pass all models to one, in a `torch.nn.ModuleList`, with a list of their optimizers",
-            )
-        (work,) = OPEN.get()
-        iterable, counted_from, inner_bars = _unwrap(self._iterable)
-        start = _find_first_count(iterable) if counted_from is None else counted_from
-        frame, outer_bars = _find_consumer(sys._getframe(1))
-        source = _read_source(frame, start is not None, work.loop)
-        del frame
-        items = work.run_pass(iterable, start, source)
-        for position, item in _show_progress(items, inner_bars, outer_bars, work.loop):
-            yield item if counted_from is None else (counted_from + position, item)
+        work = _get_work()
+        if work.is_validation():
+            yield from (item for _, item in work.run_validation(self._iterable))
+            return
+        iterable, counted_from, inner_bars, begun = unwrap(self._iterable)
+        outer_bars = [read_names(each).get("self") for each in list_consumers(sys._getframe()) if _is_generator(each)]
+        counts = _OuterCounts(counted_from)
+        if wrap_loader_within(iterable, partial(_SplitWork, outer_counts=counts)):
+            items = counts.follow(iterable, work)
+        else:
+            items = _run_pass(work, iterable, begun, counted_from, self._outer_counts)
+        clock = work.loop._script.clock
+        with (
+            closing(items),
+            closing(show_progress(items, inner_bars, list(filter(is_bar, outer_bars)), clock)) as shown,
+        ):
+            for position, item in shown:
+                yield item if counted_from is None else (counted_from + position, item)
 
 
-def _show_progress(
-    items: Iterator[tuple[int, Any]], inner: Sequence[Any], outer: Sequence[Any], loop: Loop
-) -> Iterator[tuple[int, Any]]:
-    """Move the bars within a pass to its position. Those around it count for themselves, so their total shrinks."""
-    totals = [getattr(each, "total", None) for each in outer]
-    shown = 0
-    try:
-        for count, (position, item) in enumerate(items, 1):
-            for bar, total in zip(outer, totals, strict=True):
-                if total:
-                    bar.total = count + ceil((total - position - 1) / loop.gain)
-            yield position, item
-            for bar in inner:
-                bar.update(position + 1 - shown)
-            shown = position + 1
-    finally:
-        for bar in inner:
-            bar.close()
+def _run_pass(
+    work: Work, iterable: Any, begun: Iterator[Any] | None, counted_from: int | None, outer: _OuterCounts | None
+) -> Any:
+    start = find_first_count(iterable) if counted_from is None else counted_from
+    if outer is not None and outer.start is not None:
+        start = outer.start + outer.reached
+    items = work.run_pass(iterable, begun, start, partial(_read_source, work, start, outer is not None))
+    return items if outer is None else outer.count(items)
+
+
+class _OuterCounts:
+    """Gives the items of a generator the positions that they have in the passes over its loader."""
+
+    def __init__(self, start: int | None) -> None:
+        self.start = start
+        self.reached = 0
+        """The items of the loader that one machine would have had."""
+        self._loaded = 0
+
+    def count(self, items: Any) -> Any:
+        """Yield the items of a pass over the loader."""
+        before = self.reached
+        with closing(items):
+            for position, item in items:
+                self._loaded += 1
+                self.reached = before + position + 1
+                yield position, item
+
+    def follow(self, generator: Any, work: Work) -> Any:
+        """Yield the generator's items, each after its position."""
+        with closing(generator):
+            for number, item in enumerate(generator):
+                is_one_to_one = 0 < self._loaded - number <= 1 + _PREFETCHED
+                if self.start is not None and self._loaded and not is_one_to_one:
+                    raise QuorateError(
+                        f"`{generator.__name__}` does not yield one item for each batch of its loader, so"
+                        " `quorate.split_work` can't count them",
+                        f"put it around the loader, as in `{generator.__name__}(quorate.split_work(loader))`",
+                    )
+                if not self._loaded:  # it reads the loader's data set, or something else
+                    yield from _run_pass(work, chain([item], generator), None, self.start, None)
+                    return
+                yield number + self.reached - self._loaded, item
+        work.end_late_steps()

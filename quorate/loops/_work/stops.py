@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import ast
 import inspect
-import linecache
 import operator
-import os
-import re
-from collections.abc import Mapping
-from contextlib import suppress
-from functools import lru_cache
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
+
+from quorate.loops._work.source import LoopCode, describe_node, find_function
+from quorate.loops._work.variables import read_names
+from quorate.loops._work.weights import iteration_weight
 
 _OPERATORS: Mapping[type, Any] = {
     ast.Add: operator.add,
@@ -27,22 +28,18 @@ _OPERATORS: Mapping[type, Any] = {
 }
 _PURE = (len, int, round, min, max)
 _CONTAINERS, _MOST_VALUES = (list, tuple, set, frozenset, dict, range), 10_000
-_BATCH = re.compile(r"accumulat|accum_(steps|iter)|grad_accum|batch_size|micro_steps", re.IGNORECASE)
-_VALIDATION = re.compile(r"val|test", re.IGNORECASE)
-_PROCESSES = re.compile(r"world_size|num_processes|n(um)?_?gpus", re.IGNORECASE)
-_DEEPEST = 3  # calls through which a count is followed
+_DEEPEST = 5  # calls through which a count is followed, with those of decorators
 SHORTEST_PERIOD = 5  # steps; to stop more often, as for a log of each step, would leave little gain
-INDEX, STEPS, OWN = "index", "steps", "own"
+INDEX, STEPS = "index", "steps"
 
 
 class Stop(NamedTuple):
     """Iterations that must run: those whose count is `at`, or that plus a multiple of `period`.
 
     Args:
-        counter: `INDEX` for the number that the pass yields, `STEPS` for the clock after the iteration's step, or `OWN`
-            for one that does not follow the clock.
+        counter: `INDEX` for the number that the pass yields, or `STEPS` for the clock after the iteration's step.
         period: 0 for a single iteration.
-        line: Where the script has it, and its text.
+        line: Where the script has it, and its text; "" in a branch that is turned off.
     """
 
     counter: str
@@ -58,12 +55,17 @@ class Stop(NamedTuple):
 
 
 class _Count(NamedTuple):
-    """The value `(counter + offset) // divisor`, modulo `period` unless that is 0."""
+    """The value `(counter + offset) // divisor`, modulo `period` unless that is 0.
+
+    Args:
+        may_lag: Whether the script may also read it before it has counted the present iteration.
+    """
 
     counter: str
     offset: int = 0
     divisor: int = 1
     period: int = 0
+    may_lag: bool = False
 
 
 _UNKNOWN = object()  # a variable that the loop sets; None may also be an interval that is turned off
@@ -71,7 +73,7 @@ _DERIVED = object()  # a number that depends on the clock in a way that `_Count`
 
 
 def _follows_clock(value: Any) -> bool:
-    return value is _DERIVED or (isinstance(value, _Count) and value.counter != OWN)
+    return value is _DERIVED or isinstance(value, _Count)
 
 
 def _compute(kind: type, left: Any, right: Any) -> Any:
@@ -90,15 +92,17 @@ def _compute(kind: type, left: Any, right: Any) -> Any:
     return _DERIVED if _follows_clock(left) or _follows_clock(right) else None
 
 
-@lru_cache(maxsize=16)
-def _parse(text: str) -> ast.Module:
-    return ast.parse(text)
+def has_weight(node: ast.AST, names: Collection[str] = ()) -> bool:
+    """Return whether a node calls `iteration_weight`, or reads one of some variables that hold its result."""
+    words = (getattr(each, "id", None) or getattr(each, "attr", None) for each in ast.walk(node))
+    return any(each == iteration_weight.__name__ or each in names for each in words)
 
 
-def _read_tree(file: str) -> ast.Module:
-    with suppress(SyntaxError):  # the file has changed, or is a notebook's cell with magics
-        return _parse("".join(linecache.getlines(file)))
-    return _parse("")
+def find_weighted_names(scope: ast.AST) -> set[str]:
+    """Return the variables to which some code assigns the result of `iteration_weight`."""
+    assignments = [each for each in ast.walk(scope) if isinstance(each, ast.Assign)]
+    calls = [each for each in assignments if isinstance(each.value, ast.Call) and has_weight(each.value.func)]
+    return {ast.unparse(each.targets[0]) for each in calls}
 
 
 class _Reader(ast.NodeVisitor):
@@ -114,13 +118,16 @@ class _Reader(ast.NodeVisitor):
         self._variables = variables
         self._loop = loop
         self._depth = depth
+        self._is_off_here = False
+        self.kept: Collection[str] = ()
+        """The variables whose values stand for all of an iteration."""
         self.stops: list[Stop] = []
         self.unknown: list[str] = []
         """The conditions on a count whose stops are not known."""
 
-    def describe(self, node: ast.expr | ast.stmt | ast.keyword) -> str:
-        """Return a node's text and place."""
-        return f"`{ast.unparse(node)}` at {os.path.basename(self._file)}:{node.lineno}"
+    def describe(self, node: ast.expr) -> str:
+        """Return a node's text and place; "" in a branch that is turned off."""
+        return "" if self._is_off_here else describe_node(node, self._file)
 
     def evaluate(self, node: ast.expr) -> Any:
         """Return the value of an expression of variables and arithmetic."""
@@ -135,7 +142,7 @@ class _Reader(ast.NodeVisitor):
             case ast.Name() | ast.Attribute() if ast.unparse(node) in self._variables:
                 return self._variables[ast.unparse(node)]
             case ast.Attribute(owner, "steps") if self.evaluate(owner) is self._loop:
-                return _Count(STEPS)
+                return _Count(STEPS, may_lag=True)
             case ast.Attribute(owner, name):
                 return getattr(self.evaluate(owner), name)
             case ast.Subscript(owner, ast.Constant(str(key))) if isinstance(self.evaluate(owner), Mapping):
@@ -153,31 +160,60 @@ class _Reader(ast.NodeVisitor):
         self.generic_visit(node)
         value = self.evaluate(node.value)
         for target in node.targets:
-            self._variables[ast.unparse(target)] = _UNKNOWN if value is None else value
+            if ast.unparse(target) not in self.kept:
+                self._variables[ast.unparse(target)] = _UNKNOWN if value is None else value
 
     def visit_AugAssign(self, node: ast.AugAssign) -> None:
         self.generic_visit(node)
         count = self.evaluate(node.target)
-        if isinstance(count, _Count) and count.counter != OWN:
+        if isinstance(count, _Count) and ast.unparse(node.target) not in self.kept:
             self._variables[ast.unparse(node.target)] = _compute(type(node.op), count, self.evaluate(node.value))
 
     def visit_If(self, node: ast.If) -> None:
-        tests = [node.test]
-        for test in tests:
-            if isinstance(test, ast.BoolOp):
-                tests += test.values
-            elif isinstance(test, ast.UnaryOp):
-                tests.append(test.operand)
-            else:
-                self._read_test(test)
-        for statement in (*node.body, *node.orelse):
+        self._read_tests(node.test)
+        with self._turn_off(self._is_turned_off(node.test)):
+            for statement in node.body:
+                self.visit(statement)
+        for statement in node.orelse:
             self.visit(statement)
+
+    def _read_tests(self, test: ast.expr) -> None:
+        if isinstance(test, ast.BoolOp):
+            with self._turn_off(self._is_turned_off(test)):
+                for each in test.values:
+                    self._read_tests(each)
+        elif isinstance(test, ast.UnaryOp):
+            self._read_tests(test.operand)
+        else:
+            self._read_test(test)
+
+    @contextmanager
+    def _turn_off(self, is_off: bool) -> Iterator[None]:
+        """Name no line within this context. Its stops still count, since it may run on another rank."""
+        before = self._is_off_here
+        self._is_off_here |= is_off
+        yield
+        self._is_off_here = before
+
+    def _is_turned_off(self, test: ast.expr) -> bool:
+        """Return whether a test fails because of a setting, such as `args.save_every`."""
+        match test:
+            case ast.BoolOp(ast.And(), values):
+                return any(map(self._is_turned_off, values))
+            case ast.Compare(setting, [ast.IsNot() | ast.Gt()], [ast.Constant(None | 0)]):
+                return self._is_turned_off(setting)
+            case ast.Name() | ast.Attribute():
+                with suppress(Exception):  # of a variable that the loop has yet to set
+                    value = self._evaluate(test)
+                    is_known = isinstance(test, ast.Attribute) or test.id in self._variables
+                    return is_known and (value is None or (type(value) in (bool, int) and not value))
+        return False
 
     def _read_test(self, test: ast.expr) -> None:
         known = len(self.stops)
         self._add(test, test, 0)  # as in `if not step % 100`
         self.visit(test)
-        if len(self.stops) == known and self._selects_counts(test):
+        if len(self.stops) == known and self._selects_counts(test) and not self._is_off_here:
             self.unknown.append(self.describe(test))
 
     def _selects_counts(self, test: ast.expr) -> bool:
@@ -224,36 +260,55 @@ class _Reader(ast.NodeVisitor):
         at = int(value) * count.divisor - count.offset
         stop = Stop(count.counter, at, count.period * count.divisor, self.describe(condition))
         self.stops.append(stop)
-        if count.counter == STEPS:  # which the script may also read before the step
+        if count.may_lag:
             self.stops.append(stop._replace(at=at + 1))
+
+    def _evaluate_arguments(self, node: ast.Call) -> tuple[list[Any], dict[str, Any]]:
+        values: list[Any] = []
+        named: dict[str, Any] = {}
+        for argument in node.args:
+            if isinstance(argument, ast.Starred):
+                unpacked = self.evaluate(argument.value)
+                values += unpacked if type(unpacked) in (tuple, list) else ()
+            else:
+                values.append(self.evaluate(argument))
+        for keyword in node.keywords:
+            value = self.evaluate(keyword.value)
+            named |= {keyword.arg: value} if keyword.arg else value if type(value) is dict else {}
+        return values, named
 
     def visit_Call(self, node: ast.Call) -> None:
         """Follow a count into a function, such as `maybe_save(step)`."""
         self.generic_visit(node)
-        values = [self.evaluate(each) for each in node.args]
-        named = {each.arg: self.evaluate(each.value) for each in node.keywords if each.arg}
+        values, named = self._evaluate_arguments(node)
         if self._depth == _DEEPEST or not any(isinstance(each, _Count) for each in (*values, *named.values())):
             return
-        function = self.evaluate(node.func)
-        if inspect.ismethod(function):
-            values.insert(0, function.__self__)
-            function = function.__func__
-        with suppress(TypeError, ValueError, AttributeError):  # it is no Python function, or gets unpacked arguments
-            function = inspect.unwrap(function)
+        with suppress(TypeError, ValueError, AttributeError):  # it is no Python function, or gets unknown arguments
+            function, values, named = _resolve_call(self.evaluate(node.func), values, named)
             bound = inspect.signature(function).bind(*values, **named)
             bound.apply_defaults()
-            code = function.__code__
+            definition = find_function(function.__code__)
+            if definition is None:
+                return
             outer = function.__builtins__ | function.__globals__ | inspect.getclosurevars(function).nonlocals
-            reader = _Reader(code.co_filename, outer | bound.arguments, self._loop, self._depth + 1)
-            for each in ast.walk(_read_tree(code.co_filename)):
-                if isinstance(each, ast.FunctionDef) and _find_first_line(each) == code.co_firstlineno:
-                    reader.visit(each)
+            reader = _Reader(function.__code__.co_filename, outer | bound.arguments, self._loop, self._depth + 1)
+            reader._is_off_here = self._is_off_here
+            reader.visit(definition)
             self.stops += reader.stops
             self.unknown += reader.unknown
 
 
-def _find_first_line(function: ast.FunctionDef) -> int:
-    return min((each.lineno for each in function.decorator_list), default=function.lineno)
+def _resolve_call(function: Any, values: list[Any], named: dict[str, Any]) -> tuple[Any, list[Any], dict[str, Any]]:
+    """Return the plain function that a call reaches, with its arguments."""
+    if isinstance(function, partial):
+        return _resolve_call(function.func, [*function.args, *values], function.keywords | named)
+    if inspect.ismethod(function):
+        return _resolve_call(function.__func__, [function.__self__, *values], named)
+    function = inspect.unwrap(function)
+    method = getattr(type(function), "__call__", None)  # noqa: B004
+    if inspect.isfunction(method):
+        return _resolve_call(method, [function, *values], named)
+    return function, values, named
 
 
 def _is_whole(value: Any) -> bool:
@@ -261,138 +316,82 @@ def _is_whole(value: Any) -> bool:
 
 
 class LoopSource(NamedTuple):
-    """What the source of a `for` loop says.
+    """The conditions of a `for` loop on its count.
 
     Args:
-        has_own_counter: Whether it computes with a count of its own, as it may for its learning rate.
-        wrong_mean: Where the script divides a sum over the iterations by a length or an interval, if it does.
         limit: The loop's header, if that ends the pass after a number of items.
         unknown: See `_Reader`.
-        divided_batch: Where the file divides its batch or its accumulation by the number of processes, if it does.
         is_read: Whether the source was found.
     """
 
     stops: list[Stop]
-    has_own_counter: bool = False
-    wrong_mean: str = ""
     limit: str = ""
     unknown: tuple[str, ...] = ()
-    divided_batch: str = ""
     is_read: bool = False
 
 
-def read_loop(frame: FrameType, has_index: bool, loop: object) -> LoopSource | None:
-    """Read the `for` loop that a frame is about to run; None if its source is unknown.
+def make_evaluator(frame: FrameType) -> Callable[[ast.expr], Any]:
+    """Return a function that gives the value of an expression of a frame's variables; None if it is unknown."""
+    return _Reader("", frame.f_builtins | read_names(frame), object()).evaluate
+
+
+def read_loop(frame: FrameType, code: LoopCode, start: int | None, loop: object, counted: int = 0) -> LoopSource:
+    """Read the `for` loop that a frame is about to run.
 
     Args:
-        has_index: Whether the pass yields a count, alone or before each item.
+        start: The first count that the pass yields, alone or before each item; None if it yields none.
+        counted: The steps that the clock has, and for which `iteration_weight` has answered.
     """
-    tree = _read_tree(frame.f_code.co_filename)
-    loops = (each for each in ast.walk(tree) if isinstance(each, ast.For))
-    node = next((each for each in loops if each.lineno <= frame.f_lineno <= (each.iter.end_lineno or 0)), None)
-    if node is None:
-        return None
-    counters, sums = _find_accumulators(node)
-    variables = {**frame.f_builtins, **frame.f_globals, **frame.f_locals}
-    wrappers = _list_wrappers(node.iter, _Reader("", variables, loop))
+    node = code.node
+    variables = frame.f_builtins | read_names(frame)
+    evaluate = _Reader("", variables, loop).evaluate
+    wrappers = _list_wrappers(node.iter, evaluate)
+    counters = {each: evaluate(ast.parse(each, mode="eval").body) for each in _list_weighted_counters(code)}
+    counters = {name: value for name, value in counters.items() if type(value) is int}
+    variables |= {each.id: _UNKNOWN for each in ast.walk(node.target) if isinstance(each, ast.Name)}
     target = node.target
     if "enumerate" in wrappers and isinstance(target, ast.Tuple):
-        counters.add(ast.unparse(target.elts[0]))
         target = target.elts[-1]
-    variables |= dict.fromkeys(counters, _Count(OWN))
-    if has_index:
-        index = ast.unparse(target.elts[0] if isinstance(target, ast.Tuple) else target)
-        variables[index] = _Count(INDEX)
-        counters.discard(index)
-    reader = _Reader(frame.f_code.co_filename, variables, loop)
-    for statement in node.body:
-        reader.visit(statement)
-    means = [text for each in ast.walk(_find_scope(tree, node)) if (text := _describe_mean(each, sums, reader))]
-    limit = reader.describe(node.iter) if {"islice", "zip"} & wrappers else ""
-    return LoopSource(
-        reader.stops,
-        has_own_counter=any(_computes_with(each, counters) for each in node.body),
-        wrong_mean=means[0] if means else "",
-        limit=limit,
-        unknown=tuple(reader.unknown),
-        divided_batch=_describe_divided_batch(tree, reader),
-        is_read=True,
-    )
+    if start is not None:
+        variables[ast.unparse(target.elts[0] if isinstance(target, ast.Tuple) else target)] = _Count(INDEX)
+    # Such a counter may count steps or, with accumulation, iterations.
+    by_steps = {name: _Count(STEPS, value - counted, may_lag=True) for name, value in counters.items()}
+    by_items = {name: _Count(INDEX, value + 1 - (start or 0), may_lag=True) for name, value in counters.items()}
+    readers = []
+    for kept in (by_steps, by_items) if counters else (by_steps,):
+        readers.append(_Reader(code.file, variables | kept, loop))
+        readers[-1].kept = kept
+        for statement in node.body:
+            readers[-1].visit(statement)
+    stops = readers[0].stops
+    stops += [each._replace(line="") for each in readers[-1].stops if each not in stops]
+    limit = describe_node(node.iter, code.file) if {"islice", "zip"} & wrappers else ""
+    return LoopSource(stops, limit, tuple(readers[0].unknown), is_read=True)
 
 
-def _describe_divided_batch(tree: ast.Module, reader: _Reader) -> str:
-    """Describe an assignment by which all processes together have one machine's batch; its names tell that."""
-    for node in ast.walk(tree):
+def _list_weighted_counters(code: LoopCode) -> Iterable[str]:
+    """Return the variables to which a loop adds `iteration_weight()`, and which thus follow the clock."""
+    names = find_weighted_names(code.scope)
+    found = []
+    for node in ast.walk(code.node):
         match node:
-            case ast.Assign([target]) | ast.AugAssign(target):
-                name = ast.unparse(target)
-            case ast.keyword(str(name)):
-                pass
-            case _:
-                continue
-        is_batch = _BATCH.search(name) and not _VALIDATION.search(name)
-        if is_batch and any(_divides_by_processes(each, reader) for each in ast.walk(node)):
-            return reader.describe(node)
-    return ""
+            case ast.AugAssign(target, ast.Add(), term) | ast.Assign([target], ast.BinOp(_, ast.Add(), term)):
+                if isinstance(term, ast.Call | ast.Name) and has_weight(getattr(term, "func", term), names):
+                    found.append(ast.unparse(target))
+    return found
 
 
-def _divides_by_processes(node: ast.AST, reader: _Reader) -> bool:
-    match node:
-        case ast.BinOp(_, ast.Div() | ast.FloorDiv(), count) | ast.AugAssign(_, ast.Div() | ast.FloorDiv(), count):
-            return bool(_PROCESSES.search(ast.unparse(count))) and reader.evaluate(count) != 1
-    return False
+def passes_items_on(code: LoopCode) -> bool:
+    """Return whether a generator's loop yields the items that it gets."""
+    yielded = (each.value for each in ast.walk(code.node) if isinstance(each, ast.Yield) and each.value)
+    return any(ast.unparse(each) == ast.unparse(code.node.target) for each in yielded)
 
 
-def _list_wrappers(node: ast.expr, reader: _Reader) -> set[str]:
+def _list_wrappers(node: ast.expr, evaluate: Callable[[ast.expr], Any]) -> set[str]:
     """Return the names of the functions that a loop's header calls around the pass."""
     if not isinstance(node, ast.Call):
         return set()
-    name = getattr(reader.evaluate(node.func), "__name__", "")
+    name = getattr(evaluate(node.func), "__name__", "")
     if name == "split_work":
         return set()
-    return {name}.union(*(_list_wrappers(each, reader) for each in node.args))
-
-
-def _computes_with(node: ast.AST, names: set[str]) -> bool:
-    """Return whether a statement reads one of some variables, other than to compare or print it."""
-    if isinstance(node, ast.Name | ast.Attribute) and ast.unparse(node) in names:
-        return isinstance(node.ctx, ast.Load)
-    if isinstance(node, ast.Compare | ast.JoinedStr):
-        return False
-    return any(_computes_with(each, names) for each in ast.iter_child_nodes(node))
-
-
-def _find_accumulators(loop: ast.For) -> tuple[set[str], set[str]]:
-    """Return the variables that a loop only raises by 1, and those to which it adds other amounts."""
-    counters: set[str] = set()
-    sums: set[str] = set()
-    reset: set[str] = set()
-    for node in ast.walk(loop):
-        if isinstance(node, ast.AugAssign) and isinstance(node.op, ast.Add):
-            (counters if ast.unparse(node.value) == "1" else sums).add(ast.unparse(node.target))
-        elif isinstance(node, ast.Assign) and ast.unparse(node.value) == f"{ast.unparse(node.targets[0])} + 1":
-            counters.add(ast.unparse(node.targets[0]))
-        elif isinstance(node, ast.Assign):
-            reset.update(map(ast.unparse, node.targets))
-    return counters - reset, sums
-
-
-def _find_scope(tree: ast.Module, loop: ast.For) -> ast.AST:
-    """Return the innermost function around a loop, or else the module."""
-    functions = [each for each in ast.walk(tree) if isinstance(each, ast.FunctionDef)]
-    around = [each for each in functions if each.lineno <= loop.lineno <= (each.end_lineno or 0)]
-    return around[-1] if around else tree
-
-
-def _describe_mean(node: ast.AST, sums: set[str], reader: _Reader) -> str:
-    """Describe a node that divides a sum by a length or by a stop's period; "" for any other."""
-    match node:
-        case ast.BinOp(total, ast.Div(), count) | ast.AugAssign(total, ast.Div(), count):
-            if not any(ast.unparse(each) in sums for each in ast.walk(total)):
-                return ""
-            value = reader.evaluate(count)
-            periods = [each.period for each in reader.stops if each.counter != OWN and each.period >= SHORTEST_PERIOD]
-            is_count = isinstance(value, _Count) and value.counter != OWN
-            if "len(" in ast.unparse(count) or is_count or (_is_whole(value) and value in periods):
-                return reader.describe(node)
-    return ""
+    return {name}.union(*(_list_wrappers(each, evaluate) for each in node.args))

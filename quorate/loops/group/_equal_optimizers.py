@@ -69,21 +69,26 @@ def _list_types(description: dict[str, Any]) -> dict[str, Any]:
 
 
 def equalize_optimizer(
-    layers: Sequence[Optimizer], replicas: Replicas, written: Collection[str] = (), averages: bool = True
+    layers: Sequence[Optimizer],
+    replicas: Replicas,
+    written: Collection[str] = (),
+    averages: bool = True,
+    first: int = 0,
 ) -> None:
     """Give all workers the same state of an optimizer and of its wrappers; all must call this.
 
     Args:
         written: The keys of the parameter groups that hold state; the script's settings stay as they are.
         averages: Whether to take the mean where that is valid, and not the state of the first worker that has one.
+        first: The rank that counts as the first worker.
     """
     keys = {key for each in replicas.gather_json(sorted(written)) for key in each}
     for optimizer in layers:
-        have_differed = _equalize_common_state(optimizer, replicas, keys)
-        _equalize_parameters_state(optimizer, replicas, averages and not have_differed)
+        have_differed = _equalize_common_state(optimizer, replicas, keys, first)
+        _equalize_parameters_state(optimizer, replicas, averages and not have_differed, first)
 
 
-def _equalize_common_state(optimizer: Optimizer, replicas: Replicas, written: set[str]) -> bool:
+def _equalize_common_state(optimizer: Optimizer, replicas: Replicas, written: set[str], first: int) -> bool:
     """Copy what the first worker's groups and attributes hold, such as a step size; return whether any has differed."""
     parts = []
     for group in optimizer.param_groups:
@@ -98,23 +103,23 @@ def _equalize_common_state(optimizer: Optimizer, replicas: Replicas, written: se
     tensors = []
     gathered = replicas.gather_json([each.describe() for each in parts])
     for part, found in zip(parts, zip(*gathered, strict=True), strict=True):
-        have_differed |= any(each["numbers"] != found[0]["numbers"] for each in found)
-        part.write_numbers(found[0]["numbers"])
+        have_differed |= any(each["numbers"] != found[first]["numbers"] for each in found)
+        part.write_numbers(found[first]["numbers"])
         types = [_list_types(each) for each in found]
         tensors += [part.tensors[path] for path, kind in types[0].items() if all(x.get(path) == kind for x in types)]
     different = replicas.find_different(tensors)
-    replicas.overwrite(different)
+    replicas.overwrite(different, first)
     return have_differed or bool(different)
 
 
-def _equalize_parameters_state(optimizer: Optimizer, replicas: Replicas, averages: bool) -> None:
+def _equalize_parameters_state(optimizer: Optimizer, replicas: Replicas, averages: bool, first: int) -> None:
     parameters = list_parameters(optimizer)
     gathered = replicas.gather_json([_Part(optimizer.state.get(each, {})).describe() for each in parameters])
     averaged: list[Tensor] = []
     copied: dict[int, list[Tensor]] = {}
     for parameter, found in zip(parameters, zip(*gathered, strict=True), strict=True):
         sizes = [len(each["tensors"]) + len(each["numbers"]) for each in found]
-        source = sizes.index(max(sizes))
+        source = first if sizes[first] == max(sizes) else sizes.index(max(sizes))
         wanted = found[source]
         has_one_form = min(sizes) == max(sizes) and all(_list_types(each) == _list_types(wanted) for each in found)
         if not has_one_form and not wanted["is_plain"]:  # only the optimizer can make it, so it begins anew

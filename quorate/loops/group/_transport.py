@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from typing import Any
@@ -20,6 +20,8 @@ from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.loops.group._attendance import Attendance, Meeting
+from quorate.loops.group._catching_up import CatchingUp, describe_passed_steps
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._loads import LoadAdoption
@@ -42,6 +44,8 @@ _COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary(
 """A counter of step-count comparisons for each node; per node, because an error may leave the processes' counters
 unequal.
 """
+_AVERAGES_SHARE = 0.03  # of the run's steps that the averages after its passes may cost
+_END_OF_PASS = "the end of a pass"
 
 
 def _choose_program(script: WatchedScript, program: Program, everyone: Replicas) -> tuple[Program, bool]:
@@ -111,6 +115,10 @@ class GroupTransport:
         self.extrapolates = self._traits.has_outer_state
         self._last_step = steps
         self._has_begun = False
+        self._is_meeting = False
+        self._has_ended_pass = False
+        self._averaged_at = 0  # the step of the last average of all
+        self._met_at = dict.fromkeys(self.loops, 0)  # the steps when all processes last waited for each other
         self.has_shown_mean = False
         """Whether the script has seen the workers' mean since the last step."""
         self.synchronised_at = time.monotonic()
@@ -141,15 +149,27 @@ class GroupTransport:
         stack.callback(self.checkpoints.close)
         self.checkpoints.start()
         self._loads.watch_start()
+        self._catching_up = CatchingUp(self._script, self.model, self.loops, self.buffers, self._loads)
+        self._attendance = Attendance(self._node, self.number, self._count_steps, self._catching_up.pass_step)
+        stack.enter_context(self._node._share_position(self._attendance.describe_position))
+        for number, loop in enumerate(self.loops):
+            loop._on_step = partial(self._attendance.note_step, number)
+
+    def _count_steps(self) -> list[int]:
+        return [each._begun for each in self.loops]
 
     def before_update(self, optimizer: int) -> RateFactors:
         """Exchange the gradients, unless the script has read them before."""
         loop = self.loops[optimizer]
         factors = loop._begin_update()
         if loop._gain is not None:
-            return factors._replace(gain=loop._gain)
-        if loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
-            return self._gains[loop].apply(factors)
+            factors = factors._replace(gain=loop._gain)
+        elif loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
+            factors = self._gains[loop].apply(factors)
+        if loop.training.rates.absent and not loop.training.followers:
+            # A process that passes steps seems to disagree with the others, but only shortens their mean.
+            present = 1 - len(loop.training.rates.absent) / self.workers
+            factors = factors._replace(gain=max(1.0, present * factors.gain))
         return factors
 
     def after_update(self, optimizer: int) -> None:
@@ -160,20 +180,23 @@ class GroupTransport:
         """Average after the last step, so that the script's last validation and save see the final model."""
         first = self.loops[0]
         steps = self._script.clock.time if self._script.clock.is_used else first.steps
-        if self.steps_locally and steps == self._last_step and not is_late and not first.training.is_uneven:
-            self.synchronize()
+        may_meet = not (is_late or first.training.is_uneven or self._is_meeting)
+        if self.steps_locally and steps == self._last_step and may_meet:
+            self.synchronize(reason="the last step")
 
     def finish(self) -> None:
-        """Check that all have made the same steps, and average the models."""
+        """Pass the steps that other processes still make, and average the models."""
         self._uneven.finish()
         with self.time_communication():
-            self.require_equal_steps("")
+            warning = self._meet_at_end()
             all_save = self._compare_at_end()
             self._average(is_last=True)
         self.checkpoints.finish()
         for loop in self.loops:
             loop.stop()
         self._streams.close()
+        if warning:  # only now, since a filter may turn it into an error
+            self.warn(warning)
         clock = self._script.clock
         self._script.uses.finish(all_save, clock.time if clock.is_used else self.loops[0].steps)
 
@@ -199,6 +222,68 @@ class GroupTransport:
             self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
         seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
         return Place(self._node.rank, self._node.size, seed, get_speeds=lambda: self.loops[0].training.followers)
+
+    def begin_pass(self) -> None:
+        """Begin a section of the script."""
+        self._attendance.begin_section()
+
+    def expect_uneven_steps(self) -> None:
+        """Ask the others to tell of their steps, before this process needs that."""
+        self._node._request_positions()
+
+    def end_pass(self, is_regular: bool) -> None:
+        """Catch up with the others, and average the models if that is cheap, or if there is no common one."""
+        if not self._can_pass_steps:
+            return
+        with self.time_communication():
+            self._finish_steps()
+            # A stream keeps the link busy, so a wait would cost much after each short pass. A process that has made the
+            # most steps needs none: the others learn their number, and the last common model is known to all.
+            streams = self._has_ended_pass and all(map(self._has_only_local_steps, self.loops))
+            waits = not (streams and is_regular) or self._is_average_due() or self._node._are_positions_requested
+            self._has_ended_pass = True
+            meeting = self._attend(partial(self._attendance.meet, _END_OF_PASS, waits=waits))
+            if meeting.is_complete and self._is_average_due():
+                self._give_all_one_model(is_last=False)
+
+    def leave_pass(self) -> None:
+        """Let the others know that this process does not come to the end of the pass."""
+        self._attendance.skip_place()
+
+    def _has_only_local_steps(self, loop: OptimizerLoop) -> bool:
+        """Return whether there is a common model, and no process can have missed an update of averaged gradients."""
+        return loop._find_common_model() is not None and loop._last_averaged_step <= self._met_at[loop]
+
+    def _is_average_due(self) -> bool:
+        """Return whether to average after a pass; processes that have passed the same steps agree on that."""
+        if not self.steps_locally or all(each.is_averaged for each in self.loops):
+            return False
+        if any(each._find_common_model() is None and self._may_differ(each) for each in self.loops):
+            return True
+        costs = [each.training.average_cost for each in self.loops if each.training.average is not None]
+        steps = self.loops[0]._begun - self._averaged_at
+        return any(costs) and sum(costs) <= _AVERAGES_SHARE * steps
+
+    def _may_differ(self, loop: OptimizerLoop) -> bool:
+        return not (self._traits.resumable_in_loop and loop._has_synchronised)
+
+    @contextmanager
+    def show_between_passes(self, is_together: bool) -> Iterator[None]:
+        """Show the last common model, unless all have the same one."""
+        loops = [each for each in self.loops if each._find_common_model() is not None]
+        if not loops or self.model.is_sharded:
+            yield
+            return
+        values = []
+        for loop in loops:
+            if not loop.is_averaged:
+                values += loop.find_common_values(self._loads.find_changed(loop) or ())
+        with self._script.shown.show_values(values), self.checkpoints.save_common():
+            yield
+
+    def count_lag(self) -> int:
+        """Return a stream's cycle, or else the steps since the last synchronisation."""
+        return max(max(each.training.cycle, each._begun - each._last_synchronised_step) for each in self.loops)
 
     def _explain_why_all_lead(self) -> str:
         if len(self.loops) > 1:
@@ -284,11 +369,21 @@ class GroupTransport:
         """Return a context whose time the first optimizer's program counts as communication."""
         return self.loops[0].training.time_program()
 
-    def synchronize(self, is_last: bool = False) -> None:
-        """Give all workers the same model; `is_last`: no step follows, so it is the one that the loop ends with."""
-        with self.time_communication():
-            self.require_equal_steps("`loop.synchronize()`")
-            self._average(is_last)
+    def synchronize(self, is_last: bool = False, reason: str = "`loop.synchronize()`") -> bool:
+        """Give all workers the same model, and return True, if all call this.
+
+        Args:
+            is_last: Whether no step follows, so that the loop ends with that model.
+        """
+        with self._script.between_passes.suspend(), self.time_communication():
+            all_call = self.meet(reason)
+            if all_call:
+                self._give_all_one_model(is_last)
+        return all_call
+
+    def _give_all_one_model(self, is_last: bool) -> None:
+        self._average(is_last)
+        self._averaged_at = self.loops[0]._begun
         for loop in self.loops:
             loop.copy_from_model(statistics=True)
             self._loads.protect_writes(loop)
@@ -305,10 +400,13 @@ class GroupTransport:
         self._script.uses.report(may_resume=self._traits.resumable_in_loop)
         self.has_shown_mean = False
         self.buffers.catch_up()
+        if not self._uneven.is_joining and not loop.training.followers:
+            absent = loop.training.rates.absent
+            self.buffers.source = next((each for each in range(self.workers) if each not in absent), 0)
         self.checkpoints.drop_pending()
         if not self._has_begun:
             self._has_begun = True
-            self._script.first_batch.compare(loop.trained.values(), self.model.everyone)
+            self._script.first_batch.compare(loop.trained.values(), self.model.everyone, self._script.same_batch_remedy)
             data = self.gather(self._script.describe_data())
             if len(data) > 1 and any(data[0]) and all(each == data[0] for each in data):
                 self._script.tell_of_repeated_data(f"since all {len(data)} workers read the same data")
@@ -351,13 +449,71 @@ class GroupTransport:
         for parameter, own in exact.items():
             get_local(parameter).copy_(own)
 
-    def require_equal_steps(self, what: str) -> None:
-        """Finish the current step, and raise unless all workers have made equally many; `what` names the caller."""
+    @property
+    def _can_pass_steps(self) -> bool:
+        """Whether this loop knows all calls of a step, so that a process can make them without its script."""
+        has_others = any(each._process is self._node and each not in self.loops for each in OPEN_LOOPS)
+        return not (self.model.is_sharded or self._uneven.is_joining or has_others)
+
+    def _finish_steps(self) -> None:
         for loop in self.loops:
             loop.finish_step()
-        self.loops[0].training._collectives.add()
         self._uneven.announce(Event.AVERAGE)
         self.buffers.catch_up()
+
+    def _attend(self, meet: Callable[[Mapping[str, Any]], Meeting]) -> Meeting:
+        """Run a meeting, after which this process has the clock of the one that is furthest."""
+        clock = self._script.clock
+        time_before = clock.time
+        self._is_meeting = True
+        meeting = meet({"time": clock.time, "credit": clock.credit, "passed": self._attendance.passed})
+        self._is_meeting = False
+        self._catching_up.finish(meeting)
+        if len(meeting.arrivals) > 1:
+            furthest = max((each.notes["time"], each.notes["credit"]) for each in meeting.arrivals.values())
+            clock.missed += furthest[0] - time_before
+            clock.time, clock.credit = furthest
+        if meeting.is_complete:
+            self._met_at = {each: each._begun for each in self.loops}
+            self.buffers.expect_forward()
+        return meeting
+
+    def meet(self, what: str) -> bool:
+        """Finish the current step, and return whether all processes make a call, after this one has caught up.
+
+        Raises:
+            QuorateError: If the others train on instead.
+        """
+        self._finish_steps()
+        self.loops[0].training._collectives.add()
+        if not self._can_pass_steps:
+            self._require_equal_steps(what)
+            return True
+        # Data may be uneven. But a process that passes more steps than it has made waits in a call of its own.
+        patience = sum(each._begun - steps for each, steps in self._met_at.items())
+        meeting = self._attend(partial(self._attendance.meet, what, patience=patience))
+        if meeting.has_given_up:
+            raise QuorateError(
+                f"all processes must call {what}, but only rank {self._node.rank} has, while the others train on",
+                "call it outside `if rank == 0:`",
+            )
+        return meeting.is_complete
+
+    def _meet_at_end(self) -> str:
+        """Wait until all have left the loop; return a warning if they have done so at different steps."""
+        self._finish_steps()
+        if not self._can_pass_steps:
+            self._require_equal_steps("")
+            return ""
+        meeting = self._attend(self._attendance.meet_at_end)
+        passed = [each.notes["passed"] for _, each in sorted(meeting.arrivals.items())]
+        note, warning = describe_passed_steps(meeting, passed)
+        if note:
+            self.log(note)
+        return warning
+
+    def _require_equal_steps(self, what: str) -> None:
+        """Raise unless all workers have made equally many steps; `what` names the caller."""
         self.buffers.expect_forward()
         own = sum(loop.steps for loop in self.loops)
         number = next(_COMPARISONS.setdefault(self._node, itertools.count()))
@@ -372,7 +528,8 @@ class GroupTransport:
                     "call it outside `if rank == 0:`, and give all processes the same number of batches",
                 )
             raise QuorateError(
-                f"all workers must make the same number of steps, but {counts}",
+                "with a sharded model or with several `quorate.distributed` at once, all workers must make the same"
+                f" number of steps, but {counts}",
                 "give all the same number of batches, e.g. by `itertools.islice(loader, n)`; skip none on one rank",
             )
 

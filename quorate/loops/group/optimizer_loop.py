@@ -113,6 +113,11 @@ class OptimizerLoop:
         """Whether no step has been made since all workers were given the same model."""
         self.announce: Callable[[bool, bool], None] = lambda is_update, is_scaled: None
         """Called before the program gets gradients or an update, after which it may communicate."""
+        self._on_step: Callable[[], None] = lambda: None
+        self._begun = 0  # the steps that the other workers can count on, also before the first exchange of each
+        self._last_averaged_step = 0  # the last one whose update was that of averaged gradients
+        self._last_synchronised_step = 0
+        self._was_scaled = False
         self._coroutine: Coroutine[Any, Any, Tensor] | None = None
         self._exchanged = False  # the gradients are those of the next update
         self._is_scaled = False  # a `GradScaler` reads the gradients that are being exchanged
@@ -360,6 +365,9 @@ class OptimizerLoop:
         self.finish_step()
         self._unmark()
         self.announce(False, is_scaled)
+        self._begun += 1
+        self._was_scaled = is_scaled
+        self._on_step()
         self._before_exchange(self)
         if not self.training.rates.were_compared:  # later, a worker may wait for the update of another
             self.compare_rates()
@@ -375,6 +383,8 @@ class OptimizerLoop:
         finally:
             self._is_scaled = False
             self._gradients.drop_dense_copies()
+        if self.traits.equal_replicas or (self._has_synchronised and self.flat is self._view):
+            self._last_averaged_step = self._begun
         self._gain = None
         if self.training.adapts_rate:
             self._gain = find_gain(self.training.boost, self.training.worth or self._replicas.size)
@@ -407,10 +417,11 @@ class OptimizerLoop:
         if rates.is_due(have_all_met, self.node.is_exchanging) and not self.training.is_uneven:
             had_differed = rates.have_differed
             self.compare_rates()
-            if self._has_synchronised and rates.have_differed and not had_differed:
+            all_have_updated = self._has_synchronised and not rates.absent
+            if all_have_updated and rates.have_differed and not had_differed:
                 # Equal gradients have made unequal steps, which a program that averages gradients would never undo.
                 Replicas(self._replicas, self._process.device).broadcast([get_local(each) for each in self._parameters])
-            elif self._has_synchronised and not rates.have_differed and self.steps >= self._comparison_due:
+            elif all_have_updated and not rates.have_differed and self.steps >= self._comparison_due:
                 self._keep_replicas_equal()
         rates.count_step()
 
@@ -545,5 +556,7 @@ class OptimizerLoop:
             raise QuorateError("the program updates the parameters twice per gradient, which a loop can't do")
         self._has_synchronised |= has_communicated if is_copy else self._view.was_written
         self._copy_to_model()
+        if self._has_synchronised:
+            self._last_synchronised_step = self._begun
         for callback in self.after_step:
             callback(self._has_synchronised)

@@ -215,6 +215,8 @@ class LoopTraining:
         self.why_all_step = NOT_YET_KNOWN
         self.why_all_lead: Callable[[], str] = str
         self.has_same_data = False
+        self.cycle = 0
+        self.average_cost = 0.0
         self.worth = 0.0
         self._trained: Sequence[Tensor] = ()
         self._collectives = ScriptCollectives()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -11,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.group._loads import find_share
@@ -41,10 +42,11 @@ class DistributedLoop(Loop):
     """Trains a model by a distributed program in the user's own loop; a context manager.
 
     The loop may clip gradients, accumulate them over several `backward()`, use a `GradScaler`, call
-    `optimizer.step(closure)`, freeze or unfreeze layers, and add parameter groups: the same on all workers. All workers
-    must make the same number of steps, except within DDP's `join()`. Running statistics, such as BatchNorm's, are
-    averaged wherever gradients or parameters are; other buffers get the values of rank 0 there. At the end of the
-    context, all workers get the average of their trained parameters, and the remaining state of rank 0.
+    `optimizer.step(closure)`, freeze or unfreeze layers, and add parameter groups: the same on all workers. A worker
+    that makes fewer steps passes the others' remaining ones without gradients, as within DDP's `join()`. Running
+    statistics, such as BatchNorm's, are averaged wherever gradients or parameters are; other buffers get the values of
+    rank 0 there. At the end of the context, all workers get the average of their trained parameters, and the remaining
+    state of rank 0.
 
     `optimizer.state_dict()` includes the state of the program, and loading it resumes the program.
 
@@ -61,8 +63,8 @@ class DistributedLoop(Loop):
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
 
     Raises:
-        QuorateError: If optimizers share a parameter, or one calls its closure several times. At
-            the end of the context, if the workers have made different numbers of steps. From `optimizer.step()`, a
+        QuorateError: If optimizers share a parameter, or one calls its closure several times. At the end of the
+            context, if workers with a sharded model have made different numbers of steps. From `optimizer.step()`, a
             RunError that names the ranks that have failed or are late.
 
     Example:
@@ -156,8 +158,15 @@ class DistributedLoop(Loop):
         Only `streaming_sgd`, and `diloco` with `finish_rounds`, compress this average. The program's own
         synchronisations stay at their steps.
         """
-        if not self._has_ended:
-            self._group.synchronize()
+        if not self._has_ended and not self._group.synchronize():
+            self._warn_of_absence("`loop.synchronize()`", "has no effect")
+
+    def _warn_of_absence(self, what: str, effect: str) -> None:
+        warnings.warn(
+            f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line",
+            QuorateWarning,
+            stacklevel=3,
+        )
 
     def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.
@@ -169,8 +178,12 @@ class DistributedLoop(Loop):
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
         copy = _as_module(model)
-        self._group.require_equal_steps("`loop.average_copy()`")
-        self._model.outside.unify_copy(copy, find_share(self._loops[0], self._model.replicas))
+        with self._script.between_passes.suspend():
+            all_call = self._group.meet("`loop.average_copy()`")
+        if all_call:
+            self._model.outside.unify_copy(copy, find_share(self._loops[0], self._model.replicas))
+        else:
+            self._warn_of_absence("`loop.average_copy()`", "has no effect")
 
     @contextmanager
     def averaged(self) -> Iterator[None]:
@@ -179,14 +192,7 @@ class DistributedLoop(Loop):
         All processes must enter it. Afterwards, each has its own parameters again, so later steps do not change. If
         none follows, the loop ends with this average, and not with a compressed one.
         """
-        if self._has_ended:
-            yield
-            return
-        with ExitStack() as stack:
-            with self._group.time_communication():
-                self._group.require_equal_steps("`loop.averaged()`")
-                stack.enter_context(self._model.show_average(self._group.weight))
-            stack.enter_context(self._note_shown_mean())
+        with self._show_average("`loop.averaged()`", gathers_states=False):
             yield
 
     @contextmanager
@@ -196,15 +202,25 @@ class DistributedLoop(Loop):
         So a checkpoint that one process writes within this context resumes training exactly. With a sharded model, each
         process's state stays local.
         """
+        with self._show_average("`loop.checkpoint()`", gathers_states=True):
+            yield
+
+    @contextmanager
+    def _show_average(self, what: str, gathers_states: bool) -> Iterator[None]:
         if self._has_ended:
             yield
             return
         with ExitStack() as stack:
+            stack.enter_context(self._script.between_passes.suspend())
             with self._group.time_communication():
-                self._group.require_equal_steps("`loop.checkpoint()`")
-                stack.enter_context(self._model.show_average(self._group.weight))
-                stack.enter_context(self._group.checkpoints.gather())
-            stack.enter_context(self._note_shown_mean())
+                all_call = self._group.meet(what)
+                if all_call:
+                    stack.enter_context(self._model.show_average(self._group.weight))
+                if all_call and gathers_states:
+                    stack.enter_context(self._group.checkpoints.gather())
+            if not all_call:
+                self._warn_of_absence(what, "shows only the last common model")
+            stack.enter_context(self._note_shown_mean() if all_call else self.common())
             yield
 
     def _note_shown_mean(self) -> AbstractContextManager[None]:
@@ -252,8 +268,12 @@ class DistributedLoop(Loop):
         """
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.load_state_dict` within the `with`")
-        self._group.require_equal_steps("`loop.load_state_dict()`")
-        self._group.checkpoints.load_state_dict(state_dict)
+        with self._script.between_passes.suspend():
+            if not self._group.meet("`loop.load_state_dict()`"):
+                raise QuorateError(
+                    "all processes must call `loop.load_state_dict()`", "call it outside `if rank == 0:`"
+                )
+            self._group.checkpoints.load_state_dict(state_dict)
 
     def begin_batch(self) -> None:
         """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""

@@ -107,7 +107,14 @@ class Clock:
         """The time that the other workers have reached, if they don't wait for this one."""
         self.is_behind = False
         """Whether this worker has joined late, and the others have done the validations and saves up to `due`."""
+        self.on_step: Callable[[], None] = lambda: None
+        """Called after each step that the script makes."""
+        self.missed = 0
+        """The steps by which the clock was put forward to another process's, unknown to the script's schedulers."""
         self.was_read = False
+        self.was_gain_read = False
+        self.cursor: list[int] = []
+        """How far an unfinished pass over a loader with a state is; see `Items`."""
         self._gains: dict[int, float] = {}
 
     @property
@@ -131,6 +138,7 @@ class Clock:
         self._updates += 1
         self.credit += self.gain - 1
         self.surplus += self.gain - 1
+        self.on_step()
 
     def count_skippable(self) -> int:
         """Return the steps that the script may skip now."""
@@ -145,11 +153,14 @@ class Clock:
         """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""
         if self.is_used:
             group[_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self._updates}
+            if self.cursor:
+                group[_KEY]["cursor"] = list(self.cursor)
 
     def load(self, optimizer: Optimizer) -> None:
         """Continue from the state in an optimizer, if it has one."""
         state = optimizer.param_groups[0].pop(_KEY, {})
         self.surplus = 0.0
+        self.cursor = list(state.get("cursor", ()))
         self._updates = state.get("updates", 0)
         if isinstance(optimizer, Adam | AdamW):  # whose bias correction depends on it
             self._updates = int(next((each["step"] for each in optimizer.state.values() if "step" in each), 0))

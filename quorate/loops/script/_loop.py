@@ -20,6 +20,8 @@ from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._optimizer_trial import Behaviour
 
+_NOTICEABLE_LAG = 0.1  # of the steps; a model that lacks more counts as worse than one machine's
+
 
 def _evaluate(closure: Closure) -> Closure:
     """Compute the gradients now, and return a closure that only gives the loss."""
@@ -172,12 +174,51 @@ class Loop(ABC):
         return None
 
     def _finish(self) -> None:
+        script = self._script
+        if not self._has_server and any(map(script.loads.has_any, range(len(script.optimizers)))):
+            script.shown.keep_all()  # the best model, which the script has loaded, may be the one that it was shown
+        script.between_passes.close()
         if self._step_ends.close():
             self._end_step(is_late=True)
         own_seconds = 0.0 if self._on_finish is None else self._transport.read_own_seconds()
         self._transport.finish()
         if self._on_finish is not None:
             self._on_finish(own_seconds, self._transport.workers)
+
+    def _begin_pass(self) -> None:
+        """Give the worker its own model and random numbers for a pass of `split_work`."""
+        self._script.between_passes.close()
+        self._transport.begin_pass()
+
+    def _end_pass(self, is_regular: bool, seed: int | None) -> None:
+        """Show the common model after a whole pass, and seed the generators if a seed is given."""
+        if self._step_ends.close():
+            self._end_step(is_late=True)
+        self._transport.end_pass(is_regular)
+        self._pause(seed, is_together=True)
+
+    def _leave_pass(self, seed: int | None) -> None:
+        """Do the same without communication, after a pass that the script has left."""
+        self._transport.leave_pass()
+        self._pause(seed, is_together=False)
+
+    def _pause(self, seed: int | None, is_together: bool) -> None:
+        script = self._script
+        if self._transport.steps_locally and not script.shown.is_active:
+            script.between_passes.show_model(partial(self._show_between_passes, is_together))
+        if seed is not None:
+            script.between_passes.seed_generators(seed)
+
+    @contextmanager
+    def _show_between_passes(self, is_together: bool) -> Iterator[None]:
+        script = self._script
+        lacks_much = self._transport.count_lag() > _NOTICEABLE_LAG * script.clock.made
+        with (
+            script.uses.show_common(lacks_steps=lacks_much and script.has_own_model()),
+            self._transport.show_between_passes(is_together),
+            script.shown.keep_writes(),
+        ):
+            yield
 
     def _read_clock(self, steps: int) -> int:
         """Return the clock for the script if it has `split_work`, and otherwise the transport's steps."""
@@ -189,8 +230,9 @@ class Loop(ABC):
     def gain(self) -> float:
         """The steps of one machine that the last step was worth; 1 without `quorate.split_work`.
 
-        A moving average of the weights needs `decay ** loop.gain` in place of its decay.
+        `quorate.iteration_weight` has the whole number of iterations that the present one stands for.
         """
+        self._script.clock.was_gain_read = True
         return self._script.clock.gain
 
     def _adapt_to_framework(self) -> bool:

@@ -20,15 +20,20 @@ _MOST_OBJECTS = 50_000
 _LONGEST = 2_000  # entries; a longer container holds data, whose memory the freeze is meant to leave untouched
 
 
-def _list_variables(frame: FrameType) -> list[Any]:
-    """Return the values of a frame's variables."""
+def read_locals(frame: FrameType) -> dict[str, Any]:
+    """Return a copy of a frame's local variables."""
     variables = frame.f_locals
-    values = list(variables.values())
+    copied = dict(variables)
     # Before Python 3.13, a function's frame keeps this copy, which would keep deleted tensors alive.
     is_copy = type(variables) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
     if is_copy and sys.getrefcount(variables) == 3:  # more if the script holds its `locals()`
         variables.clear()
-    return [*values, frame.f_globals]
+    return copied
+
+
+def _list_variables(frame: FrameType) -> list[Any]:
+    """Return the values of a frame's variables."""
+    return [*read_locals(frame).values(), frame.f_globals]
 
 
 def _list_roots() -> list[Any]:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from math import inf, isfinite
+from contextlib import AbstractContextManager, nullcontext, suppress
+from math import inf, isfinite, nan
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from quorate.loops.script._hooks import replace_attributes
 from quorate.programs._rounds.messages import LONGEST_NAME, MOST_NUMBERS
 
 
@@ -42,6 +44,29 @@ def find_position(numbers: Mapping[str, int | float], scheduler: int) -> float:
 def _count_calls_left(scheduler: Any) -> float:
     """Return the calls after which a scheduler such as `OneCycleLR` has the rate of its last step."""
     return float(getattr(scheduler, "total_steps", inf)) - 1 - _get_position(scheduler)
+
+
+def _ignore_early_call(scheduler: Any) -> AbstractContextManager[None]:
+    """Return a context without the warning about a first call before `optimizer.step()`.
+
+    Any change of the filters makes Python show the script's own warnings again, so later calls get none.
+    """
+    is_first = getattr(scheduler, "_step_count", 0) == 1
+    return warnings.catch_warnings(action="ignore") if is_first else nullcontext()
+
+
+def _compute_rate(scheduler: Any, position: int) -> float:
+    """Return the first group's rate after a number of calls; NaN if only calls can tell, or if there is none."""
+    changed = {"last_epoch": position, "_get_lr_called_within_step": True}
+    with suppress(Exception), replace_attributes(scheduler, **changed):  # it may be any subclass
+        return float(getattr(scheduler, "_get_closed_form_lr", scheduler.get_lr)()[0])
+    return nan
+
+
+def ends_after(scheduler: Any, calls: int) -> bool:
+    """Return whether a scheduler's rate falls until about a number of calls, and no further."""
+    early, late, last, beyond = (_compute_rate(scheduler, round(each * calls)) for each in (0.9, 0.97, 1, 1.05))
+    return early > late > last and (last <= early / 20 or not beyond < last)
 
 
 class Schedulers:
@@ -82,7 +107,7 @@ class Schedulers:
         """Call each scheduler a number of times, but not beyond its end."""
         for scheduler, count in zip(self._schedulers, counts, strict=True):
             if count >= 1 and can_be_called(scheduler):
-                with warnings.catch_warnings(action="ignore"):  # about calls before `optimizer.step()`
+                with _ignore_early_call(scheduler):
                     for _ in range(int(min(count, _count_calls_left(scheduler)))):
                         scheduler.step()
 

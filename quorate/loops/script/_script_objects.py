@@ -44,9 +44,14 @@ class ScriptObjects:
     """
 
     def __init__(self, scheduler: Any = None, sampler: Any = None, scaler: Any = None) -> None:
-        self._schedulers = _to_list("scheduler", scheduler, ("step", "state_dict"))
+        self._schedulers = _to_list("scheduler", scheduler, ("step", "state_dict", "optimizer"))
         self._samplers = _to_list("sampler", sampler, ("__iter__", "manual_seed", "shuffle"))
         self._scalers = _to_list("scaler", scaler, ("unscale_",))
+
+    @property
+    def has_schedulers(self) -> bool:
+        """Whether the script has given its schedulers, so that no others count."""
+        return self._schedulers is not None
 
     def list_schedulers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
         """Return the schedulers, without the wrappers of Accelerate."""

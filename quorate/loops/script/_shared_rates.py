@@ -20,6 +20,7 @@ from quorate.core.errors import QuorateWarning
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
 _NEAR = 0.1  # the relative difference of two rates of a smooth schedule that are a few steps apart
+_ABSENT = -inf  # in place of the rates of a process that does not train
 _STEPS_BETWEEN = 8  # comparisons that need a message of their own, as long as the rates have always been equal
 _MOST_STEPS_BETWEEN = 256  # the same if that message must wait behind others
 
@@ -115,7 +116,7 @@ def describe_difference(own: Sequence[float], common: Sequence[float]) -> tuple[
 
 
 class SharedRates:
-    """The learning rates of one optimizer in a process group, where those of rank 0 count."""
+    """The learning rates of one optimizer in a process group, where those of the first rank that trains count."""
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self._optimizer = optimizer
@@ -124,6 +125,10 @@ class SharedRates:
         self._age = 0  # the steps since the last comparison
         self._has_warned = False
         self.have_differed = False
+        self.is_absent = False
+        """Whether this process passes the others' steps, so that its script has set no rates for them."""
+        self.absent: Sequence[int] = ()
+        """The ranks that did so at the last comparison."""
 
     @property
     def were_compared(self) -> bool:
@@ -144,17 +149,25 @@ class SharedRates:
 
     def queue(self, device: torch.device, flag: bool) -> Tensor:
         """Return the result of `write` and a flag, which may be read when a later copy from the device has arrived."""
-        if _find_gpu([self._optimizer]) == device:
+        if _find_gpu([self._optimizer]) == device and not self.is_absent:
             return _queue_copy([self._optimizer], device, flag)
-        return torch.tensor([*read_rates([self._optimizer]), flag], dtype=torch.float64, device="cpu")
+        return torch.tensor([*self._list_own(), flag], dtype=torch.float64, device="cpu")
+
+    def _list_own(self) -> Sequence[float]:
+        if self.is_absent:
+            return [_ABSENT] * len(self._optimizer.param_groups)
+        return read_rates([self._optimizer])
 
     def write(self) -> Tensor:
         """Return the script's rates (groups,), for a comparison."""
-        return torch.tensor(read_rates([self._optimizer]), dtype=torch.float64, device="cpu")
+        return torch.tensor(self._list_own(), dtype=torch.float64, device="cpu")
 
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take all workers' results of `write`, by rank."""
-        rows = [_keep_valid(each.tolist()) for each in gathered]
+        written = [each.tolist() for each in gathered]
+        self.absent = [number for number, each in enumerate(written) if _ABSENT in each]
+        first = next((each for each in written if _ABSENT not in each), self._common)
+        rows = [_keep_valid(first if _ABSENT in each else each) for each in written]
         self._own = rows[rank]
         self._common = rows[0]
         self._age = 0
@@ -163,9 +176,9 @@ class SharedRates:
         other = next((number for number, each in enumerate(rows) if not are_near(each, rows[0])), None)
         if other is not None and rank == 0 and not self._has_warned:
             self._has_warned = True
-            its, first = describe_difference(rows[other], rows[0])
+            its, common = describe_difference(rows[other], rows[0])
             warnings.warn(
-                f"rank {other} has the learning rate {its}, but rank 0 has {first}; all workers now follow rank 0,"
+                f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank 0,"
                 " though the others' scripts see their own rates. Give a scheduler the same metric, and load the same"
                 " checkpoint, on all processes",
                 QuorateWarning,
@@ -176,7 +189,7 @@ class SharedRates:
         """Return whether the workers should compare their rates by a message of its own."""
         if is_exchanging:
             return has_synchronised and self._age >= _MOST_STEPS_BETWEEN
-        return has_synchronised and self._age >= (1 if self.have_differed else _STEPS_BETWEEN)
+        return has_synchronised and self._age >= (1 if self.have_differed or self.absent else _STEPS_BETWEEN)
 
     def count_step(self) -> None:
         """Note a step."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 
+import torch
 from torch import Tensor, nn
 
+from quorate.core._torch_internals import sum_magnitudes_of_each
 from quorate.core.layout import copy_to_buffer
 from quorate.loops.script._checksums import compute_checksum
 from quorate.loops.script.sharding import get_local, reshard
@@ -19,6 +21,8 @@ class ShownModel:
         self._module = module
         self._before_loads: dict[tuple[int, int], int] = {}  # checksums of what is loaded within `show`
         self._own_values: dict[tuple[int, int], Tensor] = {}
+        self._shown_tensors: list[Tensor] = []  # of the outermost `show`
+        self._kept: set[tuple[int, int]] = set()
         self._depth = 0
 
     @property
@@ -44,6 +48,8 @@ class ShownModel:
         self._depth += 1
         try:
             load(own_values)
+            if self._depth == 1:
+                self._shown_tensors = [tensor for tensor, _ in own_values]
             self._own_values = {_memory_key(tensor): value for tensor, value in own_values} | before
             yield
         finally:
@@ -54,6 +60,23 @@ class ShownModel:
                 self.undo(tensor, value)
             if not self._depth:
                 self._before_loads.clear()
+                self._shown_tensors = []
+                self._kept.clear()
+
+    @contextmanager
+    def keep_writes(self) -> Iterator[None]:
+        """Keep the end of an enclosing `show` from undoing the script's changes of tensors within this context."""
+        keys = [_memory_key(each) for each in self._shown_tensors]
+        before = _measure(self._shown_tensors)
+        try:
+            yield
+        finally:
+            after = _measure(self._shown_tensors)
+            self._kept.update(key for key, old, new in zip(keys, before, after, strict=True) if old != new)
+
+    def keep_all(self) -> None:
+        """Keep the end of `show` from undoing anything."""
+        self._kept.update(map(_memory_key, self._shown_tensors))
 
     def expect_load(self, tensor: Tensor) -> None:
         """Keep the end of `show` from undoing a load into a tensor, which is about to happen."""
@@ -68,7 +91,7 @@ class ShownModel:
 
     def undo(self, local: Tensor, own_value: Tensor) -> None:
         """Give a tensor the worker's own value again, unless the script has loaded another one."""
-        if not self._was_loaded(local):
+        if _memory_key(local) not in self._kept and not self._was_loaded(local):
             local.copy_(own_value)
 
     def get_own_value(self, tensor: Tensor) -> Tensor:
@@ -81,6 +104,15 @@ class ShownModel:
     def is_set_aside(self, tensor: Tensor) -> bool:
         """Return whether a result of `get_own_value` is a copy, which training does not change."""
         return any(tensor is each for each in self._own_values.values())
+
+
+@torch.no_grad()
+def _measure(tensors: Sequence[Tensor]) -> list[float]:
+    """Return a number for each tensor that a write changes; it is far cheaper than a checksum."""
+    if not tensors:
+        return []
+    sums = sum_magnitudes_of_each([each if each.is_floating_point() else each.abs().double() for each in tensors])
+    return torch.stack([each.to(sums[0].device, torch.float64) for each in sums]).nan_to_num().tolist()
 
 
 def _memory_key(tensor: Tensor) -> tuple[int, int]:

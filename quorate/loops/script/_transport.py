@@ -42,6 +42,24 @@ class Transport(Protocol):
     def begin_clock(self) -> Place:
         """Measure the gain of each step from now on, and follow the script's clock; all processes must call this."""
 
+    def begin_pass(self) -> None:
+        """Note that the script begins a pass of `split_work`."""
+
+    def expect_uneven_steps(self) -> None:
+        """Note that this process may make other steps in the present pass than the others."""
+
+    def end_pass(self, is_regular: bool) -> None:
+        """Take the end of a pass; `is_regular`: no process can have made more steps in it than this one."""
+
+    def leave_pass(self) -> None:
+        """Note that the script has left a pass before its end, perhaps by an error; this needs no communication."""
+
+    def show_between_passes(self, is_together: bool) -> AbstractContextManager[None]:
+        """Return a context like `show_common`, without a warning; `is_together`: all processes enter it."""
+
+    def count_lag(self) -> int:
+        """Return the steps that the last common model may lack."""
+
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each process that waits for this one; all of them must call this."""
 

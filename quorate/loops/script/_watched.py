@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops.script import _search
+from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._compensation import CompensationView
 from quorate.loops.script._hooks import hide_from_copies
@@ -22,7 +23,7 @@ from quorate.loops.script._same_data import is_split, summarize_contents
 from quorate.loops.script._shown_model import ShownModel
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._writes import Writes
-from quorate.loops.script.same_batches import FirstBatch
+from quorate.loops.script.same_batches import _SPLIT_BATCHES, FirstBatch
 from quorate.loops.script.wrappers import (
     _list_layers,
     _list_noisy_optimizers,
@@ -60,6 +61,7 @@ class WatchedScript:
         """Each optimizer after those that wrap it, such as Lookahead."""
         self._device = next(self.model.parameters()).device
         self.shown = ShownModel(self.model)
+        self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
         self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.warn(text))
@@ -67,7 +69,9 @@ class WatchedScript:
         self.may_repeat_data = False
         """Whether the script is yet to be told if all workers pass over the same data."""
         self.has_same_data = False
-        """Whether `split_work` has found the same first sample on all processes."""
+        """Whether `split_work` has found the same samples on all processes."""
+        self.same_batch_remedy = _SPLIT_BATCHES
+        """What to tell the script if all processes have the same first batch."""
         self.is_enclosed = True
         """Whether a `with` encloses the loop, after which an interrupted script goes on."""
         self.was_interrupted = False
@@ -110,6 +114,7 @@ class WatchedScript:
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)
             self._warn_of_optimizers()
+        stack.callback(self.between_passes.close)
 
     def _keep_clock(self, stack: ExitStack) -> None:
         """Let the clock travel in the first optimizer's state, which every script saves."""
@@ -161,6 +166,7 @@ class WatchedScript:
 
     def require_possible_step(self) -> None:
         """Raise if the other workers would never get the step that begins."""
+        self.between_passes.close()
         # A CUDA graph replays kernels, but no Python hooks.
         if self._device.type == "cuda" and torch.cuda.is_current_stream_capturing():
             raise QuorateError(

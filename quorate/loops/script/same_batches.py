@@ -17,6 +17,8 @@ from quorate.loops.script._checksums import compute_checksum
 from quorate.loops.script._hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
 from quorate.loops.script.sharding import get_local
 
+_SPLIT_BATCHES = "iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`"
+
 
 class FirstBatch:
     """Records a model's first inputs, or else its gradients, to detect that all workers compute the same batch.
@@ -57,14 +59,18 @@ class FirstBatch:
             return 0
         return compute_checksum(gradients)
 
-    def compare(self, parameters: Iterable[Tensor], everyone: Any) -> None:
-        """Warn if all processes of some `Replicas` had the same batch; all must call this after a `backward()`."""
+    def compare(self, parameters: Iterable[Tensor], everyone: Any, remedy: str = _SPLIT_BATCHES) -> None:
+        """Warn if all processes of some `Replicas` had the same batch; all must call this after a `backward()`.
+
+        Args:
+            remedy: What the script should do; "" if equal first batches are expected.
+        """
         found = everyone.gather_numbers([self._compute_checksum(parameters)])
         are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
-        if are_equal and everyone.node.rank == 0:
+        if are_equal and remedy and everyone.node.rank == 0:
             warnings.warn(
                 f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
-                " iterate over `quorate.split_batches(loader)`, or give the loader a `DistributedSampler`",
+                f" {remedy}",
                 QuorateWarning,
                 stacklevel=2,
             )

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from quorate.core._flat_views import get_template, materialize, write_slice
 from quorate.core._precision import widen
-from quorate.core.messages import Message, Ragged
+from quorate.core.messages import Message, Ragged, size_in_bytes
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, branch, leaf, leaves
@@ -111,6 +111,13 @@ class StreamAverager:
         if codec is self._exchange.codec:
             return self._fragments
         return self._make_fragments(replace(self._exchange, codec=codec))
+
+    def count_final_cycles(self) -> float:
+        """Return the cycles that the link needs for `finish`: the rounds in transit, and those with the final codec."""
+        sizes = []
+        for fragments in (self._fragments, self._make_final_fragments()):
+            sizes.append(sum(size_in_bytes(bucket.template) for each in fragments for bucket in each))
+        return 1 + sizes[1] / max(1, sizes[0])
 
     def is_behind(self) -> bool:
         """Return whether the other workers have gone on without this one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 
 import pytest
@@ -13,6 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import group
 from quorate.loops.ddp.overlap import Overlap
+from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.engines.processes.overlap_program import data
@@ -140,9 +142,11 @@ def unequal(node: ProcessNode) -> None:
                 loss(model, node.rank, step).backward()
                 optimizer.step()
 
-    both = ("all_reduce failed .*", "same number of steps, but rank 0 made more, rank 1 made 2")
-    with pytest.raises(QuorateError, match=both[node.rank]):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
         train()
+    assert ["rank 1 after 2, but rank 0 after 3" in str(each.message) for each in caught] == [True] * (not node.rank)
+    assert not Replicas(node, node.device).find_different(list(model.parameters()))
 
 
 def checkpointed(node: ProcessNode) -> None:
@@ -185,7 +189,7 @@ def main_unequal() -> None:
     torch.set_num_threads(1)
     with group(timeout=100) as node:
         unequal(node)
-        print("refused", flush=True)
+        print("ended", flush=True)
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ import contextvars
 import itertools
 import threading
 from collections import defaultdict
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -40,6 +41,7 @@ class _Turns:
         self.gates = [threading.Semaphore(rank == 0) for rank in range(size)]
         self._posted = defaultdict(dict)
         self._idle_turns = 0
+        self.positions = {}
 
     def wake_next(self, rank):
         if self.running:
@@ -53,11 +55,14 @@ class _Turns:
         self._idle_turns = 0
         while len(posted) < self.size and self._idle_turns < patience * self.size:
             self._idle_turns += 1
-            state = torch.get_rng_state()
-            self.wake_next(rank)
-            self.gates[rank].acquire()
-            torch.set_rng_state(state)
+            self.pause(rank)
         return posted
+
+    def pause(self, rank):
+        state = torch.get_rng_state()
+        self.wake_next(rank)
+        self.gates[rank].acquire()
+        torch.set_rng_state(state)
 
 
 class Rank:
@@ -66,6 +71,7 @@ class Rank:
     device = torch.device("cpu")
     pads_ragged = False
     _store = None
+    _are_positions_requested = False
 
     def __init__(self, turns, rank):
         self._turns = turns
@@ -97,6 +103,26 @@ class Rank:
     def compare_with_peers(self, what, value):
         found = self._turns.meet(self.rank, what, value, patience=2)
         return {rank: found.get(rank) for rank in range(self.size)}
+
+    @contextmanager
+    def _share_position(self, describe):
+        self._turns.positions[self.rank] = describe
+        yield
+
+    def _request_positions(self):
+        pass
+
+    _report_position = _request_positions
+
+    def _post_to_peers(self, key, text):
+        self._turns.meet(self.rank, key, text, patience=0)
+
+    def _watch_peers(self, key, text, what):
+        texts = self._turns.meet(self.rank, key, text, patience=0)
+        for _ in range(1000):
+            yield dict(texts), {rank: describe() for rank, describe in self._turns.positions.items()}
+            self._turns.pause(self.rank)
+        raise AssertionError(f"only the ranks {sorted(texts)} come to {what}")
 
     def compute(self, function, *args, samples=0, donate=False):
         return completed_work(function(*args))

@@ -43,8 +43,8 @@ def test_ordinary_loops_do_what_they_do_with_ddp(tmp_path):
 
 
 @pytest.mark.processes
-def test_unequal_numbers_of_steps_are_refused(tmp_path):
-    assert "refused" in as_torchrun("tests.engines.processes.unequal_program", 2, tmp_path)
+def test_unequal_numbers_of_steps_end_with_one_model(tmp_path):
+    assert "ended" in as_torchrun("tests.engines.processes.unequal_program", 2, tmp_path)
 
 
 def test_gradients_are_weighted_by_batch_sizes():
@@ -77,23 +77,6 @@ def test_copies_of_each_kind_get_the_weighted_average():
         return module.x.item(), listed.item(), shadow.item()
 
     assert run_workers(script) == [(6, 6, 6)] * 2
-
-
-def test_methods_for_all_processes_refuse_unequal_steps():
-    def script(worker):
-        with worker.open(make_program()) as loop:
-            worker.step(1 + worker.rank)
-            for name, call in {
-                "averaged": loop.averaged().__enter__,
-                "checkpoint": loop.checkpoint().__enter__,
-                "average_copy": partial(loop.average_copy, Point()),
-                "load_state_dict": partial(loop.load_state_dict, {}),
-            }.items():
-                with pytest.raises(QuorateError, match=f"must call `loop.{name}"):
-                    call()
-            worker.step(1 - worker.rank)
-
-    run_workers(script)
 
 
 def test_an_ended_loop_communicates_no_more():

@@ -91,15 +91,6 @@ def test_no_average_follows_a_last_step_that_not_all_workers_end_together(is_lat
     run_workers(script, 1)
 
 
-def test_unequal_steps_are_refused_at_the_end():
-    def script(worker):
-        message = "must make the same number of steps, but rank 0 made 1, rank 1 made 2"
-        with pytest.raises(QuorateError, match=message), worker.open(make_program()):
-            worker.step(1 + worker.rank)
-
-    run_workers(script)
-
-
 def test_a_call_on_one_rank_is_refused():
     def script(worker):
         with worker.open() as loop:
@@ -107,7 +98,7 @@ def test_a_call_on_one_rank_is_refused():
                 loop.synchronize()
             worker.step()
 
-    with pytest.raises(QuorateError, match=r"must call `loop.synchronize\(\)` .* rank 0 made 0, rank 1 made more"):
+    with pytest.raises(QuorateError, match=r"must call `loop.synchronize\(\)`, but only rank 0 has"):
         run_workers(script)
 
 

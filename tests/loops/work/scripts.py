@@ -101,7 +101,7 @@ def accumulate_in_epochs(rank=0, distribute=plainly, pause=lambda: None):
                     run.note("validate", index)
             run.note("epoch", bar.n)
     assert loader.dataset.loaded[-len(seen) :] == seen
-    assert len(loader.dataset.loaded) <= len(seen) + 2  # the first sample is compared between the workers
+    assert len(loader.dataset.loaded) <= len(seen) + 8  # some samples are compared between the workers
     return run.report(seen=seen)
 
 

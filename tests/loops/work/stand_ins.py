@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import linecache
+import threading
 from contextlib import contextmanager
 from textwrap import dedent
 from types import SimpleNamespace
@@ -10,7 +12,7 @@ from unittest import mock
 
 import torch
 
-from quorate.loops._work.split_work import OPEN, Work
+from quorate.loops._work.work import Work
 from quorate.loops.script._clock import Clock, Place, Share
 from quorate.loops.script._transport import InStep, Transport
 
@@ -29,14 +31,17 @@ class Link(Transport):
         self.warnings = []
         self.lines = []
         self.sent = []
-        self.others = []
+        self.uneven = 0
 
     def begin_clock(self):
         return self.place
 
     def gather(self, value):
         self.sent.append(value)
-        return [value, *self.others]
+        return [value]
+
+    def expect_uneven_steps(self):
+        self.uneven += 1
 
     def now(self):
         return self.seconds
@@ -77,13 +82,26 @@ class Worker:
     _has_server = False
     is_over = False
 
-    def __init__(self, gain=4, link=Link, optimizer=None):
+    def __init__(self, gain=4, link=Link, optimizer=None, model=None):
         self.gain = gain
         self.clock = Clock()
         self.link = self._transport = link(self.clock)
         self.optimizer = optimizer or torch.optim.SGD([torch.zeros(1)], lr=1.0)
-        self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer])
+        self.model = model or torch.nn.Linear(1, 1)
+        self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
+        self._script.has_own_model = bool
+        self._script.has_same_data = False
         self.is_adapted = False
+        self.ends = []
+
+    def _begin_pass(self):
+        pass
+
+    def _end_pass(self, is_regular, seed):
+        self.ends.append(is_regular)
+
+    def _leave_pass(self, seed):
+        self.ends.append("left")
 
     def _adapt_to_framework(self):
         self.is_adapted = True
@@ -95,15 +113,45 @@ class Worker:
         self.link.seconds += 3
 
     @contextmanager
-    def open(self, schedulers=(), steps=None):
+    def open(self, schedulers=(), steps=None, knows_torchrun=False):
         """Stand for `quorate.distributed`."""
-        work = Work(self, SimpleNamespace(list_schedulers=lambda _: schedulers), steps)
-        token = OPEN.set((*OPEN.get(), work))
-        try:
-            with self.optimizer.register_step_post_hook(self.step):
-                yield work
-        finally:
-            OPEN.reset(token)
+        objects = SimpleNamespace(list_schedulers=lambda _: schedulers, has_schedulers=bool(schedulers))
+        work = Work(self, objects, steps, knows_torchrun)
+        with work.open(), self.optimizer.register_step_post_hook(self.step):
+            yield work
+
+
+def run_together(function, size=2):
+    """Return each rank's `function(rank, gather)`, or its error. The ranks are threads, of which one runs at a time."""
+    lock = threading.Lock()
+    barrier = threading.Barrier(size)
+    sent = [None] * size
+    results = [None] * size
+
+    def run(rank):
+        def gather(value):
+            sent[rank] = json.dumps(value)
+            lock.release()
+            try:
+                barrier.wait(60)
+                found = list(map(json.loads, sent))
+                barrier.wait(60)
+            finally:
+                lock.acquire()
+            return found
+
+        with lock:
+            try:
+                results[rank] = function(rank, gather)
+            except Exception as error:
+                results[rank] = error
+
+    threads = [threading.Thread(target=run, args=(rank,)) for rank in range(size)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    return results
 
 
 def place_in_federation(cursor, workers=3, number=7, clock=None):
@@ -117,3 +165,4 @@ def run_script(text, names, source=None):
     lines = (text if source is None else source).splitlines(keepends=True)
     with mock.patch.dict(linecache.cache, {"script.py": (len(text), None, lines, "script.py")}):
         exec(compile(text, "script.py", "exec"), names)
+    return names

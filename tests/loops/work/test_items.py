@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import random
+from itertools import islice
+
 import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
@@ -207,12 +210,110 @@ def test_shares_cover_the_data_although_the_loaders_have_different_generators():
     assert take_share(0, 0) != take_share(0, 3)
 
 
-def test_a_group_keeps_the_order_of_the_loaders_own_generator():
-    def make():
-        sampler = torch.utils.data.RandomSampler(range(12), generator=torch.Generator().manual_seed(5))
-        return DataLoader(range(12), sampler=sampler)
+def test_processes_agree_on_the_order_although_one_has_drawn_from_the_loaders_generator():
+    def take_share(rank):
+        loader = DataLoader(range(12), shuffle=True, generator=torch.Generator().manual_seed(5))
+        for _ in loader if rank == 0 else ():  # as a validation with the same generator does
+            pass
+        return take(Items(loader, Place(rank, 3, seed=0), 0), 4)
 
-    assert take(Items(make(), Place(1, 3, seed=0), 0), 4) == list(make().sampler)[1::3]
+    assert sorted(item for rank in range(3) for item in take_share(rank)) == list(range(12))
+
+
+def test_the_processes_of_loaders_with_equal_generators_get_different_seeds():
+    loader = DataLoader(range(12), generator=torch.Generator().manual_seed(5))
+    seeds = {Items(loader, Place(rank, 2, 0), number)._iterator._base_seed for rank in (0, 1) for number in (0, 1)}
+    assert len(seeds) == 4
+
+
+def test_offsets_into_data_are_consecutive_on_each_process():
+    found = [take(Items(range(0, 90, 10), Place(rank, 3, seed=0), 0), 4) for rank in range(3)]
+    assert found == [[0, 10, 20, 30], [30, 40, 50, 60], [60, 70, 80, 0]]
+
+
+class Shuffled(Stream):
+    def __init__(self, count, draws):
+        self.count = count
+        self.draws = draws
+
+    def __iter__(self):
+        return iter(self.draws.sample(range(self.count), self.count))
+
+
+@pytest.mark.parametrize("make_draws", [lambda rank: random, random.Random])
+def test_a_stream_that_shuffles_itself_is_divided_exactly_and_takes_no_random_numbers(make_draws):
+    columns = []
+    for rank in range(3):
+        random.seed(rank)
+        before = random.getstate()
+        columns.append(take(Items(Shuffled(12, make_draws(rank)), Place(rank, 3, seed=0), 0), 8))
+        assert random.getstate() == before
+    laps = [[item for each in columns for item in each[first : first + 4]] for first in (0, 4)]
+    assert sorted(laps[0]) == sorted(laps[1]) == list(range(12))
+    assert laps[0] != laps[1]
+
+
+def test_a_generator_goes_on_only_after_its_first_item_has_trained():
+    def log_each(trained):
+        for number in range(9):
+            yield number
+            assert trained
+
+    for rank in range(2):
+        trained = []
+        items = Items(log_each(trained), Place(rank, 2, seed=0), 0)
+        for _ in range(3):
+            trained += take(items, 1)
+        assert trained == [0, 1 + rank, 3 + rank]
+
+
+class Repeating:
+    def __init__(self, sampler):
+        self.sampler = sampler
+
+    def __iter__(self):
+        while True:
+            yield from self.sampler
+
+
+class WithOwnIterator(DataLoader):
+    """Keeps one iterator for all passes, which saves the start of its processes."""
+
+    def __init__(self, data):
+        super().__init__(data)
+        vars(self)["batch_sampler"] = Repeating(self.batch_sampler)
+        self.iterator = super().__iter__()
+
+    def __len__(self):
+        return len(self.batch_sampler.sampler)
+
+    def __iter__(self):
+        return islice(self.iterator, len(self))
+
+
+class Counting(DataLoader):
+    given = 0
+
+    def __iter__(self):
+        for batch in super().__iter__():
+            self.given += 1
+            yield batch
+
+
+class Doubling(DataLoader):
+    def __iter__(self):
+        return (2 * each for each in super().__iter__())
+
+
+def test_a_subclass_loads_only_the_own_batches_unless_it_has_a_state():
+    assert take(Items(WithOwnIterator(range(9)), Place(1, 3, seed=0), 0), 3) == [1, 4, 7]
+    counting = Counting(range(9))
+    assert take(Items(counting, Place(1, 3, seed=0), 0), 3) == [1, 4, 7]
+    assert counting.given == 9
+    loaded = []
+    doubling = Doubling(range(9), collate_fn=lambda batch: loaded.extend(batch) or batch[0])
+    assert take(Items(doubling, Place(1, 3, seed=0), 0), 3) == [2, 8, 14]
+    assert loaded == [0, 1, 4, 7]  # the first one is a trial
 
 
 @pytest.mark.parametrize(("is_behind", "count", "reachable"), [(True, 50, 16), (True, 10, 9), (False, 50, 2)])
@@ -245,5 +346,5 @@ def test_a_loader_with_persistent_workers_has_one_copy_for_all_passes():
 
     loader = Loader(range(8), batch_size=2, num_workers=1, persistent_workers=True)
     assert [Items(loader, Place(0, 2, seed=0), number).take(0) for number in (0, 1)] == [[0, 1], [2, 3]]
-    assert started[0] is started[1] is not loader
-    assert len(started[0]) == 4
+    assert started[-2] is started[-1] is not loader
+    assert len(started[-1]) == 4

@@ -11,7 +11,8 @@ from torch.optim.lr_scheduler import StepLR
 from quorate.core.errors import QuorateError
 from quorate.loops._work.items import Counts, Items
 from quorate.loops._work.passes import Passes
-from quorate.loops._work.stops import INDEX, OWN, STEPS, LoopSource, Stop
+from quorate.loops._work.stops import INDEX, STEPS, LoopSource, Stop
+from quorate.loops._work.weights import Weight
 from tests.loops.work.stand_ins import Link, SlowLink, Worker
 
 PLAIN = LoopSource([], is_read=True)
@@ -28,7 +29,8 @@ class Script(Worker):
         self.schedulers = [StepLR(self.optimizer, 1, 0.9) for _ in range(schedulers)]
         if schedulers:
             self.optimizer.step()
-        self.passes = Passes(self._script, self.link, self.schedulers, length)
+        self.weight = Weight()
+        self.passes = Passes(self._script, self.link, self.schedulers, length, self.weight)
         self.skips = []
 
     def iterate(self, count, *stops, start=0, batches=1, steps=1, **found):
@@ -76,7 +78,6 @@ def test_credit_beyond_that_of_four_iterations_expires():
         (Stop(INDEX, 5), {"start": None}, [0, 1, 5, 12, 15]),
         (Stop(STEPS, 5), {"start": 100}, [0, 1, 4, 12, 15]),
         (Stop(STEPS, 10), {"steps": 2}, [0, 1, 4, 12, 15]),
-        (Stop(OWN, 5), {}, [0, 1, 8, 12, 15]),
         (Stop(INDEX, 1, 5), {}, [0, 1, 6, 11, 15]),
         (Stop(INDEX, 1, 4), {}, [0, 1, 8, 12, 15]),
         (Stop(INDEX, 9, 10), {"batches": 2}, [0, 1, 2, 3, 8, 9, 14, 15]),
@@ -186,16 +187,15 @@ def test_the_forecast_is_for_the_end_that_is_known(length, data, ending):
     assert script.link.lines[-1].startswith("32 steps did the work of 64 ")
 
 
-def test_stops_that_do_not_follow_the_clock_are_named_once():
-    stops = [Stop(OWN, at, 0, f"own={at}") for at in (3, 4)]
-    for counter, periods in {OWN: (3, 4), INDEX: (3, 4, 14, 15), STEPS: (2, 3, 9, 10)}.items():
+def test_conditions_that_are_too_frequent_to_be_met_are_named_once():
+    stops = [Stop(INDEX, 0, 4)]  # in a branch that is turned off
+    for counter, periods in {INDEX: (3, 4, 14, 15), STEPS: (2, 3, 9, 10)}.items():
         stops += [Stop(counter, 0, each, f"{counter}%{each}") for each in periods]
     script = Script()
-    script.run(9, *stops, batches=3, steps=2)
-    script.run(9, *stops, Stop(OWN, 50, 0, "new"), batches=3, steps=2)
-    beginnings = [" ".join(each.split()[:2]) for each in script.link.warnings]
-    skipped = ["index%4 is", "index%14 is", "steps%3 is", "steps%9 is"]
-    assert beginnings == ["own=4 counts", "own%4 counts", *skipped, "new counts"]
+    script.run(30, *stops, batches=3, steps=2)
+    script.run(30, *stops, Stop(INDEX, 0, 5, "new"), batches=3, steps=2)
+    beginnings = [each.split()[0] for each in script.link.warnings]
+    assert beginnings == ["index%4", "index%14", "steps%3", "steps%9", "new"]
 
 
 def test_an_incomplete_first_accumulation_causes_no_warning():
@@ -210,14 +210,15 @@ def test_an_incomplete_first_accumulation_causes_no_warning():
     ("found", "text"),
     [
         ({"unknown": ("LINE",)}, "LINE may miss counts"),
-        ({"divided_batch": "LINE"}, "LINE divides the work"),
         ({"limit": "LINE"}, "LINE counts only"),
-        ({"wrong_mean": "LINE"}, "LINE is too small"),
     ],
 )
-def test_each_finding_in_the_source_has_its_warning(found, text):
-    script = Script()
-    script.run(3, **found)
+def test_each_finding_in_the_source_has_its_warning_once_something_is_skipped(found, text):
+    script = Script(gain=1)
+    script.run(9, **found)
+    assert script.link.warnings == []
+    script.gain = 4
+    script.run(9, **found)
     (warning,) = script.link.warnings
     assert text in warning
 
@@ -225,6 +226,8 @@ def test_each_finding_in_the_source_has_its_warning(found, text):
 def count_rate_warnings(script, rates, **options):
     for position in script.iterate(len(rates), **options):
         script.optimizer.param_groups[0]["lr"] = float(rates[position])
+    script.gain = 4
+    script.run(9, **options)
     return sum("learning rate" in each for each in script.link.warnings)
 
 
@@ -234,9 +237,8 @@ def test_nine_rates_in_the_first_sixteen_steps_are_taken_for_a_schedule():
 
 
 def test_a_schedule_that_may_follow_the_clock_causes_no_warning():
-    rates = range(1, 11)
+    rates = range(1, 20)
     assert count_rate_warnings(Script(gain=1), rates) == 0
-    assert count_rate_warnings(Script(gain=1), rates, has_own_counter=True) == 1
     reading = Script(gain=1)
     reading.clock.was_read = True
     assert count_rate_warnings(reading, rates, start=None) == 0
@@ -266,3 +268,49 @@ def test_the_first_iteration_of_a_pass_is_not_taken_for_an_ordinary_one():
     script = Script(gain=1, link=SlowLink)
     script.run(1)
     assert script.run(6) == [0, 1, 2, 5]
+
+
+@pytest.mark.parametrize("batches", [1, 3])
+@pytest.mark.parametrize("link", [Link, SlowLink])
+def test_the_weights_of_a_pass_add_up_to_its_length(link, batches):
+    script = Script(gain=3.5, link=link)
+    for length in (60, 61, 7):
+        assert sum(script.weight.value for _ in script.iterate(length, Stop(INDEX, 20), batches=batches)) == length
+        assert script.weight.value == 1
+
+
+@pytest.mark.parametrize("gain", [1, 1.5, 4])
+def test_a_process_that_leaves_out_a_batch_makes_no_more_steps_than_the_others(gain):
+    def count_steps(left_out):
+        script = Script(gain)
+        script.run(20)
+        before = script.clock.made
+        for number, _ in enumerate(script.passes.run(Counts(0, 30), 0, PLAIN._replace(stops=[Stop(INDEX, 0, 10)]))):
+            if number != left_out:
+                script.step()
+        return script.clock.made - before, script.passes.is_regular
+
+    regular, is_regular = count_steps(None)
+    assert is_regular
+    for left_out in range(regular):
+        steps, is_regular = count_steps(left_out)
+        assert regular - 1 <= steps <= regular
+        assert not is_regular
+
+
+def test_schedulers_and_weights_catch_up_with_the_steps_of_other_processes():
+    script = Script(schedulers=1)
+    for _ in script.iterate(10):
+        script.schedulers[0].step()
+    script.clock.missed = 3
+    script.passes.catch_up()
+    assert script.schedulers[0].last_epoch == 13
+    assert sum(script.weight.value for _ in script.iterate(10)) == 13
+
+
+def test_a_call_under_a_condition_is_not_repeated_although_each_iteration_meets_that():
+    script = Script(gain=8, schedulers=1)
+    for position in script.iterate(60, Stop(INDEX, 4, 5)):
+        if position % 5 == 4:
+            script.schedulers[0].step()
+    assert script.schedulers[0].last_epoch == 12

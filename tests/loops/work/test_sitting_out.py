@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate.loops._work.sitting_out import SittingOut
-from quorate.loops._work.stops import INDEX, OWN, LoopSource, Stop
+from quorate.loops._work.stops import INDEX, LoopSource, Stop
 from quorate.loops.script._clock import Clock
 from quorate.training._script import NOT_YET_KNOWN
 from tests.loops.work.stand_ins import SlowLink
@@ -32,14 +32,14 @@ class Process:
         self.sitting_out = SittingOut(self.link)
         self.sitting_out.watch = self.watch = Watch()
 
-    def iterate(self, is_ordinary=True, collectives=0, source=PLAIN, steps=1):
+    def iterate(self, is_ordinary=True, collectives=0, source=PLAIN, steps=1, observed=""):
         """Return whether an accumulation of three items was left out."""
         is_due = self.sitting_out.is_due(is_ordinary)
         if is_due:
             self.sitting_out.sit_out()
         if collectives:
             self.link.collectives += collectives
-        self.sitting_out.end_step(source, 3, steps)
+        self.sitting_out.end_step(source, steps, observed)
         return is_due
 
 
@@ -89,11 +89,9 @@ def test_a_function_that_may_make_a_collective_call_is_an_obstacle():
     [
         ({"is_read": False}, 1, "source is unknown"),
         ({}, 2, "several steps"),
-        ({"stops": [Stop(OWN, 0, 4, "LINE")]}, 1, "LINE"),
-        ({"stops": [Stop(OWN, 4, 0, "LINE")]}, 1, "LINE"),
         ({"unknown": ("LINE",)}, 1, "LINE"),
         ({"limit": "LINE"}, 1, "LINE"),
-        ({"stops": [Stop(OWN, 9, 3, "LINE"), Stop(OWN, 3, 0, "LINE"), Stop(INDEX, 0, 9, "LINE")]}, 1, ""),
+        ({"stops": [Stop(INDEX, 0, 9, "LINE")]}, 1, ""),
     ],
 )
 def test_a_loop_whose_conditions_are_not_known_runs_all_iterations(found, steps, obstacle):
@@ -101,3 +99,10 @@ def test_a_loop_whose_conditions_are_not_known_runs_all_iterations(found, steps,
     process.iterate(source=PLAIN._replace(**found), steps=steps)
     assert obstacle in process.link.obstacle
     assert process.iterate() == (not obstacle)
+
+
+def test_a_counter_of_the_script_that_decides_something_is_an_obstacle():
+    process = Process()
+    process.iterate(observed="LINE")
+    assert process.link.obstacle == "LINE"
+    assert not process.iterate(observed="LINE")

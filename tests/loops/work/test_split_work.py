@@ -5,18 +5,19 @@ import itertools
 
 import pytest
 import torch
+from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops._work import split_work
 from quorate.loops._work.items import Items
 from quorate.loops._work.stops import INDEX, LoopSource, Stop
+from quorate.loops._work.work import UNSPLIT
 from quorate.loops.script._clock import Place
 from tests.integrations.launch import in_both_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
-from tests.loops.work.stand_ins import Worker, run_script
+from tests.loops.work.stand_ins import Worker, run_script, run_together
 
 
 @pytest.mark.processes
@@ -41,13 +42,13 @@ def test_fast_workers_take_over_the_items_that_slow_ones_do_not_reach():
     assert sorted(seen) == list(range(100))
 
 
-def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so(monkeypatch):
+def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so():
     def script(rank, distribute, pause):
         model, optimizer = habits.create()
         with distribute(model, optimizer, "auto"):
             habits.Host().train(model, habits.TRAIN[0], optimizer)
 
-    monkeypatch.setattr(split_work, "_UNSPLIT", [])
+    UNSPLIT.clear()
     steps = range(3)
     assert quorate.split_work(steps) is steps
     with pytest.warns(QuorateWarning, match="call it within the `with`"):
@@ -118,7 +119,7 @@ def train(worker, items, condition="False", source=None):
     [
         (lambda: range(3, 17), [3, 4, 11, 15, 16]),
         (lambda: itertools.count(3), [3, 4, 11, 15, 16]),
-        (lambda: range(0, 40, 2), [0, 8, 16]),
+        (lambda: range(8, 80, 2), [8, 10, 12, 14, 16]),
         (lambda: itertools.count(0, 2), [0, 8, 16]),
     ],
 )
@@ -138,13 +139,15 @@ def test_enumerate_gives_the_counts_of_one_machine_with_the_items_of_this_worker
     assert items[:4] == (100, 104, 108, 112)  # the last one is of a second lap
 
 
-@pytest.mark.parametrize("make", [list, tqdm])
-def test_an_iterator_that_has_begun_does_not_begin_again(make):
+@pytest.mark.parametrize(
+    ("make", "items"), [(list, [1, 5]), (tqdm, [1, 2, 6]), (lambda rows: DataLoader(rows, None), [1, 5])]
+)
+def test_an_iterator_that_has_begun_does_not_begin_again(make, items):
     worker = Worker(gain=1)
-    iterator = iter(make(range(9)))
+    iterator = iter(make(range(10)))
     next(iterator)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(iterator))) == [(0, 1), (1, 5)]
+        assert train(worker, quorate.split_work(enumerate(iterator))) == list(enumerate(items))
 
 
 def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
@@ -203,7 +206,7 @@ def test_an_inner_bar_counts_the_skipped_items_and_an_outer_bar_shrinks():
         assert train(worker, endless, "item == 6 and False") == [0, 1, 6, 12, 16]
     assert inner.updates == [1, 1, 5, 6, 4]
     assert inner.is_closed
-    assert outer.totals == [1 + 4, 2 + 4, 3 + 3, 4 + 1, 5]  # and a quarter of the 16, 15, 10 and 4 that are left
+    assert outer.totals == [17, 2 + 4, 3 + 3, 4 + 1, 5]  # and a quarter of the 15, 10 and 4 that are left
     assert endless.total is None
 
 
@@ -226,14 +229,16 @@ def test_two_open_loops_are_refused():
 
 def meet(own, other, own_stops=(), other_stops=()):
     """Return a worker that has compared its loop with that of another one."""
-    peer = Worker()
-    with peer.open() as work:
-        work.open_passes(other, LoopSource(list(other_stops)))
-    worker = Worker()
-    worker.link.others = peer.link.sent
-    with worker.open() as work:
-        work.open_passes(own, LoopSource(list(own_stops)))
-    return worker
+
+    def compare(rank, gather):
+        worker = Worker()
+        worker.link.gather = gather
+        with worker.open() as work:
+            work.open_passes([own, other][rank], LoopSource(list([own_stops, other_stops][rank])))
+            worker.are_alike = work._are_alike
+        return worker
+
+    return run_together(compare)[0]
 
 
 SHARD = DataLoader(range(8), None, sampler=DistributedSampler(range(8), 2, 1, shuffle=False))
@@ -256,27 +261,26 @@ def test_a_split_loader_is_used_as_it_is_before_or_after_a_whole_one():
         assert train(worker, quorate.split_work(SHARD)) == [1, 3, 5, 7]
 
 
-def test_loops_must_agree_in_length_and_stops_but_not_in_their_text():
+def test_loops_that_differ_in_length_or_stops_but_not_in_their_text_may_make_different_steps():
     stop = Stop(INDEX, 0, 10, "here")
-    assert meet(range(8), range(8), [stop], [stop._replace(line="there")]).clock.is_used
-    with pytest.raises(QuorateError, match="differ between the processes"):
-        meet(range(8), range(9))
-    with pytest.raises(QuorateError, match="differ between the processes"):
-        meet(range(8), range(8), [stop], [stop._replace(period=20)])
+    assert meet(range(8), range(8), [stop], [stop._replace(line="there")]).are_alike
+    for worker in (meet(range(8), range(9)), meet(range(8), range(8), [stop], [stop._replace(period=20)])):
+        assert worker.clock.is_used
+        assert not worker.are_alike
 
 
 @pytest.mark.parametrize(
     ("own", "other", "is_same"),
-    [([4, 5], [4, 5], True), ([4, 5], DataLoader([4, 5], sampler=[1, 1]), False), ({4, 5}, {4, 5}, False)],
+    [([4, 5], [4, 5], True), ([4, 5], [5, 4], False), ({4, 5}, {4, 5}, True), (range(2), range(2), False)],
 )
-def test_data_are_known_to_be_the_same_only_by_a_fingerprint_and_plain_samplers(own, other, is_same):
+def test_data_are_known_to_be_the_same_only_if_their_contents_and_orders_are(own, other, is_same):
     script = meet(own, other)._script
     assert script.has_same_data == is_same
     assert not script.may_repeat_data
 
 
-def test_only_a_federation_warns_of_an_early_call_and_only_once(monkeypatch):
-    monkeypatch.setattr(split_work, "_UNSPLIT", [])
+def test_only_a_federation_warns_of_an_early_call_and_only_once():
+    UNSPLIT.clear()
     run_script("quorate.split_work([])", {"quorate": quorate})
     found = []
     for has_server in (False, True, True):
@@ -294,5 +298,129 @@ def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items
 
     worker = Worker(gain=1)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "e")]
+        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "b")]
         assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == [(0, (8, "b"))]
+
+
+def test_a_loader_that_only_its_iterator_knows_begins_again():
+    worker = Worker(gain=1)
+    with worker.open():
+        assert len(train(worker, quorate.split_work(enumerate(DataLoader(range(20), batch_size=2))))) == 10
+    assert worker.link.warnings == []
+
+
+@pytest.mark.processes
+def test_the_processes_that_enumerate_has_started_are_ended():
+    loader = DataLoader(range(8), num_workers=1)
+    iterator = iter(loader)
+    worker = Worker()
+    with worker.open():
+        assert train(worker, quorate.split_work(enumerate(iterator)))[-1][0] == 7
+    assert not iterator._workers[0].is_alive()
+
+
+def test_the_conditions_of_a_loop_within_a_generator_are_met():
+    worker = Worker(gain=8)
+    script = """
+        def train():
+            for step in quorate.split_work(range(40)):
+                worker.step()
+                if step % 7 == 0:
+                    yield step
+        def log(items):
+            for item in items:
+                yield item
+        saved = list(train())
+        for step in log(quorate.split_work(range(40))):
+            worker.step()
+            if step % 9 == 0:
+                saved.append(step)
+    """
+    with worker.open():
+        saved = run_script(script, {"worker": worker, "quorate": quorate})["saved"]
+    assert saved == [*range(0, 40, 7), *range(0, 40, 9)]
+    assert worker.link.warnings == []
+
+
+def test_a_loop_in_a_file_that_was_edited_is_warned_of():
+    worker = Worker()
+    with worker.open():
+        train(worker, quorate.split_work(range(20)), source="for item in items:\n    if item % 3: other()")
+    (warning,) = worker.link.warnings
+    assert "whose file has changed" in warning
+
+
+def log_every(loader, trained):
+    for batch in loader:
+        yield batch
+        assert trained[-1][1] == batch
+
+
+def test_a_generator_over_a_loader_runs_once_for_each_own_batch():
+    worker = Worker()
+    loader = DataLoader(range(100, 130), batch_size=None)
+    script = """
+        for count, batch in quorate.split_work(enumerate(log_every(loader, trained), 5)):
+            worker.step()
+            trained.append((count, batch))
+            if count % 10 == 0: pass
+    """
+    with worker.open():
+        trained = run_script(script, globals() | {"worker": worker, "loader": loader, "trained": []})["trained"]
+    counts, batches = zip(*trained, strict=True)
+    assert {5, 10, 20, 30, 34} < set(counts)
+    assert batches[:3] == (100, 104, 108)
+    assert worker.clock.time == 30 > 2 * worker.clock.made
+    assert worker.link.warnings == []
+
+
+def test_counts_of_a_generator_that_joins_the_batches_of_its_loader_are_refused():
+    def join(loader):
+        yield from zip(*[iter(loader)] * 2, strict=False)
+
+    worker = Worker()
+    with worker.open(), pytest.raises(QuorateError, match=r"as in `join\(quorate.split_work\(loader\)\)`"):
+        train(worker, quorate.split_work(enumerate(join(DataLoader(range(40))))))
+
+
+def test_a_pass_in_evaluation_mode_has_all_items_unless_the_script_trains_in_that_mode():
+    worker = Worker()
+    rows = list(range(20))
+    with worker.open():
+        assert len(train(worker, quorate.split_work(rows))) < 10
+        worker.model.eval()
+        assert list(quorate.split_work(rows)) == rows
+        assert worker.ends == [False]
+        assert train(worker, quorate.split_work(rows)) == rows
+        assert len(train(worker, quorate.split_work(rows))) < 10
+    assert worker.link.warnings == []
+
+
+def test_a_pass_tells_the_loop_how_it_has_ended():
+    worker = Worker()
+    with worker.open():
+        for condition in ("False", "False", "item > 9"):
+            run_script(
+                f"for item in quorate.split_work(range(20)):\n    worker.step()\n    if {condition}: break",
+                {"worker": worker, "quorate": quorate},
+            )
+    assert worker.ends == [False, True, "left"]
+
+
+@pytest.mark.parametrize(
+    ("length", "knows_torchrun", "warns"), [(160, True, True), (160, False, False), (40, True, False)]
+)
+@pytest.mark.parametrize(
+    "make", [CosineAnnealingLR, lambda each, length: LambdaLR(each, lambda n: max(0, 1 - n / length))]
+)
+def test_a_schedule_that_is_longer_by_the_number_of_processes_is_warned_of(make, length, knows_torchrun, warns):
+    worker = Worker()
+    scheduler = make(worker.optimizer, length)
+    with worker.open([scheduler], knows_torchrun=knows_torchrun):
+        for _ in quorate.split_work(range(40)):
+            worker.optimizer.step()
+            scheduler.step()
+    before = scheduler.state_dict()
+    worker._on_finish(worker.link.own_seconds, 4)
+    assert ["after 40 of its 160 calls" in each for each in worker.link.warnings] == [True] * warns
+    assert scheduler.state_dict() == before

@@ -8,8 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from quorate.loops._work.stops import INDEX, OWN, STEPS, LoopSource, Stop, read_loop
+import quorate
+from quorate.loops._work.source import find_loop
+from quorate.loops._work.stops import INDEX, STEPS, LoopSource, Stop, read_loop
 from tests.loops.work.stand_ins import run_script
+
+
+def read_frame(frame, has_index, loop):
+    code = find_loop(frame)
+    return code and read_loop(frame, code, 0 if has_index else None, loop, counted=100)
 
 
 def run_loop(body, tmp_path):
@@ -18,7 +25,7 @@ def run_loop(body, tmp_path):
     noted = []
 
     def count():
-        found.append(read_loop(sys._getframe(1), has_index=True, loop=object()))
+        found.append(read_frame(sys._getframe(1), True, object()))
         yield from range(100)
 
     (tmp_path / "loop.py").write_text("for i in count():\n    " + "\n    ".join(body))
@@ -76,41 +83,17 @@ def test_such_a_condition_is_also_named_within_a_function(tmp_path):
     assert line.startswith("`step * 32 % 1000 == 0` at test_stops.py")
 
 
-@pytest.mark.parametrize(
-    ("line", "divides"),
-    [
-        ("accumulation //= world_size", True),
-        ("batch_size = int(64 / world_size)", True),
-        ("eval_batch_size = 64 // world_size", False),
-        ("total /= world_size", False),
-        ("accumulation //= 2", False),
-    ],
-)
-def test_a_batch_that_the_processes_divide_is_named(line, divides, tmp_path):
-    source, _ = run_loop(["world_size = accumulation = 8", line], tmp_path)
-    assert source.divided_batch == f"`{line}` at loop.py:3" * divides
-
-
-def test_own_counters_and_means_over_an_interval_are_found(tmp_path):
-    source, _ = run_loop(["own = own + 1", "if own % 20 == 0: note(own)"], tmp_path)
-    assert [each.counter for each in source.stops] == [OWN]
-    assert source.has_own_counter
-    source, _ = run_loop(["own += 1", "total += i", "if i % 9 == 0 and own > 5: note(total / 9); total = 0"], tmp_path)
-    assert source.wrong_mean == "`total / 9` at loop.py:4"
-    assert not source.has_own_counter
-
-
 def read_script(text, has_index=True, source=None):
     """Return what is read from a script's loop over `split_work()`, which has no items."""
     found = []
     loop = object()
 
     def split_work(*_):
-        found.append(read_loop(sys._getframe(1), has_index, loop))
+        found.append(read_frame(sys._getframe(1), has_index, loop))
         yield from ()
 
     args = SimpleNamespace(every=12, steps=30, one=1, zero=0, never=-1, none=None, empty=[], rows=[4, 9, 11])
-    run_script(text, {"split_work": split_work, "loop": loop, "args": args, "islice": islice}, source)
+    run_script(text, {"split_work": split_work, "loop": loop, "args": args, "islice": islice, "q": quorate}, source)
     return found[0]
 
 
@@ -190,16 +173,22 @@ def test_a_count_is_followed_through_assignments():
 def test_an_index_that_the_loop_raises_still_follows_the_clock():
     source = read_body("i += 1", "if i == 10: set_rate(i)")
     assert list_stops(source) == [(INDEX, 9, 0)]
-    assert not source.has_own_counter
 
 
-def test_only_a_variable_that_is_never_reset_is_an_own_counter():
-    source = read_body("own += 1", "wait += 1", "if wait == 9 or own == 8: wait = 0")
-    assert list_stops(source) == [(OWN, 8, 0)]
-    for change in ("n += 1; n = 0", "n += 2", "n -= 1", "n = n + 2"):
-        assert not read_body(change, "set_rate(n)").has_own_counter
-    assert read_body("args.n += 1", "set_rate(args.n)").has_own_counter
-    assert not read_body("n += 1", "print(f'{n}')").has_own_counter
+@pytest.mark.parametrize("update", ["n += q.iteration_weight()", "n = n + weight"])
+def test_a_counter_that_adds_the_weight_follows_the_clock(update):
+    body = ["weight = q.iteration_weight()", "if n % 10 == 0: pass", update]
+    source = read_script("\n    ".join(["n = 3\nfor batch in split_work():", *body]), has_index=False)
+    # It is 10 after seven more steps than the clock's 100, or after the iteration with the position 6.
+    assert list_stops(source) == [(STEPS, 97, 10), (STEPS, 98, 10), (INDEX, -4, 10), (INDEX, -3, 10)]
+    assert list_stops(read_script("n = 3\nfor i in split_work():\n    n += 1\n    if n % 10: pass")) == []
+
+
+@pytest.mark.parametrize("setting", ["args.none", "args.zero > 0", "args.none is not None", "args.one and args.zero"])
+def test_a_branch_that_is_turned_off_has_stops_but_no_line_to_warn_of(setting):
+    source = read_body(f"if {setting}:", "    if i % 2 or i & 7: pass", f"if {setting} and i % 3: pass")
+    assert [(each.period, each.line) for each in source.stops] == [(2, ""), (3, "")]
+    assert source.unknown == ()
 
 
 def test_a_condition_is_unknown_only_if_it_is_on_and_depends_on_the_clock():
@@ -253,7 +242,36 @@ def test_a_count_is_followed_into_methods_closures_and_decorated_functions():
     assert list_stops(source) == [(INDEX, 5, 0), (INDEX, 2, 11), (INDEX, 4, 11), (INDEX, 2, 13)]
 
 
-def test_a_count_is_followed_through_three_calls():
+def test_a_count_is_followed_into_partial_functions_plain_decorators_lambdas_and_callable_objects():
+    source = read_script("""
+        import functools
+        def timed(function):
+            def wrapper(*values, **named):
+                return function(*values, **named)
+            return wrapper
+        @timed
+        def save(every, step):
+            return step % every == 0
+        class Log:
+            def __call__(self, step):
+                return step % 9 == 0
+        early = functools.partial(save, 7)
+        log = Log()
+        is_due = lambda step: step % 11 == 0
+        for i in split_work():
+            early(i), save(8, step=i), log(i), is_due(i)
+    """)
+    assert [each.period for each in source.stops] == [7, 8, 9, 11]
+
+
+@pytest.mark.parametrize("edited", ["for i in split_work():\n    if i % 8: pass", "for i in split_work():\n    log(i)"])
+def test_a_file_that_was_edited_after_its_start_is_not_read(edited):
+    running = "for i in split_work():\n    if i % 7: pass"
+    assert read_script(running, source=edited) is None
+    assert list_stops(read_script(running, source=running + "  # a comment\nprint()")) == [(INDEX, 0, 7)]
+
+
+def test_a_count_is_followed_through_five_calls():
     source = read_script("""
         def descend(step):
             if step == 10 or step & 1:
@@ -261,8 +279,8 @@ def test_a_count_is_followed_through_three_calls():
         for i in split_work():
             descend(i)
     """)
-    assert [each.at for each in source.stops] == [10, 9, 8]
-    assert source.unknown == ("`step & 1` at script.py:2",) * 3
+    assert [each.at for each in source.stops] == [10, 9, 8, 7, 6]
+    assert source.unknown == ("`step & 1` at script.py:2",) * 5
 
 
 @pytest.mark.parametrize(
@@ -270,8 +288,8 @@ def test_a_count_is_followed_through_three_calls():
     [
         ("a, b in split_work(enumerate([]))", True, {1: INDEX}),
         ("a, b in split_work()", False, {}),
-        ("a, b in enumerate(split_work())", True, {1: OWN, 2: INDEX}),
-        ("a, (b, c) in iter(enumerate(split_work()))", True, {1: OWN, 2: INDEX}),
+        ("a, b in enumerate(split_work())", True, {2: INDEX}),
+        ("a, (b, c) in iter(enumerate(split_work()))", True, {2: INDEX}),
         ("a in enumerate(split_work())", False, {}),
     ],
 )
@@ -290,42 +308,17 @@ def test_the_running_loop_is_read_with_its_local_variables_and_its_own_function(
     source = read_script("""
         every = 99
         def main():
-            def earlier(): return total / len(first)
             def train(every):
                 for epoch in range(1):
                     for i in split_work(
                     ):
                         total += i % every == 0
                     for i in (): i == 3
-                if not every: return total / len(second), total / len(third)
-            def later(): return total / len(fourth)
             train(7)
         main()
     """)
     assert list_stops(source) == [(INDEX, 0, 7)]
-    assert source.wrong_mean == "`total / len(second)` at script.py:10"
 
 
 def test_a_source_that_is_no_python_is_unknown():
     assert read_script("for i in split_work(): pass", source="%time") is None
-
-
-def test_a_mean_is_wrong_if_its_divisor_counts_skipped_iterations():
-    expected = {
-        "total /= len(loader)": True,
-        "100 * total / (i + 1)": True,
-        "total / 5": True,
-        "total / 4": False,
-        "total / 6": False,
-        "total / 8": False,
-        "total / own": False,
-        "other / len(loader)": False,
-    }
-    body = ["own += 1", "total += loss", "if i % 4 or i % 5 or own % 8: pass"]
-    assert {mean: bool(read_body(*body, mean).wrong_mean) for mean in expected} == expected
-
-
-def test_a_batch_is_not_divided_by_a_single_process():
-    call = "load(batch_size=64 // num_gpus)"
-    assert read_body("num_gpus = 2", call).divided_batch == "`batch_size=64 // num_gpus` at script.py:3"
-    assert read_body("num_gpus = 1", call).divided_batch == ""

@@ -19,7 +19,7 @@ from tests.integrations.launch import run_cases
 from tests.loops import habits
 from tests.loops.federation.virtual import World
 from tests.loops.transports import gather, join, run_in_federation, run_in_group
-from tests.loops.work import scripts, unclear_script
+from tests.loops.work import scripts
 from tests.loops.work.scripts import STREAM, Noise
 
 
@@ -180,19 +180,23 @@ def case_a_script_that_counts_for_itself_is_told_the_line(folder):
         for index, row in enumerate(quorate.split_work(rows)):
             run.step()
             done += 1  # noqa: SIM113
-            total += row
+            total += row + 1
             if done % 10 == 0 or index == 30:
                 run.note(total / len(rows))
 
     said = listen(script, scheduler=[])
-    for text in ("`done % 10 == 0` at work_cases.py:", "`index == 30`", "`total / len(rows)`", "will not finish"):
+    for text in ("`done % 10 == 0", "move `enumerate` inside", "`total / len(rows)` at work_cases.py:"):
         assert text in said, said
 
 
-def case_what_the_source_does_not_tell_is_said(folder):
-    said = listen(unclear_script.train)
-    assert "may miss counts" in said
-    assert "divides the work already" in said
+def case_a_condition_that_can_not_be_followed_is_said(folder):
+    def script(run):
+        for step in quorate.split_work(range(12)):
+            run.step()
+            if step * 32 % 1000 == 0:
+                run.note(step)
+
+    assert "may miss counts" in listen(script)
 
 
 def take_steps(items, run):
@@ -205,8 +209,7 @@ def case_what_can_not_be_shortened_is_said(folder):
     assert "shortens nothing" in listen(partial(take_steps, quorate.split_work(range(2))), program="diloco", period=2)
     assert "has run out" in listen(partial(take_steps, quorate.split_work(each for each in range(12))))
     assert "no step" in listen(lambda run: list(quorate.split_work(range(3))))
-    with pytest.raises(QuorateError, match="differ between the processes"):
-        listen(partial(take_steps, quorate.split_work(range(2 + rank))))
+    assert "rank 0: 1" in listen(partial(take_steps, quorate.split_work(range(1 + rank))))
     with pytest.raises(QuorateError, match="run at once"):
         listen(lambda run: [take_steps(quorate.split_work(range(2)), run) for _ in quorate.split_work(range(2))])
 

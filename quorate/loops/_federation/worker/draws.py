@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from quorate.core.prng import Rand
-from quorate.loops._work.items import find_length
+from quorate.loops._work.loaders import find_length
 from quorate.loops.script import _search
 from quorate.loops.script._generators import GENERATORS
 from quorate.loops.script._script_objects import _list_nested_samplers

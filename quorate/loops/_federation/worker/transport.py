@@ -6,7 +6,7 @@ import os
 import secrets
 import warnings
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -259,6 +259,8 @@ class ServerTransport:
     def begin_exit(self, error: BaseException | None) -> None:
         """Hand in the steps of a script that an exception ends after SIGTERM; its other processes may be gone."""
         self._is_closing = True
+        if error is not None:
+            self._script.between_passes.close()
         if error is None or self._preemption.seconds is None:
             return
         if isinstance(error, SystemExit) and not error.code:  # Lightning's; nobody would replace such a worker
@@ -444,6 +446,32 @@ class ServerTransport:
         """Return the length of a run that has ended, at most."""
         schedule = self._state.schedule
         return self._settings.steps or 2 * max(self.step, 0 if schedule is None else schedule.clock)
+
+    def begin_pass(self) -> None:
+        """Do nothing: the workers of a federation don't wait for each other."""
+
+    def expect_uneven_steps(self) -> None:
+        """See `begin_pass`."""
+
+    def end_pass(self, is_regular: bool) -> None:
+        """See `begin_pass`."""
+
+    def leave_pass(self) -> None:
+        """See `begin_pass`."""
+
+    def show_between_passes(self, is_together: bool) -> AbstractContextManager[None]:
+        """Return a context with the server's last model, if all processes of this worker can get it."""
+        if self.is_over or self._has_left or self._is_exchanging or (self._team.size > 1 and not is_together):
+            return nullcontext()
+        return self._script.shown.show(self._load_servers_model_on_all)
+
+    def _load_servers_model_on_all(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
+        self._set_own_model_aside(own_values)
+        self._follow_model()
+
+    def count_lag(self) -> int:
+        """Return the steps in which all fragments are exchanged."""
+        return self._state.pace.cycle
 
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each of this worker's processes."""

@@ -1,0 +1,138 @@
+"""Observes in a loop's first steps what its body advances, and so misses the iterations that are skipped.
+
+An observation only leads to a warning, and changes nothing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from quorate.core.library_files import is_library_file
+from quorate.loops._work.own_averages import CopyWatch, describe_copy
+from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
+from quorate.loops._work.source import find_loop
+from quorate.loops._work.stops import find_weighted_names, make_evaluator
+from quorate.loops._work.variables import Variable, list_consumers, list_variables
+from quorate.loops._work.weights import Weight
+from quorate.loops.script._watched import WatchedScript
+from quorate.training._script import NOT_YET_KNOWN
+
+_STEPS = 4  # in which numbers are compared
+_STEPS_OF_COPIES = 32  # libraries update their averages as rarely as in every tenth
+_LARGEST = 16  # entries of a tensor that may hold sums
+
+
+def _read_number(value: Any) -> float | None:
+    """Return the magnitude of what may be a counter or a sum; a list has its length."""
+    kind = type(value)
+    if kind is list:
+        return len(value)
+    if kind in (int, float) or issubclass(kind, np.integer | np.floating):
+        return value  # type: ignore[no-any-return]
+    if kind is np.ndarray and value.size <= _LARGEST and value.dtype.kind in "iuf":
+        return float(value.sum())
+    if kind is Tensor and value.numel() <= _LARGEST and value.layout == torch.strided and not value.is_meta:
+        return float(value.detach().sum().real)
+    return None
+
+
+def _find_growth(changes: Sequence[tuple[float, float]], is_list: bool) -> Growth | None:
+    """Return how a variable grows, given its values before and after some steps; None if it does not."""
+    increments = [after - before for before, after in changes]
+    if len(set(increments)) == 1 and increments[0] >= 1 and increments[0] % 1 == 0:
+        return Growth(int(increments[0]), is_list)
+    rises = sum(abs(after) > abs(before) for before, after in changes)
+    falls = sum(abs(after) < abs(before) for before, after in changes)  # as when a log resets a sum
+    return Growth(0, is_list) if 2 * rises >= len(changes) and falls <= 1 else None
+
+
+class BodyWatch:
+    """Watches one `for` statement of a script."""
+
+    def __init__(self, script: WatchedScript, weight: Weight) -> None:
+        self._clock = script.clock
+        self._weight = weight
+        self._copies = CopyWatch(script.model)
+        self._numbers: dict[tuple[int, Variable], float] = {}
+        self._lists: set[tuple[int, Variable]] = set()
+        self._changes: dict[tuple[int, Variable], list[tuple[float, float]]] = defaultdict(list)
+        self._steps = 0
+        self.warnings: list[str] = []
+        self.obstacle = NOT_YET_KNOWN
+        """Why a slow process must run all iterations; "" if it need not."""
+
+    def begin_pass(self) -> None:
+        """Read the variables, which the script may have reset."""
+        if self._steps < _STEPS:
+            self._numbers = self._read_numbers(self._list_frames())
+
+    def end_step(self, is_ordinary: bool) -> None:
+        """Compare the variables with those after the last step; `is_ordinary`: this one has met no condition."""
+        self._steps += 1
+        if self._steps <= _STEPS:
+            self._compare_numbers(self._list_frames())
+        if self._steps <= _STEPS or (self._steps <= _STEPS_OF_COPIES and self._copies.has_copies):
+            self._compare_copies(self._list_frames(), is_ordinary)
+
+    def _list_frames(self) -> list[FrameType]:
+        # Kept frames would keep the pass alive after a `break`.
+        return [each for each in list_consumers(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
+
+    def _read_numbers(self, frames: Sequence[FrameType]) -> dict[tuple[int, Variable], float]:
+        numbers = {}
+        for depth, frame in enumerate(frames):
+            for variable, value in list_variables(frame):
+                is_of_loader = hasattr(variable.holder, "__iter__")  # which rightly counts what it has loaded
+                number = None if is_of_loader else _read_number(value)
+                if number is not None:
+                    numbers[depth, variable] = number
+                if type(value) is list:
+                    self._lists.add((depth, variable))
+        return numbers
+
+    def _compare_numbers(self, frames: Sequence[FrameType]) -> None:
+        before = self._numbers
+        self._numbers = self._read_numbers(frames)
+        for key in self._numbers.keys() & before.keys():
+            self._changes[key].append((before[key], self._numbers[key]))
+        if self._steps < _STEPS:
+            return
+        findings = [each for depth, frame in enumerate(frames) for each in self._explain(depth, frame)]
+        self.warnings += [each.text for each in findings]
+        deciding = [each.text.partition(" runs ")[0] for each in findings if each.decides]
+        self.obstacle = f"{deciding[0]} does not follow the clock" if deciding else ""
+
+    def _explain(self, depth: int, frame: FrameType) -> list[Finding]:
+        grown = {}
+        for (its_depth, variable), changes in self._changes.items():
+            # The first step may begin from what the last pass has left, or end an incomplete accumulation.
+            growth = _find_growth(changes[1 - _STEPS :], (depth, variable) in self._lists)
+            if its_depth == depth and growth is not None and len(changes) > 1:
+                grown[variable] = growth
+        code = find_loop(frame)
+        if code is not None:
+            local_names = (*frame.f_code.co_varnames, *frame.f_code.co_cellvars)
+            return explain_counts(code, grown, local_names, make_evaluator(frame))
+        if self._weight.was_read:
+            return []
+        text = "runs through fewer values, since `split_work` skips iterations; multiply what it adds by"
+        counters = [each for each, growth in grown.items() if growth.increment and not growth.is_list]
+        return [Finding(f"`{each.text}` {text} `{WEIGHT}`", True) for each in counters if each.text == each.root]
+
+    def _compare_copies(self, frames: Sequence[FrameType], is_ordinary: bool) -> None:
+        if not frames or self._clock.was_gain_read:  # a script may raise its decay to that power
+            return
+        variables = [each for frame in frames for each in list_variables(frame)]
+        for variable in self._copies.look(variables, is_ordinary):
+            code = find_loop(frames[-1])
+            names = () if code is None else find_weighted_names(code.scope)
+            if text := describe_copy(variable, code, names, self._weight.was_read):
+                self.warnings.append(text)

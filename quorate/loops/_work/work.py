@@ -1,0 +1,267 @@
+"""What `quorate.split_work` knows of an open loop, and what it does before and after each pass."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from contextvars import ContextVar
+from types import CodeType
+from typing import Any
+
+import torch
+
+from quorate.core.prng import Rand
+from quorate.loops._work.body_watch import BodyWatch
+from quorate.loops._work.data_check import Verdict, compare_data, require_no_overlap
+from quorate.loops._work.items import Counts, Items, PassItems, is_sequence
+from quorate.loops._work.loaders import find_length, has_indices, keeps_position
+from quorate.loops._work.passes import Passes
+from quorate.loops._work.recorder import Recorder
+from quorate.loops._work.repeated_calls import is_scheduler
+from quorate.loops._work.stops import LoopSource
+from quorate.loops._work.streams import Begun
+from quorate.loops._work.variables import list_consumers, list_variables
+from quorate.loops._work.weights import CURRENT, Weight
+from quorate.loops._work.wrappers import find_first_count
+from quorate.loops.script._loop import Loop
+from quorate.loops.script._same_data import is_split
+from quorate.loops.script._schedulers import ends_after
+from quorate.loops.script._script_objects import ScriptObjects
+
+OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
+"""Those of the contexts of `quorate.distributed` that are open."""
+UNSPLIT: list[str] = []
+"""Where `split_work` has last returned its argument."""
+_NOTES = {
+    Verdict.SPLIT: (
+        "each process has its own part of the data, so `split_work` leaves its passes and rates as they are; for one"
+        " machine's result in less time, give all the same loader, which no `DistributedSampler` or Accelerate has"
+        " split, and seed whatever generates or splits the data"
+    ),
+    Verdict.OTHER_ORDER: (
+        "the processes read the same data in different orders, so they can't divide them exactly: in a pass, some"
+        " samples may train twice, and others not at all"
+    ),
+    Verdict.UNKNOWN: "the samples can't be compared between the processes, so they are assumed to be the same",
+}
+_OWN_GROUP = (
+    "the script has its own process group, but with `split_work` the batch of each process counts as one machine's;"
+    " don't divide the batch, the accumulation or the steps by the number of processes"
+)
+_OWN_BATCHES = (
+    "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
+    " from the global generators within the loop"
+)
+
+
+class Work:
+    """The passes of one `quorate.distributed`.
+
+    Args:
+        length: The argument `steps`.
+        knows_torchrun: Whether the script has made its own process group.
+    """
+
+    def __init__(self, loop: Loop, objects: ScriptObjects, length: int | None, knows_torchrun: bool = False) -> None:
+        self.loop = loop
+        self.weight = Weight()
+        self.passes: Passes | None = None
+        self._script = loop._script
+        self._objects = objects
+        self._length = length
+        self._knows_torchrun = knows_torchrun
+        self._stack = ExitStack()
+        self._has_compared = False
+        self._are_alike = True  # whether the passes have one length, and the same conditions, on all processes
+        self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
+        self._trains_in_eval_mode: bool | None = None
+        self._begun = 0  # passes, also those over split data
+        self._is_open = False
+        if loop._has_server and UNSPLIT:
+            loop._transport.warn(
+                f"`quorate.split_work` at {UNSPLIT.pop()} came before the federation was known, and so has no effect;"
+                " call it within the `with`"
+            )
+
+    @contextmanager
+    def open(self) -> Iterator[None]:
+        """Serve the calls of `split_work` within this context."""
+        with self._stack:
+            self._stack.callback(OPEN.set, OPEN.get())
+            self._stack.callback(CURRENT.set, CURRENT.get())
+            self._stack.callback(setattr, self, "_is_open", False)
+            OPEN.set((*OPEN.get(), self))
+            CURRENT.set(self.weight)
+            self._is_open = True
+            yield
+
+    def open_passes(self, iterable: Any, source: LoopSource) -> Passes | None:
+        """Return the loop's passes; None if the data are split already. The first call is a collective."""
+        if not self._has_compared:
+            self._has_compared = True
+            self._script.may_repeat_data = False
+            verdict = self._compare_workers(iterable, source)
+            if verdict in _NOTES:
+                self.loop._transport.log(_NOTES[verdict])
+            if verdict != Verdict.SPLIT:
+                schedulers = self._objects.list_schedulers(self._script.optimizers)
+                self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
+                self.loop._on_finish = self._finish
+        return self.passes
+
+    def _compare_workers(self, iterable: Any, source: LoopSource) -> Verdict:
+        gather = self.loop._transport.gather
+        plain = iterable.iterable if isinstance(iterable, Begun) else iterable
+        first = find_first_count(plain)
+        stops = [each._replace(line="") for each in source.stops]
+        own = [is_split(plain), first, [find_length(plain), stops]]
+        are_split, firsts, shapes = zip(*gather(own), strict=True)
+        self._are_alike = all(each == shapes[0] for each in shapes)
+        if any(are_split) or len(set(firsts)) > 1:
+            return Verdict.SPLIT
+        if len(shapes) == 1:
+            return Verdict.SAME
+        if isinstance(plain, range) or first is not None:
+            frames = list_consumers(sys._getframe())
+            require_no_overlap({name.text: value for each in frames for name, value in list_variables(each)}, gather)
+        if first is not None:
+            return Verdict.SAME
+        is_indexed = is_sequence(iterable) or has_indices(iterable) or isinstance(iterable, Begun)
+        verdict = compare_data(iterable if is_indexed else Begun(iterable), gather)
+        self._script.has_same_data = verdict == Verdict.SAME and not isinstance(plain, range)
+        return verdict
+
+    def _finish(self, own_seconds: float, workers: int) -> None:
+        assert self.passes is not None
+        self.passes.report.finish(own_seconds, workers)
+        for scheduler in self.passes.calls.schedulers if self._knows_torchrun and workers > 1 else ():
+            calls = getattr(scheduler, "last_epoch", 0)
+            if self.passes.calls.follows_scheduler and ends_after(scheduler, calls * workers):
+                self.passes.warn(
+                    f"the learning rate's schedule has ended after {calls} of its {calls * workers} calls. If its"
+                    " length is multiplied by the number of processes, as in `* accelerator.num_processes`, leave that"
+                    " out, or pass the scheduler to `accelerator.prepare`"
+                )
+
+    def _is_in_training_mode(self) -> bool:
+        return any(each.training for each in self._script.model.modules() if each._parameters)
+
+    def is_validation(self) -> bool:
+        """Return whether a pass that begins now is not for training, as in a loop that serves both."""
+        is_evaluating = self._trains_in_eval_mode is False and not self._is_in_training_mode()
+        return is_evaluating or (not torch.is_grad_enabled() and not self._trains_in_eval_mode)
+
+    def run_validation(self, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
+        """Yield all items, each after its position."""
+        made = self._script.clock.made
+        yield from enumerate(iterable)
+        if self._script.clock.made > made:
+            self._trains_in_eval_mode = True
+
+    def run_pass(
+        self, iterable: Any, begun: Iterator[Any] | None, start: int | None, read_source: Callable[[], LoopSource]
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield this process's items of a pass, each after its position; afterwards, the workers are one script.
+
+        Args:
+            begun: An iterator of the iterable that the pass must continue.
+            start: See `Passes.run`.
+        """
+        if self._trains_in_eval_mode is None:
+            self._trains_in_eval_mode = not self._is_in_training_mode()
+        self._begun += 1
+        number = self._begun
+        self.loop._begin_pass()
+        is_counting = find_first_count(iterable) is not None
+        data = iterable
+        if not (is_counting or is_sequence(iterable) or has_indices(iterable)):
+            data = Begun(iterable, begun)
+        source = read_source()
+        is_first = not self._has_compared
+        passes = self.open_passes(data, source)
+        seed = None
+        if passes is None or is_split(iterable):
+            items = self._run_as_it_is(data)
+        else:
+            if is_first:
+                self._begin_script(passes, is_counting)
+            # A loop over steps may draw its batches between the passes, too, and these must differ.
+            seed = None if is_counting else Rand(passes.place.seed).fold("between", number).seed % (1 << 32)
+            items = self._run_by_clock(passes, data, start, source)
+        try:
+            is_regular = yield from items
+        except GeneratorExit:
+            if self._is_open and number == self._begun:
+                self.loop._leave_pass(seed)
+            raise
+        self.loop._end_pass(is_regular and self._are_alike, seed)
+        if passes is not None:
+            passes.catch_up()
+
+    def end_late_steps(self) -> None:
+        """End a pass again, whose last batches a generator had loaded before their steps."""
+        if self._script.has_own_model():
+            self.loop._leave_pass(None)
+
+    def _begin_script(self, passes: Passes, is_counting: bool) -> None:
+        """Begin what only a script's own loop needs; a framework knows its schedulers and averaged models."""
+        passes.calls.start_recording(Recorder(self._script.clock, self._script.optimizers, self._stack))
+        if is_counting:
+            self._script.same_batch_remedy = _OWN_BATCHES
+        if self._knows_torchrun:
+            self.loop._transport.log(_OWN_GROUP)
+
+    def _run_as_it_is(self, data: Any) -> Any:
+        """Yield all items, and return whether each step has taken equally many."""
+        clock = self._script.clock
+        made = clock.made
+        strides = set()
+        pending = 0
+        for pair in enumerate(data.resume() if isinstance(data, Begun) else data):
+            yield pair
+            pending += 1
+            if clock.made > made:
+                strides.add(pending)
+                made = clock.made
+                pending = 0
+        has_length = find_length(data.iterable if isinstance(data, Begun) else data) is not None
+        return has_length and len(strides) == 1 and not pending
+
+    def _run_by_clock(self, passes: Passes, data: Any, start: int | None, source: LoopSource) -> Any:
+        """Yield this process's items, and return whether no process can have made more steps."""
+        clock = self._script.clock
+        watch = self._look_at_script(passes)
+        first = find_first_count(data)
+        cursor, clock.cursor = clock.cursor, []
+        items: PassItems
+        if first is not None:
+            items = Counts(first, find_length(data))
+        elif isinstance(data, Begun) and keeps_position(data.iterable):
+            if cursor:
+                clock.passes -= 1
+                self.loop._transport.log(f"the loader is taken to continue after item {cursor[0]}, as it was saved")
+            items = Items(data, passes.place, clock.passes, cursor, on_take=self._save_cursor)
+        else:
+            items = Items(data, passes.place, clock.passes)
+            if items.shares_first:
+                self._script.same_batch_remedy = ""
+        yield from passes.run(items, start, source, watch=watch)
+        clock.cursor = []
+        return passes.is_regular
+
+    def _save_cursor(self, cursor: list[int]) -> None:
+        self._script.clock.cursor = cursor
+
+    def _look_at_script(self, passes: Passes) -> BodyWatch | None:
+        """Follow the schedulers among the script's variables, and return the watch of its `for` statement."""
+        frames = list_consumers(sys._getframe())
+        if not frames:
+            return None
+        if not self._objects.has_schedulers:
+            values = [value for each in frames for _, value in list_variables(each)]
+            passes.calls.add(each for each in values if is_scheduler(each, self._script.optimizers))
+        place = (frames[-1].f_code, frames[-1].f_lineno)
+        if place not in self._watches:
+            self._watches[place] = BodyWatch(self._script, self.weight)
+        return self._watches[place]

@@ -1,0 +1,43 @@
+"""Drawn scripts in a process group of any size, with gains up to that size."""
+
+from __future__ import annotations
+
+import os
+import random
+import warnings
+from functools import partial
+
+import pytest
+import torch.distributed as dist
+
+import quorate
+from tests.integrations.launch import run_cases
+from tests.loops.transports import gather, join
+from tests.loops.work.drawn_scripts import Habits, require_one_machines_results, run_script
+from tests.loops.work.scripts import STREAM
+
+
+def case_scripts_give_one_machines_results(folder):
+    rank = join()
+    size = dist.get_world_size()
+    for seed in range(*map(int, os.environ["SEEDS"].split())):
+        habits = Habits.draw(seed)
+        draws = random.Random(seed)
+        gain = draws.choice([size, draws.uniform(1.5, size)])
+        settings = draws.choice([{}, {"program": "auto"}, STREAM, STREAM | {"fragments": 3, "codec": "int2"}])
+        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
+            patch.setattr("quorate.loops.group.optimizer_loop.find_gain", lambda *_, gain=gain: gain)
+            warnings.filterwarnings("ignore", "the script's last validation came before")  # as these runs are short
+            if habits.stops == "by rank" or habits.skips:
+                warnings.filterwarnings("ignore", "the processes have left the loop after different")
+            runs = gather(run_script(habits, rank, partial(quorate.distributed, **settings)))
+        try:
+            if rank == 0:
+                require_one_machines_results(habits, runs, gain if settings else 1, is_group=True)
+        except AssertionError as error:
+            error.add_note(f"seed {seed}, gain {gain}, {settings}: {habits}")
+            raise
+
+
+if __name__ == "__main__":
+    run_cases(globals())

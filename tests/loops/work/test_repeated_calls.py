@@ -1,0 +1,179 @@
+"""Schedulers of any class, averaged models and running statistics, against the same loop without `split_work`."""
+
+from __future__ import annotations
+
+import warnings
+from contextlib import contextmanager
+
+import pytest
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LRScheduler
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+
+import quorate
+from tests.loops.work.stand_ins import Worker
+
+
+class Decay:
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.calls = 0
+
+    def step(self):
+        self.calls += 1
+        self.optimizer.param_groups[0]["lr"] = 1 / self.calls
+
+    def state_dict(self):
+        return {name: each for name, each in vars(self).items() if name != "optimizer"}
+
+
+class Dampening:
+    """Scales the rates that another scheduler sets within its context."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+        self.calls = 0
+        self.rate = optimizer.param_groups[0]["lr"]
+
+    def dampen(self):
+        self.calls += 1
+        self.optimizer.param_groups[0]["lr"] *= min(1, self.calls / 50)
+
+    @contextmanager
+    def dampening(self):
+        self.optimizer.param_groups[0]["lr"] = self.rate
+        yield
+        self.rate = self.optimizer.param_groups[0]["lr"]
+        self.dampen()
+
+
+class Forwarding(LRScheduler):
+    def __init__(self, optimizer, inner):
+        self.inner = inner
+        super().__init__(optimizer)
+
+    def get_lr(self):
+        if self.last_epoch:
+            self.inner.step()
+        return self.inner.get_last_lr()
+
+
+def use_own_class(optimizer):
+    scheduler = Decay(optimizer)
+    return [scheduler], lambda: scheduler.step()
+
+
+def use_context(optimizer):
+    inner = ExponentialLR(optimizer, 0.97)
+    outer = Dampening(optimizer)
+
+    def advance():
+        with outer.dampening():
+            inner.step()
+
+    return [inner, outer], advance
+
+
+def use_nested(optimizer):
+    inner = ExponentialLR(optimizer, 0.97)
+    outer = Forwarding(optimizer, inner)
+    return [inner, outer], outer.step
+
+
+def list_rates(use, split, is_given):
+    worker = Worker(gain=3.5)
+    schedulers, advance = use(worker.optimizer)
+    first, last = schedulers[0], schedulers[-1]  # noqa: F841 - the search looks at the loop's variables
+    rates = {}
+    with worker.open(schedulers if is_given else ()):
+        for step in split(range(70)):
+            rates[step] = worker.optimizer.param_groups[0]["lr"]
+            worker.optimizer.step()
+            advance()
+    assert worker.link.warnings == []
+    return rates
+
+
+@pytest.mark.parametrize("is_given", [True, False])
+@pytest.mark.parametrize("use", [use_own_class, use_context, use_nested])
+def test_the_rate_at_each_count_is_one_machines(use, is_given):
+    methods = dict(vars(Decay)), dict(vars(AveragedModel))
+    plain = list_rates(use, iter, is_given)
+    rates = list_rates(use, quorate.split_work, is_given)
+    assert len(rates) < 30
+    assert rates == pytest.approx({step: plain[step] for step in rates})
+    assert (dict(vars(Decay)), dict(vars(AveragedModel))) == methods
+
+
+def test_a_scheduler_that_is_made_for_each_pass_is_followed():
+    worker = Worker()
+    with worker.open():
+        for _ in range(3):
+            scheduler = LambdaLR(worker.optimizer, lambda step: 1)
+            for _ in quorate.split_work(range(30)):
+                worker.optimizer.step()
+                scheduler.step()
+            assert scheduler.last_epoch == 30
+
+
+def test_a_scheduler_that_makes_the_step_is_never_called_but_warned_of():
+    class Noam(Decay):
+        def step(self):
+            self.optimizer.param_groups[0]["lr"] /= 2
+            self.optimizer.step()
+
+    worker = Worker(gain=2)
+    scheduler = Noam(worker.optimizer)
+    made = 0
+    with worker.open():
+        for _ in quorate.split_work(range(60)):
+            scheduler.step()
+            made = len([*range(made), None])
+    assert made == worker.clock.made
+    assert any(each.startswith("a `Noam` changes the learning rate") for each in worker.link.warnings)
+
+
+def test_repeated_calls_do_not_renew_the_scripts_own_warnings():
+    worker = Worker()
+    scheduler = ExponentialLR(worker.optimizer, 0.9)
+    with warnings.catch_warnings(record=True, action="default") as caught, worker.open([scheduler]):
+        for step in quorate.split_work(range(60)):
+            worker.optimizer.step()
+            scheduler.step()
+            if step:
+                warnings.warn("the script's own", stacklevel=1)
+    assert len(caught) == 1
+
+
+@pytest.mark.parametrize(("first", "period"), [(0, 1), (40, 1), (0, 6)])
+def test_an_averaged_model_gets_the_updates_of_one_machine(first, period):
+    def train(split):
+        worker = Worker()
+        nn.init.zeros_(worker.model.weight)
+        average = AveragedModel(worker.model, multi_avg_fn=get_ema_multi_avg_fn(0.98))
+        with worker.open():
+            for step in split(range(120)):
+                worker.step()
+                nn.init.constant_(worker.model.weight, step)
+                if step >= first and step % period == 0:
+                    average.update_parameters(worker.model)
+        assert worker.link.warnings == []
+        return int(average.n_averaged), average.module.weight.item()
+
+    count, weight = train(iter)
+    assert train(quorate.split_work) == (count, pytest.approx(weight, rel=0.03))
+
+
+@pytest.mark.parametrize("gain", [1.5, 3, 7])
+def test_running_statistics_forget_by_the_clock_and_the_script_sees_its_own_momentum(gain):
+    def train(split):
+        worker = Worker(gain, model=nn.BatchNorm1d(1, momentum=0.01))
+        with worker.open():
+            for _ in split(range(100)):
+                worker.model(torch.tensor([[9.0], [11.0]]))
+                worker.step()
+                assert worker.model.momentum == 0.01
+        return worker.model.running_mean.item()
+
+    assert train(quorate.split_work) == pytest.approx(train(iter), rel=0.03)
