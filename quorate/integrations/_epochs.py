@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 import re
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
 from itertools import islice
@@ -12,14 +13,15 @@ from math import ceil
 from typing import Any, Literal, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError
-from quorate.loops._work.items import Items
-from quorate.loops._work.loaders import find_length, has_indices
+from quorate.loops._work.items import Items, read_lap
+from quorate.loops._work.loaders import find_length, get_sampler, has_indices
 from quorate.loops._work.passes import Passes
 from quorate.loops._work.stops import SHORTEST_PERIOD, STEPS, LoopSource, Stop
 from quorate.loops._work.work import OPEN
 from quorate.loops.script._loop import Loop
 
 _KEY = "quorate_batches"  # in the first parameter group, beside the clock
+_COMPARED = 128  # batches among which repetitions are looked for
 _FOLLOWED_PACKAGES = ("builtins", "torch", "lightning", "transformers", "quorate")
 _CONDITION = re.compile(r"^[^#\n]*\b(?:global_step|batch_idx)\b[ +\-\d)]*(?:%|== *(?![ 0])).*", re.MULTILINE)
 
@@ -238,11 +240,23 @@ class Epochs:
         self.current = None
 
     def _check_script(self, loader: Any) -> None:
+        if not self._work.are_alike:  # a framework makes collective calls at these steps
+            raise QuorateError(
+                "the epochs differ between the processes, in their length or in the steps at which they log, validate"
+                " or save",
+                "give all the same data and intervals",
+            )
         if hasattr(loader, "load_state_dict") or isinstance(loader, Iterator):
             raise QuorateError(
                 f"`split_work` reads the data several times in an epoch, but a `{type(loader).__name__}` keeps its own"
                 " position",
                 "use a plain `DataLoader`, which also resumes in the middle of an epoch with `split_work`",
+            )
+        if _repeats_batches(loader):
+            raise QuorateError(
+                "the loader repeats each batch, as for the generations of TRL's trainers, so `split_work` would give"
+                " the workers the same ones, and leave others out",
+                "leave out `split_work`",
             )
         for each in self._counters.list_intervals():
             if each.kind != "end" and 0 < each.period < SHORTEST_PERIOD:
@@ -256,6 +270,15 @@ class Epochs:
                 f"{condition} may miss its step, since hooks don't run for the steps that `split_work` skips; compare"
                 " with the next step that is due, as in `global_step >= due`"
             )
+
+
+def _repeats_batches(loader: Any) -> bool:
+    """Return whether a loader's sampler gives each of its first batches several times."""
+    if not has_indices(loader):
+        return False
+    counts = Counter(map(repr, read_lap(get_sampler(loader), 0, _COMPARED)))
+    repeated = sum(each for each in counts.values() if each > 1)
+    return len(counts) > 1 and repeated >= counts.total() - 1
 
 
 def _find_conditions(owners: Iterable[object]) -> Iterator[str]:

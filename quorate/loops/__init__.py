@@ -17,10 +17,13 @@ With `"auto"`, `programs/auto.py` measures the link and runs other programs in t
 `programs/streaming_sgd.py` and `programs/_local_steps/worker.py`.
 
 With `federation=`, the transport is `loops/_federation/worker/transport.py`. There, `programs/_rounds/worker.py` sends
-the model's changes to `programs/_rounds/server.py`. `loops/_work/passes.py` skips the iterations that the clock
-(`loops/script/_clock.py`) has saved. Both transports get their rounds from `programs/_local_steps/planner.py`. Workers
-for which nobody waits are served by `programs/_local_steps/followers.py` in a process group, and by
-`programs/_rounds/trails.py` at a server. Each update leaves through a `Packer`; `loops/_federation/masks/` and
+the model's changes to `programs/_rounds/server.py`. `loops/_work/work.py` runs a pass of `split_work`, in which
+`loops/_work/passes.py` skips the iterations that the clock (`loops/script/_clock.py`) has saved. At its end, the
+processes of a group find each other by `loops/group/_attendance.py`.
+
+Both transports get their rounds from `programs/_local_steps/planner.py`. Workers for which nobody waits are served by
+`programs/_local_steps/followers.py` in a process group, and by `programs/_rounds/trails.py` at a server.
+Each update leaves through a `Packer`; `loops/_federation/masks/` and
 `loops/_federation/audits/` have those that hide it or vouch for it. `loops/_federation/server/run_identity.py` decides
 who belongs to a run, and `loops/_federation/session.py` carries packets across breaks.
 """

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from quorate.core.errors import QuorateError
 from quorate.integrations._epochs import Epochs, Interval, limit_batches, must_stop
 from quorate.programs._rounds.messages import Cursor
-from tests.loops.work.stand_ins import Worker, place_in_federation
+from tests.loops.work.stand_ins import Worker, place_in_federation, run_together
 
 
 class Stream:
@@ -148,12 +148,19 @@ def test_a_split_loader_is_left_to_the_framework():
 
 
 def test_workers_with_different_intervals_are_refused():
-    first = Framework(Interval("save", 10, 0))
-    first.epochs.can_split(range(8))
-    second = Framework(Interval("save", 20, 0))
-    second.link.others = first.link.sent
-    with pytest.raises(QuorateError, match="differ between the processes"):
-        second.epochs.can_split(range(8))
+    def begin(rank, gather):
+        framework = Framework(Interval("save", 10 + rank, 0))
+        framework.link.gather = gather
+        framework.epochs.can_split(range(8))
+
+    assert all("differ between the processes" in str(each) for each in run_together(begin))
+
+
+def test_a_loader_that_repeats_each_batch_is_refused():
+    batches = [[number, number + 1] for number in range(0, 200, 2)]
+    with pytest.raises(QuorateError, match="repeats each batch"):
+        Framework().epochs.can_split(DataLoader(range(200), batch_sampler=[x for x in batches for _ in range(3)]))
+    assert Framework().epochs.can_split(DataLoader(range(200), batch_sampler=batches + batches[:20]))
 
 
 def test_a_loader_that_keeps_its_position_is_refused():

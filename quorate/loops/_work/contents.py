@@ -38,7 +38,8 @@ def _to_bytes(part: Any) -> bytes:
         part = part.detach().cpu()
         if part.is_nested or part.layout != torch.strided:
             return b""
-        return part.resolve_conj().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
+        flat = part.resolve_conj().flatten().clone(memory_format=torch.contiguous_format)
+        return flat.view(torch.uint8).numpy().tobytes()
     if isinstance(part, np.ndarray) and part.dtype.hasobject:  # whose bytes are addresses
         return repr([each for each in part.flat if isinstance(each, _SCALARS)]).encode()
     return part.tobytes() if hasattr(part, "tobytes") else repr(part).encode()  # type: ignore[no-any-return]

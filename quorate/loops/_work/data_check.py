@@ -32,6 +32,7 @@ from quorate.loops._work.contents import (
 from quorate.loops._work.items import is_sequence, read_lap
 from quorate.loops._work.loaders import find_length, get_sampler, has_indices
 from quorate.loops._work.streams import Begun, begin_lap, can_be_read_again
+from quorate.loops.script._same_data import is_split
 
 Gather = Callable[[Any], list[Any]]
 _PROBES = 8  # samples or batches that must be equal
@@ -227,6 +228,7 @@ def _compare_streams(source: Begun, gather: Gather, what: str) -> Verdict:
         return Verdict.SAME if any(first) else Verdict.UNKNOWN
     if not is_repeatable:
         return Verdict.SPLIT
+    source.forget()  # a loader with persistent processes has one iterator for all passes
     again = map(describe_parts, Begun(source.iterable).peek(_PROBES, seed))
     changed = set[int]().union(*map(find_changed_parts, first, again))
     ignored = {at for each in gather(sorted(changed)) for at in each}
@@ -277,7 +279,7 @@ def require_no_overlap(variables: Mapping[str, Any], gather: Gather) -> None:
         is_array = kind in (Tensor, np.ndarray) and value.ndim > 0 and not getattr(value, "requires_grad", False)
         if (is_array or kind in (Subset, TensorDataset)) and len(value) >= _SMALLEST:
             own[name] = _Samples(value)
-        elif kind is DataLoader and has_indices(value):
+        elif kind is DataLoader and has_indices(value) and not is_split(value):
             own[name] = _Samples(value.dataset, get_sampler(value))
     summaries = {}
     for name, samples in own.items():

@@ -104,8 +104,11 @@ class Passes:
                         item = items.take(position)
                         if position == first:
                             self._begin_stride()
+                        self._script.note_condition(source.is_read and not is_ordinary)
                         yield position, item
                         del item
+                        self._script.meets_condition = False
+                        self._script.between_passes.close()
                         position += 1
                         self._require_latest(number)
                 except StopIteration:
@@ -138,6 +141,7 @@ class Passes:
         finally:
             if clock.passes == number:
                 clock.is_running = False
+                self._script.meets_condition = False
                 self._weight.value = 1
                 self._statistics.end_step()
 

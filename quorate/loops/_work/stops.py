@@ -348,7 +348,8 @@ def read_loop(frame: FrameType, code: LoopCode, start: int | None, loop: object,
     wrappers = _list_wrappers(node.iter, evaluate)
     counters = {each: evaluate(ast.parse(each, mode="eval").body) for each in _list_weighted_counters(code)}
     counters = {name: value for name, value in counters.items() if type(value) is int}
-    variables |= {each.id: _UNKNOWN for each in ast.walk(node.target) if isinstance(each, ast.Name)}
+    names = [each for each in ast.walk(node.target) if isinstance(each, ast.Name)]
+    variables |= {each.id: _UNKNOWN for each in names if isinstance(each.ctx, ast.Store)}
     target = node.target
     if "enumerate" in wrappers and isinstance(target, ast.Tuple):
         target = target.elts[-1]

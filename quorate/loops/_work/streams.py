@@ -48,6 +48,11 @@ class Begun:
             self._items = list(islice(self._iterator, count))
         return self._items
 
+    def forget(self) -> None:
+        """Let the first pass begin anew."""
+        self._iterator = None
+        self._items = []
+
     def begin(self, seed: int) -> Iterator[Any]:
         """Return the iterator of the first pass. A loaded state has set the generators of a loader that keeps one."""
         if self._iterator is None and not keeps_position(self.iterable):

@@ -73,7 +73,8 @@ class Work:
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
-        self._are_alike = True  # whether the passes have one length, and the same conditions, on all processes
+        self.are_alike = True
+        """Whether the passes have one length, and the same conditions, on all processes."""
         self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
         self._trains_in_eval_mode: bool | None = None
         self._begun = 0  # passes, also those over split data
@@ -117,7 +118,7 @@ class Work:
         stops = [each._replace(line="") for each in source.stops]
         own = [is_split(plain), first, [find_length(plain), stops]]
         are_split, firsts, shapes = zip(*gather(own), strict=True)
-        self._are_alike = all(each == shapes[0] for each in shapes)
+        self.are_alike = all(each == shapes[0] for each in shapes)
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
         if len(shapes) == 1:
@@ -195,7 +196,7 @@ class Work:
             if self._is_open and number == self._begun:
                 self.loop._leave_pass(seed)
             raise
-        self.loop._end_pass(is_regular and self._are_alike, seed)
+        self.loop._end_pass(is_regular and self.are_alike, seed)
         if passes is not None:
             passes.catch_up()
 

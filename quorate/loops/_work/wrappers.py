@@ -64,11 +64,12 @@ def _is_unused_generator(value: Any) -> bool:
 def _find_loader(iterator: Any) -> DataLoader[Any]:
     """Return the loader of an iterator, or one like it if the script has kept none."""
     key = id(get_index_sampler(iterator))
-    loader = _LOADERS.get(key) or next(iter(_search.find_loaders([iterator])), None)
-    if loader is None:
-        return rebuild_loader(iterator)
-    _LOADERS[key] = loader
-    return loader
+    if key not in _LOADERS:
+        found = _search.find_loaders([iterator])
+        if not found:
+            return rebuild_loader(iterator)
+        _LOADERS[key] = found[0]
+    return _LOADERS[key]
 
 
 def _find_iterable(iterator: Any) -> Any:
@@ -107,20 +108,30 @@ def unwrap(iterable: Any) -> Unwrapped:
             return Unwrapped(iterable, start, bars, begun)
 
 
+def _is_unused_loader(value: Any) -> bool:
+    if isinstance(value, LoaderIterator):
+        return not count_loaded_batches(value) and not keeps_position(value)
+    return isinstance(value, DataLoader)
+
+
 def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -> bool:
     """Replace the loader that an unused generator has got as an argument; return whether it has exactly one.
 
-    Such a generator, as for a log, then runs once for each of this process's batches, and reads none ahead.
+    Such a generator, as for a log or a conversion, then runs once for each of this process's batches, and reads none ahead.
     """
     if not _is_unused_generator(generator):
         return False
     frame = generator.gi_frame
     variables = frame.f_locals
     arguments = frame.f_code.co_varnames[: frame.f_code.co_argcount + frame.f_code.co_kwonlyargcount]
-    names = [each for each in arguments if isinstance(variables.get(each), DataLoader)]
+    names = [each for each in arguments if _is_unused_loader(variables.get(each))]
     if len(names) != 1:
         return False
-    variables[names[0]] = wrap(variables[names[0]])
+    loader = variables[names[0]]
+    if isinstance(loader, LoaderIterator):  # as a generator expression has
+        variables[names[0]] = iter(wrap(rebuild_loader(loader)))
+    else:
+        variables[names[0]] = wrap(loader)
     if sys.version_info < (3, 13):  # until then, `f_locals` is a copy
         ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(frame), ctypes.c_int(0))
     return True

@@ -45,6 +45,7 @@ _COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary(
 unequal.
 """
 _AVERAGES_SHARE = 0.03  # of the run's steps that the averages after its passes may cost
+_CLOCKS_APART = 32  # steps for which schedules may differ because one process has left out a batch
 _END_OF_PASS = "the end of a pass"
 
 
@@ -210,6 +211,7 @@ class GroupTransport:
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
         for loop in self.loops:
             loop.training.has_clock = True
+            loop.training.rates.patience = _CLOCKS_APART
             loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
             loop.training._collectives.is_active = self._traits.chooses_strategy

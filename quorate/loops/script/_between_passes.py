@@ -1,6 +1,7 @@
 """What a script sees between two passes of `quorate.split_work`: the workers' common model, and common random numbers.
 
-Validations then have equal results on all processes, so that early stopping and plateau rules decide alike.
+Validations then have equal results on all processes, so that early stopping and plateau rules decide alike. A
+validation within a pass gets the model in the same way.
 """
 
 from __future__ import annotations

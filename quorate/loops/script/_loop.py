@@ -79,6 +79,7 @@ class Loop(ABC):
         with ExitStack() as stack:
             stack.enter_context(mark_shared(script.model))
             script.watch(transport, stack)
+            script.uses.before_use = self._show_for_condition
             for number, optimizer in enumerate(optimizers):
                 self._hooks.append(StepHooks(optimizer, partial(self._run_step, number), stack))
                 for scaler in scalers:
@@ -92,6 +93,8 @@ class Loop(ABC):
         boost = self._boosts[number]
 
         script.require_possible_step()
+        meets_condition = script.meets_condition
+        script.meets_condition = False  # the step's own hooks get no common model
         if number == 0 and self._step_ends.close():
             self._end_step(is_late=True)
         if closure is not None and transport.reads_gradients:
@@ -113,6 +116,7 @@ class Loop(ABC):
             script.clock.count_step()
             transport.end_step(is_late=False)
         self._remember_weights()
+        script.note_condition(meets_condition)
 
     def _skip_update(self, number: int) -> None:
         """Count an update for which the transport has taken gradients, but that the script has left out."""
@@ -168,6 +172,7 @@ class Loop(ABC):
                 if kind is None:
                     self._finish()
                 elif kind is KeyboardInterrupt:
+                    self._script.between_passes.close()
                     self._script.uses.report_interruption()
             finally:
                 self._has_ended = True
@@ -208,6 +213,16 @@ class Loop(ABC):
             script.between_passes.show_model(partial(self._show_between_passes, is_together))
         if seed is not None:
             script.between_passes.seed_generators(seed)
+
+    def _show_for_condition(self) -> None:
+        """Show the common model to a validation or a save under a condition such as `step % 100 == 0`."""
+        script = self._script
+        if not script.meets_condition or script.shown.is_active:
+            return
+        script.meets_condition = False
+        if all(each.are_unchanged() for each in script.writes):
+            with torch.inference_mode(False):
+                self._pause(None, is_together=False)
 
     @contextmanager
     def _show_between_passes(self, is_together: bool) -> Iterator[None]:

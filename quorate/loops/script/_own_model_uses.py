@@ -1,6 +1,7 @@
 """Tells a script once that it validates or saves one worker's model, and not the workers' common one.
 
-Loading the common model unasked would overwrite weights that the script has swapped in, such as a moving average.
+Loading the common model unasked could overwrite weights that the script has swapped in, such as a moving average. So
+that happens only with `split_work`, where the weights are known to be those of the last step.
 """
 
 from __future__ import annotations
@@ -37,6 +38,8 @@ class OwnModelUses:
     def __init__(self, has_own_model: Callable[[], bool], warn: Callable[[str], None]) -> None:
         self._has_own_model = has_own_model
         self._warn = warn
+        self.before_use: Callable[[], None] = lambda: None
+        """Called before each use; it may load the common model."""
         self._networks: list[nn.Module] = []
         self._has_warned = False
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
@@ -65,6 +68,7 @@ class OwnModelUses:
         """Call `train`. Evaluation counts when the mode returns, since some scripts also train in it."""
         result = type(module).train(module, *args, **kwargs)
         if not module.training:
+            self.before_use()
             self.has_any_use = True
             if self._shows_old_model:
                 self._old.add(_VALIDATES)
@@ -76,6 +80,7 @@ class OwnModelUses:
         return result
 
     def _note_save(self, *_: Any) -> None:
+        self.before_use()
         self.has_any_use = True
         if self._shows_old_model:
             self._old.add(_SAVES)
@@ -88,6 +93,7 @@ class OwnModelUses:
             self._note_save()
 
     def _note_optimizer(self, _: Any) -> None:
+        self.before_use()
         self._has_saved_optimizer = True
 
     @contextmanager

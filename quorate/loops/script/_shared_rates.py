@@ -125,6 +125,9 @@ class SharedRates:
         self._age = 0  # the steps since the last comparison
         self._has_warned = False
         self.have_differed = False
+        self._apart = 0  # comparisons in a row
+        self.patience = 0
+        """The comparisons in a row for which the rates may be far apart without a warning."""
         self.is_absent = False
         """Whether this process passes the others' steps, so that its script has set no rates for them."""
         self.absent: Sequence[int] = ()
@@ -174,7 +177,8 @@ class SharedRates:
         self.have_differed |= not all(are_equal(each, rows[0]) for each in rows)
         # A scheduler is a step behind if its worker's `GradScaler` has skipped one, which is nobody's mistake.
         other = next((number for number, each in enumerate(rows) if not are_near(each, rows[0])), None)
-        if other is not None and rank == 0 and not self._has_warned:
+        self._apart = 0 if other is None else self._apart + 1
+        if other is not None and self._apart > self.patience and rank == 0 and not self._has_warned:
             self._has_warned = True
             its, common = describe_difference(rows[other], rows[0])
             warnings.warn(

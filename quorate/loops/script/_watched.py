@@ -70,6 +70,8 @@ class WatchedScript:
         """Whether the script is yet to be told if all workers pass over the same data."""
         self.has_same_data = False
         """Whether `split_work` has found the same samples on all processes."""
+        self.meets_condition = False
+        """Whether the present iteration of `split_work` meets one of the script's conditions on its count."""
         self.same_batch_remedy = _SPLIT_BATCHES
         """What to tell the script if all processes have the same first batch."""
         self.is_enclosed = True
@@ -163,6 +165,12 @@ class WatchedScript:
     def has_own_model(self) -> bool:
         """Return whether the model differs from the workers' common one now."""
         return not self.shown.is_active and self._transport.has_own_model()
+
+    def note_condition(self, is_met: bool) -> None:
+        """Set `meets_condition`, at a moment when the weights are those of the last step."""
+        self.meets_condition = is_met and self._transport.steps_locally
+        for each in self.writes if self.meets_condition else ():
+            each.mark()
 
     def require_possible_step(self) -> None:
         """Raise if the other workers would never get the step that begins."""

@@ -42,6 +42,7 @@ class Writes:
         self.written: set[str] = set()
         """The parameters whose values the script is known to change, or that it has written after its last step."""
         self._sums: Tensor | None = None
+        self._marked: Tensor | None = None
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
         self._remembered = 0
@@ -71,6 +72,14 @@ class Writes:
         if self._writes and (self._steps == 1 or (self._stretch != 1 and not self._has_warned)):
             self._remembered += 1
             self._sums = self._compute_sums()
+
+    def mark(self) -> None:
+        """Note the present weights for `are_unchanged`."""
+        self._marked = self._compute_sums() if self._get_trained() else None
+
+    def are_unchanged(self) -> bool:
+        """Return whether the weights are known to be those of `mark`."""
+        return self._marked is not None and torch.equal(self._compute_sums(), self._marked)
 
     def forget(self) -> None:
         """Accept any change until the end of the next step."""

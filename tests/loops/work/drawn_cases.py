@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import random
 import warnings
+from contextlib import contextmanager
 from functools import partial
 
 import pytest
@@ -17,6 +18,16 @@ from tests.loops.work.drawn_scripts import Habits, require_one_machines_results,
 from tests.loops.work.scripts import STREAM
 
 
+@contextmanager
+def name_case(name):
+    try:
+        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
+            yield patch
+    except BaseException as error:
+        error.add_note(name)
+        raise
+
+
 def case_scripts_give_one_machines_results(folder):
     rank = join()
     size = dist.get_world_size()
@@ -25,18 +36,14 @@ def case_scripts_give_one_machines_results(folder):
         draws = random.Random(seed)
         gain = draws.choice([size, draws.uniform(1.5, size)])
         settings = draws.choice([{}, {"program": "auto"}, STREAM, STREAM | {"fragments": 3, "codec": "int2"}])
-        with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
+        with name_case(f"seed {seed}, gain {gain}, {settings}: {habits}") as patch:
             patch.setattr("quorate.loops.group.optimizer_loop.find_gain", lambda *_, gain=gain: gain)
             warnings.filterwarnings("ignore", "the script's last validation came before")  # as these runs are short
             if habits.stops == "by rank" or habits.skips:
                 warnings.filterwarnings("ignore", "the processes have left the loop after different")
             runs = gather(run_script(habits, rank, partial(quorate.distributed, **settings)))
-        try:
             if rank == 0:
                 require_one_machines_results(habits, runs, gain if settings else 1, is_group=True)
-        except AssertionError as error:
-            error.add_note(f"seed {seed}, gain {gain}, {settings}: {habits}")
-            raise
 
 
 if __name__ == "__main__":

@@ -154,6 +154,7 @@ with distribute(model, optimizer):
                 run.rates[done] = optimizer.param_groups[0]["lr"]
                 if done % {self.period} == 0:
                     run.events.append(("save", done))
+                    run.saved[done] = model.state_dict()["weight"].tolist()
         model.eval()
         run.events.append(("epoch", done, total / SAMPLES, int(average.n_averaged)))
         run.validations.append(float(model(torch.randn(1, 64)).detach()))
@@ -174,6 +175,7 @@ class Run:
         self.iterations = 0
         self.seen = []
         self.rates = {}
+        self.saved = {}
         self.events = []
         self.validations = []
 
@@ -197,7 +199,7 @@ def run_script(habits, rank=0, distribute=None, pause=lambda: None):
     names["split"] = iter if distribute is None else quorate.split_work
     names["distribute"] = distribute or (lambda *_: nullcontext())
     exec(compile(text, file, "exec"), names)
-    kept = ("iterations", "seen", "rates", "events", "validations")
+    kept = ("iterations", "seen", "rates", "saved", "events", "validations")
     return SimpleNamespace(weights=run.model.weight.tolist(), **{name: getattr(run, name) for name in kept})
 
 
@@ -220,6 +222,8 @@ def require_one_machines_results(habits, runs, gain, is_group):
     if not is_group:
         return
     assert all(each.weights == first.weights for each in runs)
+    if not habits.skips:
+        assert all(each == first.saved[count] for run in runs for count, each in run.saved.items())
     staying = [each for rank, each in enumerate(runs) if habits.stops != "by rank" or rank != 1]
     assert all(each.validations == first.validations for each in staying)
     assert runs[1].validations[:2] == first.validations[:2]

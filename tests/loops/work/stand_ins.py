@@ -13,6 +13,7 @@ from unittest import mock
 import torch
 
 from quorate.loops._work.work import Work
+from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock, Place, Share
 from quorate.loops.script._transport import InStep, Transport
 
@@ -89,7 +90,8 @@ class Worker:
         self.optimizer = optimizer or torch.optim.SGD([torch.zeros(1)], lr=1.0)
         self.model = model or torch.nn.Linear(1, 1)
         self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
-        self._script.has_own_model = bool
+        self._script.has_own_model = self._script.note_condition = bool
+        self._script.between_passes = BetweenPasses()
         self._script.has_same_data = False
         self.is_adapted = False
         self.ends = []

@@ -86,3 +86,9 @@ def test_the_scripts_own_profiler_is_left_running():
         assert sys.getprofile() is profile
     finally:
         sys.setprofile(None)
+
+
+@pytest.mark.parametrize("name", ["all_gather_single", "reduce_scatter_tensor", "all_to_all", "scatter_object_list"])
+def test_all_collective_calls_of_pytorch_are_known(script, name):
+    run_script(f"def log(): return due and dist.{name}()", vars(script))
+    assert find_suspect(script.log) == "log" * hasattr(dist, name)

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import copy
 import itertools
+import weakref
 
 import pytest
 import torch
@@ -17,6 +18,7 @@ from quorate.loops.script._clock import Place
 from tests.integrations.launch import in_both_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
+from tests.loops.work.drawn_scripts import Resumable
 from tests.loops.work.stand_ins import Worker, run_script, run_together
 
 
@@ -235,7 +237,7 @@ def meet(own, other, own_stops=(), other_stops=()):
         worker.link.gather = gather
         with worker.open() as work:
             work.open_passes([own, other][rank], LoopSource(list([own_stops, other_stops][rank])))
-            worker.are_alike = work._are_alike
+            worker.are_alike = work.are_alike
         return worker
 
     return run_together(compare)[0]
@@ -424,3 +426,42 @@ def test_a_schedule_that_is_longer_by_the_number_of_processes_is_warned_of(make,
     worker._on_finish(worker.link.own_seconds, 4)
     assert ["after 40 of its 160 calls" in each for each in worker.link.warnings] == [True] * warns
     assert scheduler.state_dict() == before
+
+
+@pytest.mark.parametrize("saved_at", [3, 25, 39])
+def test_a_loader_with_a_state_resumes_where_it_was(saved_at):
+    def train_from(checkpoint):
+        worker = Worker(gain=2.5)
+        loader = Resumable(range(40), batch_size=None)
+        if checkpoint:
+            worker.optimizer.param_groups[0].update(checkpoint[0])
+            worker.clock.load(worker.optimizer)
+            loader.load_state_dict(checkpoint[1])
+        seen = []
+        with worker.open():
+            for count, item in quorate.split_work(enumerate(loader, worker.clock.time)):
+                worker.step()
+                seen.append(item)
+                if count == saved_at - 1:
+                    group = {}
+                    worker.clock.save(group)
+                    return seen, (group, loader.state_dict())
+            assert (count, worker.clock.time) == (39, 40)
+            assert len(train(worker, quorate.split_work(loader))) > 10
+            assert worker.clock.time == 80
+        return seen, None
+
+    before, checkpoint = train_from(None)
+    after, _ = train_from(checkpoint)
+    assert (before + after)[:10] == list(range(0, 40, 4))
+
+
+def test_a_pass_keeps_no_variable_of_the_script_alive():
+    worker = Worker()
+    with worker.open():
+        held = torch.zeros(1)
+        reference = weakref.ref(held)
+        for _ in quorate.split_work(range(9)):
+            worker.step()
+            held = None
+            assert reference() is None
