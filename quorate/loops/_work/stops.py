@@ -383,8 +383,9 @@ def _list_weighted_counters(code: LoopCode) -> Iterable[str]:
 
 
 def passes_items_on(code: LoopCode) -> bool:
-    """Return whether a generator's loop yields the items that it gets."""
-    yielded = (each.value for each in ast.walk(code.node) if isinstance(each, ast.Yield) and each.value)
+    """Return whether a generator's loop yields each item that it gets."""
+    statements = [each.value for each in code.node.body if isinstance(each, ast.Expr)]
+    yielded = [each.value for each in statements if isinstance(each, ast.Yield) and each.value]
     return any(ast.unparse(each) == ast.unparse(code.node.target) for each in yielded)
 
 

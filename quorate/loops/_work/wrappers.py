@@ -117,7 +117,7 @@ def _is_unused_loader(value: Any) -> bool:
 def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -> bool:
     """Replace the loader that an unused generator has got as an argument; return whether it has exactly one.
 
-    Such a generator, as for a log or a conversion, then runs once for each of this process's batches, and reads none ahead.
+    Such a generator, as for a log, then runs once for each of this process's batches, and reads none ahead.
     """
     if not _is_unused_generator(generator):
         return False
