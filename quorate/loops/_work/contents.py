@@ -39,10 +39,10 @@ def _to_bytes(part: Any) -> bytes:
         if part.is_nested or part.layout != torch.strided:
             return b""
         flat = part.resolve_conj().flatten().clone(memory_format=torch.contiguous_format)
-        return flat.view(torch.uint8).numpy().tobytes()
+        return bytes(flat.view(torch.uint8).numpy().tobytes())
     if isinstance(part, np.ndarray) and part.dtype.hasobject:  # whose bytes are addresses
         return repr([each for each in part.flat if isinstance(each, _SCALARS)]).encode()
-    return part.tobytes() if hasattr(part, "tobytes") else repr(part).encode()  # type: ignore[no-any-return]
+    return part.tobytes() if hasattr(part, "tobytes") else repr(part).encode()
 
 
 def compute_digest(value: Any) -> int:
@@ -68,7 +68,7 @@ def describe_item(item: Any, ignored: Collection[int] = ()) -> int:
 def describe_rows(batch: Any, ignored: Collection[int] = ()) -> list[int]:
     """Return a checksum of each sample of a batch; [] if its parts don't have one number of rows."""
     parts = [each for at, each in enumerate(islice(_list_parts(batch), _MOST_PARTS)) if at not in ignored]
-    columns = [each for each in parts if isinstance(each, list) or getattr(each, "ndim", 0)]
+    columns = [each for each in parts if isinstance(each, list) or getattr(each, "ndim", False)]
     if len({len(each) for each in columns}) != 1:
         return []
     rows = islice(zip(*columns, strict=True), _MOST_ROWS)

@@ -23,7 +23,7 @@ def _list_collectives() -> set[str]:
     """Return the names of the collective calls of the installed PyTorch, which all take a group and wait for it."""
     names = {"gather_for_metrics", "wait_for_everyone", "monitored_barrier"}  # the first two are Accelerate's
     for name in distributed_c10d.__all__:
-        function = getattr(distributed_c10d, name, None)
+        function: Any = getattr(distributed_c10d, name, None)
         is_function = type(function) is FunctionType
         if is_function and ("async_op" in inspect.signature(function).parameters or "object" in name):
             names.add(name)

@@ -6,7 +6,7 @@ import ctypes
 import inspect
 import itertools
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import suppress
 from math import ceil
 from typing import Any, NamedTuple
@@ -139,7 +139,7 @@ def wrap_loader_within(generator: Any, wrap: Callable[[DataLoader[Any]], Any]) -
 
 def show_progress(
     items: Iterator[tuple[int, Any]], inner: Sequence[Any], outer: Sequence[Any], clock: Clock
-) -> Iterator[tuple[int, Any]]:
+) -> Generator[tuple[int, Any], None, None]:
     """Move the bars within a pass to its position. Those around it count for themselves, so their total shrinks."""
     totals = [getattr(each, "total", None) for each in outer]
     shown = 0
