@@ -129,6 +129,9 @@ def approve(
     if decided.plan and not refuse:
         write_output(f"this site takes part in all studies within the analysis plan of `{decided.name}`")
         return
+    if decided.state == "ended":
+        write_output(f"this site sends the withheld results if the server repeats `{decided.name}`")
+        return
     write_output(f"this site {'does not take part' if refuse else 'takes part'} in `{decided.name}`")
 
 
@@ -139,15 +142,16 @@ def log(
     as_json: Json = False,
 ) -> None:
     """Show this site's event log, with what each training run asks of the site."""
-    from quorate.sites.site._event_log import format_event, select_events
+    from quorate.sites.site._event_log import format_events, select_events
     from quorate.sites.site.site import Site
 
-    for event in select_events(Site(home), last, problems):
-        if as_json:
+    events = select_events(Site(home), last, problems)
+    if as_json:
+        for event in events:
             print(to_json(event))
-            continue
-        for line in format_event(event):
-            out_console.print(escape_line(line))
+        return
+    for line in format_events(events):
+        out_console.print(escape_line(line))
 
 
 def report(

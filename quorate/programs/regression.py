@@ -30,7 +30,7 @@ from quorate.statistics import Procedure
 from quorate.statistics._details import OLD_SITES, Details
 from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._log_rank import describe_test
-from quorate.statistics._screening.notes import NOT_SCREENED, list_lost_groups, list_notes
+from quorate.statistics._screening.notes import NO_MEDIANS, NOT_SCREENED, list_lost_groups, list_notes
 from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
 from quorate.statistics._screening.procedure import Screening, screen
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
@@ -178,7 +178,6 @@ async def regression(
     min_cell = screening.tighten(study).min_cell
     recoding = screening.recoding
     require_intact_subgroup(scope, recoding)
-    screening.require_named_predictors()
     design = replace(design, recoding=recoding)
 
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
@@ -192,6 +191,11 @@ async def regression(
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
         description = await run_unless_withheld(screening.describe_cohort(study, test, is_current))
+        if description is None and study.medians:  # the rest of the table needs no approval
+            without_medians = study.model_copy(update={"medians": False})
+            description = await run_unless_withheld(screening.describe_cohort(without_medians, test, is_current))
+            if description is not None:
+                missing.append(NO_MEDIANS)
     if description is not None and schema._criteria and is_current:
         details.exclusions = await run_unless_withheld(count_exclusions(schema, description.cohort)) or ()
 

@@ -72,8 +72,6 @@ class Schema:
     _planned: PlannedStudy | None = None
     _scored_family: Literal["linear", "logistic", "cox"] | None = None
     """The family of the fitted regression that an evaluation scores."""
-    _has_named_predictors: bool = False
-    """Whether the recipe names the model's columns, instead of taking all that can be used."""
 
     @property
     def _section(self) -> str:

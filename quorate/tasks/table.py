@@ -190,7 +190,6 @@ def table(
     index, notes = find_event(answer, event, section)
     schema = build_schema(loaded.features, roles, index, 0.5 if threshold is None else threshold)
     schema = replace(schema, _classes=loaded.stored_features[-1].categories, _planned=roles._planned)
-    schema = replace(schema, _has_named_predictors=bool(predictors or formula))
     if regression is not None:
         schema = replace(schema, _scored_family=regression["family"])
         if not loaded.train.absent:  # a site may spell a category otherwise than those that fitted the model

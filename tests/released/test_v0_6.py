@@ -16,9 +16,10 @@ from types import SimpleNamespace
 import pytest
 
 from quorate.runs import run
+from quorate.sites.queue.entries import Queue
 from quorate.sites.site import work
 from quorate.sites.site.rules import Rules
-from quorate.sites.site.site import Training, now
+from quorate.sites.site.site import Site, Training, now
 from quorate.statistics.results import read_study
 from tests.commands import call
 
@@ -97,6 +98,9 @@ def test_an_approval_covers_only_its_plan_until_it_is_withdrawn(script, samples,
         work.decide(place, training.id, Rules(**script.RULES | {"tasks": ("table",)}))
         return place.site.load(training.id)
 
+    asked = offer(0, recipe)
+    assert "asks once more" in asked.why
+    assert call(monkeypatch, "federation", "approve", "north-home", asked.id, "--by", "Ada") == 0
     covered = offer(1, recipe.replace("back ~ age + sex", "back ~ sex"))
     assert (covered.state, covered.approver) == ("accepted", "Ada")
     assert offer(2, recipe.replace("min = 25", "min = 50")).state == "asked"
@@ -105,8 +109,17 @@ def test_an_approval_covers_only_its_plan_until_it_is_withdrawn(script, samples,
 
 
 @pytest.mark.processes
-def test_a_further_study_of_an_approved_plan_runs_without_asking(script):
-    require_close(script.continue_queue(), EXPECTED["second_study"], 1e-6)
+def test_a_further_study_of_an_approved_plan_asks_once_for_true_values(script):
+    Queue(Path("queue")).submit(Path("recipes/second.toml"))
+    with script.serve_queue() as server:
+        server.wait_until(lambda: script.count_asking_sites("second") == len(script.SITES))
+        for name in script.SITES:
+            Site(Path(f"{name}-home")).decide("second", refuse=False, who="Ada")
+        script.finish_training(server, "second")
+    study = read_study(Path("queue/runs/second"))
+    found = {each.term: [each.estimate, each.std_error] for each in study.regression.coefficients}
+    require_close(found, EXPECTED["second_study"], 1e-6)
+    assert "auc" in study.validations[0].pooled.measures
 
 
 @pytest.mark.processes

@@ -7,7 +7,6 @@ import numpy as np
 from quorate.core.prng import Rand
 from quorate.statistics import Site, run_locally
 from quorate.statistics._disclosure.answers.cohort_rows import RanksView
-from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics._quartiles import CountsBelow, find_quartiles
 from quorate.statistics.cohort_counts import Layout
 from quorate.tasks.records import Records, Schema, Variable
@@ -33,8 +32,8 @@ def test_quartiles_of_all_rows_and_of_each_class_ignore_missing_values():
         np.testing.assert_allclose(found[index], expected)
 
 
-def test_a_quartile_rests_on_one_person_unless_true_values_are_approved():
+def test_quartiles_need_the_approval_of_true_values():
     site = make_site()
-    recoding = Recoding.begin(SCHEMA, site.disclosure)
-    sites = [site, recoding.apply(SCHEMA, site), replace(recoding, has_true_values=True).apply(SCHEMA, site)]
-    assert [RanksView(SCHEMA).count_support(each, site.train).people for each in sites] == [(1,), (1,), ()]
+    approved = replace(site, disclosure=replace(site.disclosure, _has_true_values=True))
+    found = [RanksView(SCHEMA).count_support(each, site.train).needs_approval for each in (site, approved)]
+    assert found == [True, False]

@@ -56,8 +56,8 @@ class Reason(IntEnum):
 REASONS = {
     Reason.NO_ROWS: "it has no rows for them",
     Reason.UNAPPROVED: (
-        "metrics need its operator's approval; for a table, ask for it with `true_rows = true` in [study], or else the"
-        ' operator sets `approve = "ask"`'
+        "metrics and medians need its operator's approval. The site's log has the command `quorate federation approve`"
+        " for it; then `quorate federation repeat` gives them. A site of 0.7 has to be upgraded before it asks"
     ),
     Reason.NOISE: "statistics have no noise, and the recipe has differential privacy",
     Reason.EPSILON: "statistics have no noise, and its rules limit epsilon",

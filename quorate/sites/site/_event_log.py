@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from quorate.sites._disclosure.requests.true_values import TITLE
 from quorate.sites.site._request import format_approval, read_request
 from quorate.sites.site.site import Site, Training
 
@@ -43,16 +44,27 @@ def _describe_training(site: Site, training: Training) -> dict[str, Any]:
     return found
 
 
-def format_event(event: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of an event of `select_events`; they still have to be escaped."""
+def format_events(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield the lines of the events of `select_events`; they still have to be escaped."""
+    shown = dict[str, set[str]]()
+    for event in events:
+        texts = shown.setdefault(event["training"], set())
+        texts.add(event["text"])
+        yield from _format_event(event, texts)
+
+
+def _format_event(event: Mapping[str, Any], shown: set[str]) -> Iterator[str]:
+    """Yield the lines of an event, without warnings that the `shown` texts of its training's events already have."""
     mark = "!" if event["problem"] else " "
     text = ": ".join(filter(None, (event["training"], event["text"])))
     yield f"{event['time'][:19].replace('T', ' ')} {mark} {text}"
+    notes = [note for note in event.get("notes", ()) if not any(note in each for each in shown)]
     for title, value in event.get("request", {}).items():
-        yield f"    {title}: {value}"
+        if title != TITLE or not any(value in each for each in (*shown, *notes)):
+            yield f"    {title}: {value}"
     for who, what in event.get("readers", {}).items():
         yield f"    Readable by {who}: {what}"
-    for note in event.get("notes", ()):
+    for note in notes:
         yield f"    Note: {note}"
     if "approve" in event:
         yield f"    To approve: {event['approve']}"

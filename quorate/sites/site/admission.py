@@ -68,7 +68,7 @@ class Attempt(ExitStack):
             self._gate = self.enter_context(_open_data_gate(place, rules))
         if not (has_code and must_ask):
             self._recipe = _check_recipe(place, rules, training, whole)
-        if self._recipe is None or review_request(place.site, rules, training, self._recipe):
+        if self._recipe is None or review_request(place.site, rules, training, self._recipe, has_code):
             training.state, training.decided_by = "asked", ""
             training.why = training.why[:LONGEST_REASON]
             return None

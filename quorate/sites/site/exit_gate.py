@@ -49,6 +49,7 @@ from quorate.sites.site.redaction import redact
 from quorate.sites.site.rules import RuleBroken, Rules
 from quorate.sites.site.usage import Usage, measure_rows, measure_usage
 from quorate.statistics import Contribution, Disclosure, Statistic
+from quorate.statistics._disclosure.answers.predictions import is_evaluation
 from quorate.statistics._disclosure.measures import MeasuredRows
 from quorate.statistics._disclosure.screening.recoding import asks_for_true_values
 from quorate.tasks import Data
@@ -307,6 +308,8 @@ class SiteGate(ExitGate):
         statistic, contribution = self._computed.pop()
         if (reason := self._find_objection(task, reply, statistic, contribution)) is not None:
             return self._withhold(task, reason)
+        if is_evaluation(contribution):  # which has no rows without an approval
+            self._ask_for_true_values()
         self.last = self._describe_answer(reply, statistic, contribution)
         self._log_once(f"sends statistics: {self.last.content}")
         return memory, reply
@@ -315,7 +318,14 @@ class SiteGate(ExitGate):
         """Log that a query is not answered, and return a reply that contains only the reason."""
         self.last = Passage(content=_NO_ANSWER)
         self._log_once(Problem(f"this site withholds statistics: {REASONS[reason]}"))
+        if reason is Reason.UNAPPROVED:
+            self._ask_for_true_values()
         return task.memory, withhold(task.client, task.request, reason)
+
+    def _ask_for_true_values(self) -> None:
+        """Ask the operator for the approval that a result lacks. The run goes on, since the site may be unattended."""
+        if not self._has_true_values and (question := self._overlaps.offer_true_values()):
+            self._log_once(Problem(question))
 
     def _log_once(self, line: str) -> None:
         if line not in self._logged:
@@ -428,6 +438,7 @@ class SiteGate(ExitGate):
             line += f", within {reply.numbers['within']:g}"
         if not self._scores_true_rows:
             line += ", with rare and extreme values replaced"
+            self._ask_for_true_values()
         self._log(line)
         numbers: dict[str, Any] = {
             name: each for name, each in reply.numbers.items() if name not in ("value", "rises", "within")

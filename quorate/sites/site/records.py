@@ -29,6 +29,8 @@ class Training(BaseModel):
         approved_overlaps: the overlaps that a person has approved, also for repetitions on the same files.
         true_values: "asked" if the question to a person says that true extreme values count, and "approved" once they
             have agreed to that. "refused" if they have refused just that; the site then asks for it separately.
+        withheld_results: what a person can approve after the run, so that its repetitions get the metrics or medians
+            that it has withheld.
         plan: the hash of its analysis plan, which a person approves for all its studies; "" without one.
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
@@ -66,6 +68,7 @@ class Training(BaseModel):
     overlap: Overlap | None = None
     approved_overlaps: tuple[Overlap, ...] = ()
     true_values: Literal["", "asked", "approved", "refused"] = ""
+    withheld_results: Overlap | None = None
     plan: str = Field(default="", pattern="^[0-9a-f]*$")
     offered: str = ""
     decided: str = ""

@@ -50,6 +50,7 @@ _NO_TRUE_VALUES = (
     "a person at this site has refused true values that can expose somebody: exclude extreme and unusually precise"
     " values with `rows`, or leave out their column and `medians`"
 )
+_NO_METRICS = "a person at this site has refused true values; a repetition runs without metrics"
 HAS_SENT = ("training", "ended", "failed")
 """States of training runs that may have used this site's data."""
 STATISTICS, MASKS = "statistics", "masks"
@@ -164,10 +165,13 @@ class Site:
         training = self.find_training(name)
         if not refuse and name != training.id:
             self._require_unique_name(training)
-        has_new_plan = bool(training.plan) and read_approval(self.home, training.plan) is None
-        if has_new_plan and not refuse and training.state in ("cancelled", "ended"):
+        approval = read_approval(self.home, training.plan) if training.plan else None
+        approves_plan = bool(training.plan) and approval is None
+        if approves_plan and not refuse and training.state in ("cancelled", "ended"):
             self._approve_plan(training, who or getpass.getuser())
             return training
+        if training.withheld_results is not None and not refuse and training.state == "ended":
+            return self._approve_withheld_results(training, who or getpass.getuser())
         if training.state == "offered":
             raise RecipeError(
                 f"the training `{training.name}` is not waiting for a decision yet: the site has still to check it",
@@ -177,6 +181,13 @@ class Site:
             raise RecipeError(f"the training `{training.name}` is not waiting for a decision: it is {training.state}")
         if training.state == "refused" and training.decided_by == "rules" and not (training.is_waiting or refuse):
             raise RecipeError(f"`{training.name}` can't begin here: {training.details or training.why}", HINT)
+        if approval is not None and approval.true_values is None and training.true_values == "asked":
+            # The question was whether an approval of 0.6 also covers true values. Either answer holds for the plan.
+            if refuse:
+                self._save_plan(training, approval.model_copy(update={"true_values": False}))
+                why = why or _NO_METRICS
+            else:
+                approves_plan = True
         if training.true_values and not refuse:
             training.true_values = "approved"
         if refuse:
@@ -195,18 +206,30 @@ class Site:
         training.approved_by = "" if refuse else training.decided_by
         training.state = "refused" if refuse else "accepted"
         training.why = (why or "a person at this site has refused") if refuse else ""
-        if has_new_plan and not refuse:
+        if approves_plan and not refuse:
             self._approve_plan(training, training.decided_by)
         self.save(training)
         self.note(f"{'refused' if refuse else 'approved'} by {training.decided_by}", training.id)
         return training
 
+    def _approve_withheld_results(self, training: Training, who: str) -> Training:
+        """Approve the true values of a run that has ended without them, for its repetitions on the same files."""
+        assert training.withheld_results is not None
+        training.approved_overlaps += (training.withheld_results,)
+        training.withheld_results = None
+        self.save(training)
+        self.note(f"{who} has approved true values for its repetitions", training.id)
+        return training
+
     def _approve_plan(self, training: Training, who: str) -> None:
-        """Approve the analysis plan of a training run, and have its other waiting studies checked again."""
+        """Approve the analysis plan of a training run."""
         was_told = training.true_values in ("asked", "approved")
-        approval = PlanApproval(by=who, time=now(), training=training.id, true_values=was_told)
-        save_approval(self.home, training.plan, approval)
+        self._save_plan(training, PlanApproval(by=who, time=now(), training=training.id, true_values=was_told))
         self.note(f"{who} has approved its analysis plan {training.plan[:12]}, for all studies within it", training.id)
+
+    def _save_plan(self, training: Training, approval: PlanApproval) -> None:
+        """Store the approval of a training run's plan, and have its other waiting studies checked again."""
+        save_approval(self.home, training.plan, approval)
         for other in self.trainings():
             if other.plan == training.plan and other.id != training.id and other.state == "asked":
                 other.state = "offered"
@@ -227,6 +250,7 @@ class Site:
         for other in self.trainings():
             if other.plan == training.plan and other.state != "training":
                 other.approved_overlaps = ()
+                other.withheld_results = None
                 other.request["Plan withdrawn"] = f"by {who}, {now()}"
                 if other.state == "accepted" or other.is_waiting:
                     other.state = "offered"

@@ -66,8 +66,9 @@ def decide(place: Place, id: str, rules: Rules) -> None:
         latest = place.site.load(id)
         if latest is None or latest.state != "refused" or latest.can_be_checked_again:  # or a person was quicker
             place.site.save(training)
-            if training.state == "asked" and training.plan and read_approval(place.home, training.plan):
-                training.state = "offered"  # a person has approved its plan meanwhile
+            approval = read_approval(place.home, training.plan) if training.plan else None
+            if training.state == "asked" and approval is not None and approval.true_values is not None:
+                training.state = "offered"  # a person has decided on its plan meanwhile
                 place.site.save(training)
 
 

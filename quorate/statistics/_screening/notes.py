@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from quorate.core.errors import DataError
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
 from quorate.statistics._disclosure.screening.recoding import Recoding
@@ -18,8 +17,13 @@ NOT_SCREENED = (
     " counts below `min_cell`. Upgrade all sites, and run the study again before you publish it."
 )
 NO_MEDIANS = (
-    "Medians and quartiles are withheld, since each is one person's value. A study with the program `regression` asks"
-    " the sites' operators for them."
+    "Medians and quartiles are withheld. Each is one person's value, so a site with rules needs its operator's"
+    " approval. Its log has the command `quorate federation approve` for it; then `quorate federation repeat` gives"
+    " them. A site of 0.7 has to be upgraded before it asks."
+)
+GROUPED_MEDIANS = (
+    "Medians and quartiles are approximate: sites of version 0.6 count the values of groups of people. For exact ones,"
+    " upgrade all sites, and run the study again."
 )
 
 
@@ -29,7 +33,8 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
-            yield f"`{variable.name}` is left out, because {because}. {_suggest_keeping(variable, schema._section)}"
+            hint = _suggest_keeping(variable, schema._section)
+            yield f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}"
             continue
         names = (*variable.categories, cohort.OTHER)
         merges = []
@@ -39,22 +44,6 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
                 merges.append(f"`{variable.name}[{names[kept]}]` includes {list_names(joined)}")
         hint = _suggest_merging(variable, schema._section)
         yield f"`{variable.name}` has merged categories, because {because}: {'; '.join(merges)}. {hint}"
-
-
-def refuse_model(schema: Schema, causes: Mapping[int, Sequence[str]]) -> DataError:
-    """Return the error of a model whose predictors, the keys of `causes`, can't be used."""
-    lost = [schema.predictors[index] for index in causes]
-    problems = [
-        f"`{variable.name}` can't be used, because {', and '.join(reasons)}"
-        for variable, reasons in zip(lost, causes.values(), strict=True)
-    ]
-    setting = "predictors" if schema._formula is None else "formula"
-    return DataError(
-        f"the model is withheld: {'; '.join(problems)}",
-        f"remove {list_names([each.name for each in lost])} from `{setting}`, select other `rows` in"
-        f" [{schema._section}], let the sites join categories with `values` in site.toml, or lower the limit that is"
-        " named",
-    )
 
 
 def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding | None) -> Iterator[str]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -37,30 +37,14 @@ class Screening:
     Args:
         recoding: The recoding that has passed; None if the study is not screened.
         warnings: Sentences on the predictors that were changed, and on results that are left out.
-        causes: Why each changed predictor was changed.
+        has_old_sites: Whether a site has rules of version 0.6, or had them when the study began.
     """
 
     scope: Scope
     recoding: Recoding | None = None
     proof: tuple[float, ...] = ()
     warnings: tuple[str, ...] = ()
-    causes: Mapping[int, Sequence[str]] = field(default_factory=dict)
-
-    def require_named_predictors(self) -> None:
-        """Withhold a model that has lost a column which its recipe names, since its other estimates would change.
-
-        Raises:
-            DataError: With the cause and the remedy for each lost column.
-        """
-        schema = self.scope.schema
-        if self.recoding is None or self.scope.design is None or not schema._has_named_predictors:
-            return
-        matrix = self.scope.design._matrix
-        # Within a plan, the schema also has columns that the formula does not use.
-        used = range(len(schema.predictors)) if matrix is None else matrix.indices.values()
-        lost = {index: self.causes[index] for index in used if self.recoding.is_dropped(index)}
-        if lost:
-            raise notes.refuse_model(schema, lost)
+    has_old_sites: bool = False
 
     def run(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure on the recoded rows."""
@@ -83,10 +67,8 @@ class Screening:
         if self.recoding is None:
             return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
         warnings = self.warnings
-        is_guarded = self.recoding.has_rules and self.recoding.min_cell > 1
-        if settings.medians and is_guarded and not self.recoding.has_true_values:
-            settings = settings.model_copy(update={"medians": False})
-            warnings += (notes.NO_MEDIANS,)
+        if settings.medians and self.has_old_sites and self.recoding.min_cell > 1:
+            warnings += (notes.GROUPED_MEDIANS,)
         describing = cohort.describe(
             schema,
             self.tighten(settings),
@@ -137,23 +119,20 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
         envelopes = yield from _share_key(scope, first)
 
     stances = {float(each["limits"][0]) for each in first.by_site.values()} - {0.0}
+    has_old_sites = queries.RULES_OF_0_6 in stances
     recoding = Recoding.begin(scope.schema, limits)
-    if scope.design is not None and limits.has_rules and (has_medians or stances == {queries.HAS_APPROVED}):
+    may_ask = scope.design is not None and limits.has_rules and not has_old_sites
+    if may_ask and (has_medians or stances == {queries.HAS_APPROVED}):
         recoding = replace(recoding, has_true_values=True)
-    remedies = Remedies(scope, recoding)
+    remedies = Remedies(scope, recoding, has_old_sites)
     for _ in range(queries.MAX_ATTEMPTS - 1):  # one is left for the sizes
-        if remedies.recoding.has_true_values and queries.RULES_OF_0_6 in stances:
-            raise DataError(
-                "exact results need true extreme values, but a site has version 0.6, or had it when the study began",
-                "upgrade all sites, and run the study again",
-            )
         stage = CELLS
         verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
         if verdicts.has_passed and limits.has_rules:
             stage = COMBINATIONS
             verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
         if verdicts.has_passed:
-            return _conclude(scope, remedies, verdicts)
+            return replace(_conclude(scope, remedies, verdicts), has_old_sites=has_old_sites)
         failed = translate_verdicts(scope, verdicts.failed)
         if remedies.needs_sizes(stage, failed):
             remedies.is_large = yield from _find_large_cells(scope, limits, envelopes)
@@ -235,4 +214,8 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
             f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
             "include more rows or other `predictors`, or lower the limit that is named",
         )
-    return Screening(scope, recoding, tuple(verdicts.proof), warnings, remedies.causes)
+    matrix = None if scope.design is None else scope.design._matrix
+    if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):
+        problem = f"the offset of `formula` would reveal a small count. {' '.join(warnings[:3])}"
+        raise DataError(problem.removesuffix("."), "leave it out, or lower the limit that is named")
+    return Screening(scope, recoding, tuple(verdicts.proof), warnings)

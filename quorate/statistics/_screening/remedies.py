@@ -28,10 +28,14 @@ class Remedies:
 
     The choices depend on the order of the categories, but not on a regression's `reference`, so that studies of the
     same columns merge alike.
+
+    Args:
+        has_old_sites: Whether a site has rules of version 0.6, whose operator can't approve true values.
     """
 
-    def __init__(self, scope: Scope, recoding: Recoding) -> None:
+    def __init__(self, scope: Scope, recoding: Recoding, has_old_sites: bool = False) -> None:
         self._scope = scope
+        self._has_old_sites = has_old_sites
         self.recoding = recoding
         self.causes: dict[int, list[str]] = {}
         """Why each predictor was changed, with the rule that decides it."""
@@ -173,12 +177,19 @@ class Remedies:
 
     def _mend_extremes(self, failed: Mapping[str, Mask]) -> None:
         """Ask the operators for a regression's true values. A cohort's table alone withholds the columns instead."""
-        if self._scope.design is not None and not self.recoding.has_true_values:
+        needs_true_values = self._scope.design is not None and not self.recoding.has_true_values
+        if needs_true_values and not self._has_old_sites:
             self.recoding = replace(self.recoding, has_true_values=True)
             return
         if failed["leverage"].any():
             self._drop_isolating(failed["leverage"])
             return
+        if needs_true_values:
+            raise DataError(
+                "a person has an extreme or unusually precise value, and a site has version 0.6, or had it when the"
+                " study began. That version would limit or round the value, which falsifies the coefficients",
+                "upgrade all sites, and run the study again; or exclude such values with `rows`",
+            )
         is_finer = np.asarray(failed["decimals"].reshape(-1, DECIMALS).any(axis=1))
         remedy = "a study with the program `regression` asks the sites' operators for its true values"
         if is_finer[-2:].any():

@@ -12,7 +12,8 @@ from __future__ import annotations
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Procedure, Statistic
-from quorate.statistics._disclosure.answers.metric_reports import find_strictest_limits, lacks_true_rows
+from quorate.statistics._disclosure.answers.metric_reports import find_strictest_limits, lacks_approval, read_group_size
+from quorate.statistics.evaluation._grouped_rows import label_grouped_rows
 from quorate.statistics.evaluation.binary import BinaryMeasures, Ranks, evaluate_binary
 from quorate.statistics.evaluation.classes import ClassMeasures, evaluate_classes
 from quorate.statistics.evaluation.concordance import Concordance, evaluate_concordance
@@ -82,25 +83,32 @@ def evaluate(
         procedure = evaluate_concordance(name, arguments)
     else:
         procedure = evaluate_numbers(name, arguments, schema.target, outcome)
-    found = yield from _allow_missing_sums(procedure)
-    return summarize(found, outcome, design, schema.has_groups, threshold, folds)
+    found, group_sizes = yield from _allow_missing_sums(procedure)
+    validation = summarize(found, outcome, design, schema.has_groups, threshold, folds)
+    return label_grouped_rows(validation, group_sizes, outcome, schema.has_groups)
 
 
-def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
+def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[tuple[Findings, dict[int, int]]]:
     """Run a procedure even if its totals are NaN, keeping only the per-site metrics.
 
     The totals are NaN if there are too few sites for a secure sum. If fewer sites have rows than their rules require,
     or a site lacks an approval, the first totals are discarded, and no further ones are asked for.
+
+    Returns:
+        The findings, and the size of the groups at each site that has grouped its rows. One such answer counts, since
+        a site may be upgraded between two queries.
     """
     note = ""
+    group_sizes = dict[int, int]()
     lacks_sites = False
     query = next(procedure)
     try:
         while True:
             total, by_site = yield query
+            group_sizes |= {site: size for site, own in by_site.items() if (size := read_group_size(own)) > 1}
             min_sites = find_strictest_limits(*by_site.values()).min_sites
             with_rows = sum(bool(own.get("people") != 0) for own in by_site.values())
-            if any(map(lacks_true_rows, by_site.values())):
+            if any(map(lacks_approval, by_site.values())):
                 note = _NEEDS_APPROVAL
                 lacks_sites = True
             elif any(np.isnan(each).any() for each in total.values()):
@@ -115,4 +123,6 @@ def _allow_missing_sums(procedure: Procedure[Findings]) -> Procedure[Findings]:
                 query = _decline_sums(query)
     except StopIteration as end:
         found: Findings = end.value
-    return found._replace(pooled=Performance(note=note)) if note else found
+    if note:
+        found = found._replace(pooled=Performance(note=note))
+    return found, group_sizes

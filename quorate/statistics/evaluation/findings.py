@@ -29,9 +29,9 @@ SUBJECTS = {
 """What a note says about each tier that is withheld."""
 _UNAPPROVED = "no metrics: its operator has not approved true values"
 _NEEDS_APPROVAL = (
-    "no pooled metrics: a site with rules evaluates its true rows only with its operator's approval, and with Quorate"
-    " 0.7 or later. Ask for it with a [plan] for a regression, or with `true_rows = true` in [study] for a table's"
-    ' training; or operators set `approve = "ask"`'
+    "no pooled metrics: a site with rules evaluates its true rows only with its operator's approval. The site's log has"
+    " the command `quorate federation approve` for it; then `quorate federation repeat` gives the metrics. A site of an"
+    " earlier release has to be upgraded before it asks"
 )
 
 
@@ -98,7 +98,7 @@ def publish(
     pooled = metric_reports.withhold(total, measures, limits)
     by_site = {}
     for site, own in sorted(answers.by_site.items()):
-        if metric_reports.lacks_true_rows(own):
+        if metric_reports.lacks_approval(own):
             by_site[site] = Performance(note=_UNAPPROVED)
             continue
         report = metric_reports.decode_report(own)

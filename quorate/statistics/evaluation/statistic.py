@@ -87,7 +87,7 @@ class EvaluationStatistic(GatedStatistic[Evaluated]):
 
     def _voids_sum(self, own: Arrays) -> bool:
         """Return whether a site lacks an approval, so that the sum would be of fewer sites than the others expect."""
-        return metric_reports.lacks_true_rows(own)
+        return metric_reports.lacks_approval(own)
 
     def _contribute(self, summed: Arrays, own: Arrays, rows: Rows, covers: Floats) -> Contribution:
         """Return the answer with a site's report; its sums are 0 if the server has found too few sites with rows."""

@@ -1,12 +1,22 @@
 """A study of a table with heavy tails is exact or withheld, and only an operator who was told releases it."""
 
 import json
+import shlex
 
 import numpy as np
 import pandas as pd
 import pytest
+import statsmodels.formula.api as smf
+from sklearn.metrics import brier_score_loss, roc_auc_score
 
 from benchmarks.support.pooled_study import MAX_ERRORS, measure_errors
+from quorate.runs import run_folder
+from quorate.runs.report.study.performance_file import write_performance
+from quorate.sites.site import work
+from quorate.sites.site._event_log import format_events, select_events
+from quorate.statistics._disclosure.screening import queries
+from quorate.statistics._screening.notes import NO_MEDIANS
+from tests.commands import call
 from tests.sites.disclosure.federation import FILE, Federation, format_recipe
 
 ROWS = 300
@@ -76,23 +86,134 @@ def test_drawn_study_is_exact_or_withheld_until_all_operators_approve(tmp_path, 
     assert_exact(outcome, rows, formula)
 
 
+def approve_as_0_6(federation, recipe):
+    """Approve a recipe's plan at all sites, at the second one as version 0.6 did; return that site."""
+    asked = federation.run(recipe)
+    decide(federation, asked)
+    site = federation.places[1].site
+    (path,) = (site.home / "plans").iterdir()
+    path.write_text(json.dumps({"by": "operator", "time": "", "training": asked.id}))
+    return site
+
+
+def approve_as_logged(federation, monkeypatch):
+    """Run the command that each site's log has for withheld results."""
+    for place in federation.places:
+        questions = [each["text"] for each in place.site.events() if "are withheld, as they need" in each["text"]]
+        for command in {each.partition("once it has ended: quorate ")[2] for each in questions[-1:]}:
+            assert call(monkeypatch, *shlex.split(command)) == 0
+
+
+def assert_true_metrics(outcome, rows, formula):
+    predicted = smf.logit(formula, rows).fit(disp=False).predict(rows)
+    measures = outcome.study.validations[0].pooled.measures
+    assert measures["brier"].value == pytest.approx(brier_score_loss(rows.died, predicted), rel=1e-5)
+    assert measures["auc"].value == pytest.approx(roc_auc_score(rows.died, predicted), abs=0.002)
+
+
 def test_plan_that_one_site_has_approved_under_0_6_asks_there_once_more(tmp_path, rows):
     federation = connect(tmp_path, rows)
     first, second = (
         format_recipe({"formula": f"died ~ {each}"}, {"name": "regression"}, plan=PLAN) for each in ("age", "lab")
     )
-    site = federation.places[1].site
+    site = approve_as_0_6(federation, first)
     asked = federation.run(first)
+    assert [state for state, _ in asked.transcript.decisions] == ["accepted", "asked", "accepted"]
     assert "can work out that value" in site.load(asked.id).warning
-    decide(federation, asked)
-    (path,) = (site.home / "plans").iterdir()
-    path.write_text(json.dumps({"by": "operator", "time": "", "training": asked.id}))
+    site.save(site.load(asked.id).model_copy(update={"state": "asked"}))  # the server still offers it
+    site.decide(asked.id, False, who="operator")
+    outcome = federation.run(second)
+    assert_exact(outcome, rows, "died ~ lab")
+    assert_true_metrics(outcome, rows, "died ~ lab")
 
-    held = federation.run(first)
-    assert_withheld(held)
-    assert "can work out that value" in site.load(held.id).details
-    site.decide(held.id, False, who="operator")
-    assert_exact(federation.run(second), rows, "died ~ lab")
+
+def test_operator_who_refuses_to_extend_a_plan_of_0_6_is_not_asked_before_its_next_study(tmp_path, rows, monkeypatch):
+    rows = rows.assign(lab=np.arange(ROWS) % 11)
+    federation = connect(tmp_path, rows)
+    recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN)
+    site = approve_as_0_6(federation, recipe)
+    asked = federation.run(recipe)
+    site.save(site.load(asked.id).model_copy(update={"state": "asked"}))  # the server still offers it
+    assert "a repetition runs without metrics" in site.decide(asked.id, True, who="operator").why
+    outcome = federation.run(recipe)
+    assert_exact(outcome, rows, "died ~ age")
+    assert not outcome.study.validations[0].pooled.measures
+
+    approve_as_logged(federation, monkeypatch)
+    assert_true_metrics(federation.run(recipe), rows, "died ~ age")
+
+
+def test_unattended_sites_finish_a_study_and_ask_once_for_its_metrics(tmp_path, rows, monkeypatch):
+    federation = connect(tmp_path, rows)
+    recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, study={"folds": 2})
+    outcome = federation.run(recipe)
+    assert_exact(outcome, rows, "died ~ age")
+    assert all("`quorate federation approve`" in each.pooled.note for each in outcome.study.validations)
+    write_performance(outcome.folder)
+    assert "`quorate federation approve`" in (outcome.folder / "performance.csv").read_text()
+
+    approve_as_logged(federation, monkeypatch)
+    repeated = federation.run(recipe)
+    assert_true_metrics(repeated, rows, "died ~ age")
+    assert "auc" in repeated.study.validations[1].pooled.measures
+    assert all(place.site.load(repeated.id).withheld_results is None for place in federation.places)
+
+
+def test_unattended_sites_finish_a_training_and_ask_once_for_its_metrics(tmp_path, rows, monkeypatch):
+    federation = connect(tmp_path, rows)
+    task = {"target": "died", "predictors": ["age"], "model": "linear", "test": 0.3}
+    recipe = format_recipe(task, {"name": "federated", "rounds": 1}, optimizer={"name": "sgd", "lr": 0.1})
+    outcome = federation.run(recipe)
+    assert (outcome.state, outcome.study) == ("finished", None)
+    assert "`quorate federation approve`" in " ".join(run_folder.read(outcome.folder)["evaluation"]["notes"])
+
+    approve_as_logged(federation, monkeypatch)
+    assert "auc" in federation.run(recipe).study.validations[0].pooled.measures
+
+
+def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_they_are_approved(
+    tmp_path, rows, monkeypatch
+):
+    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)  # as if one of the sites had 0.6
+    federation = connect(tmp_path, rows)
+    recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, study={"medians": True})
+
+    def find_quartiles(study):
+        return next(row.cells[0].quartiles for row in study.cohort.rows if row.variable == "age")
+
+    study = federation.run(recipe).study
+    assert find_quartiles(study) is None
+    assert NO_MEDIANS in study.notes
+
+    approve_as_logged(federation, monkeypatch)
+    assert find_quartiles(federation.run(recipe).study) == pytest.approx(np.quantile(rows.age, [0.25, 0.5, 0.75]))
+
+
+def test_run_that_a_person_has_approved_under_0_6_asks_once_more(tmp_path, rows):
+    federation = connect(tmp_path, rows)
+    rules = federation.rules[0].model_copy(update={"approve": "ask"})
+    federation.rules[0] = rules
+    place = federation.places[0]
+    id = federation.run(format_recipe({"formula": "died ~ age"}, {"name": "regression"})).id
+    place.site.save(place.site.load(id).model_copy(update={"approved_by": "Ada", "true_values": ""}))
+    work.decide(place, id, rules)
+    assert "asks once more" in place.site.load(id).why
+    place.site.decide(id, False, who="Ada")
+    work.decide(place, id, rules)
+    assert place.site.load(id).state == "accepted"
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_log_shows_the_question_once(tmp_path, rows, is_logged):
+    federation = connect(tmp_path, rows)
+    id = federation.run(format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN)).id
+    site = federation.places[0].site
+    training = site.load(id).model_copy(update={"state": "asked"})
+    site.save(training)
+    if is_logged:
+        site.note(training.warning, id)
+    site.note("waits for you", id)
+    assert "".join(format_events(select_events(site, 0, False))).count("can work out that value") == 1
 
 
 def test_operator_who_refuses_true_values_can_approve_the_remedy_without_them(tmp_path, rows):
@@ -122,14 +243,25 @@ def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, ro
 
 
 @pytest.mark.parametrize("task", [{"formula": "died ~ age + rare"}, {"target": "died", "predictors": ["age", "rare"]}])
-def test_model_is_withheld_instead_of_losing_a_named_predictor(tmp_path, rows, task):
+def test_model_that_loses_a_named_predictor_says_so(tmp_path, rows, task):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
-    outcome = federation.run(format_recipe(task, {"name": "regression"}))
+    regression = federation.run(format_recipe(task, {"name": "regression"})).study.regression
+    _, age, rare = regression.coefficients
+    assert age.estimate == pytest.approx(smf.logit("died ~ age", rows).fit(disp=False).params["age"], rel=1e-5)
+    assert (rare.estimate, rare.note) == (None, "left out to protect a few people")
+    assert any("`rare` is left out" in each for each in regression.warnings)
+    assert "no estimate is adjusted for it" in regression.method
+
+
+def test_model_that_would_lose_its_offset_is_withheld(tmp_path, rows):
+    federation = connect(tmp_path, rows.assign(rare=1 + (np.arange(ROWS) < 3)))
+    program = {"name": "regression", "family": "poisson"}
+    outcome = federation.run(format_recipe({"formula": "visits ~ age + offset(log(rare))"}, program))
     assert outcome.study is None
-    assert "the model is withheld: `rare` can't be used" in outcome.why
+    assert "offset" in outcome.why
 
 
-def test_dropped_column_of_a_plan_withholds_no_model_without_it(tmp_path, rows):
+def test_dropped_column_of_a_plan_changes_no_model_without_it(tmp_path, rows):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
     recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN | {"terms": ["age", "rare"]})
     decide(federation, federation.run(recipe))

@@ -85,7 +85,7 @@ def test_metrics_of_heavy_tailed_tables_are_exact_or_withheld(seed, outcome):
     if all(approvals):
         assert_exact(found.pooled, samples, outcome)
     else:
-        assert "[plan]" in found.pooled.note
+        assert "`quorate federation approve`" in found.pooled.note
     for site, shown in found.by_site.items():
         assert (site in found.gains) == approvals[site]
         if approvals[site]:
@@ -103,8 +103,22 @@ def test_answers_without_an_approval_do_not_depend_on_the_rows(outcome):
         np.testing.assert_equal(*(tuple(statistic.compute(site, arguments)) for site in sites))
 
 
-def test_the_grouped_rows_of_a_site_of_0_6_are_not_taken_for_true_ones():
-    assert metric_reports.lacks_true_rows({"limits": np.array([5.25, 10.0])})
+@pytest.mark.parametrize("outcome", OUTCOMES)
+def test_metrics_with_a_site_of_0_6_are_labelled_as_those_of_grouped_rows(monkeypatch, outcome):
+    monkeypatch.setattr(metric_reports, "needs_approval", lambda limits: False)
+    encode = metric_reports._encode_limits
+
+    def encode_without_flag(limits, is_seen=False):
+        return encode(limits, is_seen) - [0, 0.5 * (not limits._has_true_values)]
+
+    monkeypatch.setattr(metric_reports, "_encode_limits", encode_without_flag)
+    found = validate([draw_site(np.random.default_rng(0), outcome)] * 3, outcome, [True, False, True])
+    assert found.pooled.measures
+    assert found.pooled.events is None
+    labelled = [each.note.startswith("approximate") for each in (found.pooled, *found.by_site.values())]
+    assert labelled == [True, False, True, False]
+    assert "at 1 of the sites, version 0.6" in found.method
+    assert "warning: The metrics are approximate" in _describe_briefly(found)[-1]
 
 
 def test_nothing_is_pooled_if_fewer_than_min_sites_have_rows():
@@ -128,8 +142,8 @@ def test_nothing_is_pooled_if_fewer_than_min_sites_have_rows():
 def test_the_server_reads_approval_and_seen_rows_from_a_sites_limits(limits, lacks):
     assert metric_reports.needs_approval(limits) == lacks
     for is_seen in (False, True):
-        own = {"limits": metric_reports._encode_limits(limits, is_seen)}
-        assert metric_reports.lacks_true_rows(own) == lacks
+        own = {"limits": metric_reports._encode_limits(limits, is_seen), "people": np.zeros(())}
+        assert metric_reports.lacks_approval(own) == lacks
         assert metric_reports.has_seen_rows(own) == is_seen
         assert metric_reports.find_strictest_limits(own).min_people == limits.min_people
 
@@ -138,7 +152,7 @@ def test_one_site_without_an_approval_voids_the_pooled_metrics_and_its_own():
     sample = draw_site(np.random.default_rng(0), "number")
     found = validate([sample] * 2, "number", [False, True])
     assert not found.pooled.measures
-    assert "[plan]" in found.pooled.note
+    assert "`quorate federation approve`" in found.pooled.note
     assert "not approved" in found.by_site[0].note
     assert found.by_site[1].note == ""
     assert_exact(found.by_site[1], [sample], "number")

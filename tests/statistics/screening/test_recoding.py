@@ -6,7 +6,6 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from quorate.core.errors import DataError
 from quorate.core.prng import Rand
 from quorate.core.settings import StudySettings
 from quorate.sites._disclosure.overlaps.plans import describe_coding
@@ -99,27 +98,6 @@ def test_the_method_names_each_change_of_the_models_columns(recoding, formula, p
         assert phrase in sentence
 
 
-def drop_job(design):
-    return Screening(Scope(design.schema, 3, design), PLAIN.drop(1), causes={1: ["it is rare"], 2: ["it is merged"]})
-
-
-@pytest.mark.parametrize(("formula", "setting"), [(None, "predictors"), ("died ~ sex + job", "formula")])
-def test_a_model_that_loses_a_named_predictor_is_withheld(formula, setting):
-    with pytest.raises(DataError) as refused:
-        drop_job(make_design(formula, _has_named_predictors=True)).require_named_predictors()
-    assert refused.value.problem.endswith(": `job` can't be used, because it is rare")
-    assert f"`job` from `{setting}`" in refused.value.hint
-
-
-def test_a_model_may_lose_columns_that_it_does_not_name():
-    drop_job(make_design()).require_named_predictors()
-    drop_job(make_design("died ~ age", _has_named_predictors=True)).require_named_predictors()
-
-
-def test_a_model_without_a_screening_loses_nothing():
-    replace(drop_job(make_design(_has_named_predictors=True)), recoding=None).require_named_predictors()
-
-
 @pytest.mark.parametrize("has_true_values", [False, True])
 def test_only_with_true_values_pearsons_statistic_is_exact(has_true_values):
     site = make_site()
@@ -130,26 +108,17 @@ def test_only_with_true_values_pearsons_statistic_is_exact(has_true_values):
     assert replace(POISSON, recoding=recoding)._limits_residuals != has_true_values
 
 
-@pytest.mark.parametrize(
-    ("medians", "changes", "is_withheld"),
-    [
-        (True, {"min_cell": 2}, True),
-        (True, {"min_cell": 1}, False),
-        (True, {"has_rules": False}, False),
-        (True, {"has_true_values": True}, False),
-        (False, {}, False),
-    ],
-)
-def test_rules_withhold_medians_unless_true_values_are_approved(monkeypatch, medians, changes, is_withheld):
+@pytest.mark.parametrize("medians", [False, True])
+@pytest.mark.parametrize("has_old_sites", [False, True])
+def test_medians_with_sites_of_0_6_are_called_approximate(monkeypatch, medians, has_old_sites):
     def describe(schema, settings, *_, **__):
         yield from ()
-        return settings.medians
 
     monkeypatch.setattr(cohort, "describe", describe)
-    monkeypatch.setattr(notes, "relabel_description", lambda found, *others: (found, others[-1]))
-    screening = Screening(Scope(SCHEMA, 3), replace(PLAIN, **changes), warnings=("earlier",))
-    found = run_locally(screening.describe_cohort(StudySettings(medians=medians)), [], [])
-    assert found == ((False, ("earlier", notes.NO_MEDIANS)) if is_withheld else (medians, ("earlier",)))
+    monkeypatch.setattr(notes, "relabel_description", lambda found, *others: others[-1])
+    screening = Screening(Scope(SCHEMA, 3), PLAIN, has_old_sites=has_old_sites)
+    warnings = run_locally(screening.describe_cohort(StudySettings(medians=medians)), [], [])
+    assert (notes.GROUPED_MEDIANS in warnings) == (medians and has_old_sites)
 
 
 def test_residuals_are_limited_only_for_counts_at_sites_with_a_min_cell():

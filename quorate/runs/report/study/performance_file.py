@@ -13,6 +13,7 @@ from quorate.statistics.results import Study
 
 FILE = "performance.csv"
 COLUMNS = ("design", "site", "rows", "events", "measure", "estimate", "lower", "upper", "note")
+_APPROXIMATE = "approximate"  # how the note of metrics of grouped rows begins, also in the files of 0.6
 
 
 def write_performance(run: Path) -> None:
@@ -27,14 +28,13 @@ def _list_rows(study: Study) -> Iterator[tuple[object, ...]]:
     for validation in sort_validations(study):
         named = [("", validation.pooled)]
         named += [(name_site(study, number), each) for number, each in sorted(validation.by_site.items())]
-        names = list_measures(each for _, each in named)
+        names = list_measures(each for _, each in named) or [""]  # one row then says why there is no metric
         for site, found in named:
             for name in names:
                 value = found.measures.get(name)
-                numbers = (
-                    (None, None, None, found.note) if value is None else (value.value, value.lower, value.upper, "")
-                )
-                yield validation.design, site, found.rows, found.events, name, *numbers
+                numbers = (None, None, None) if value is None else (value.value, value.lower, value.upper)
+                has_note = value is None or found.note.startswith(_APPROXIMATE)
+                yield validation.design, site, found.rows, found.events, name, *numbers, found.note if has_note else ""
         for number, gain in sorted(validation.gains.items()):
             value, note = gain.difference, f"{gain.verdict}: {gain.note}" if gain.note else gain.verdict
             numbers = (None, None, None, note) if value is None else (value.value, value.lower, value.upper, note)

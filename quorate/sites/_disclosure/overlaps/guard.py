@@ -69,6 +69,10 @@ class OverlapChecks:
         if not self.has_true_values():
             raise RuleBroken(NEEDS_TRUE_VALUES)
 
+    def offer_true_values(self) -> str:
+        """Let the operator approve true values after the run, and return the question; "" if nobody can approve."""
+        return ""
+
     def require_approved_plan(self) -> None:
         """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
 
@@ -131,7 +135,7 @@ class OverlapGuard(OverlapChecks):
             is_approved = self._training.true_values == "approved"
         else:
             approval = read_approval(self._site.home, self._plan.id)
-            is_approved = approval is not None and approval.true_values
+            is_approved = approval is not None and bool(approval.true_values)
         if not is_approved and true_values.TITLE not in self._list_approved():
             return False
         self._training.request[true_values.TITLE] = self._true_values  # for the officer's report
@@ -144,6 +148,18 @@ class OverlapGuard(OverlapChecks):
                 cause = "it has medians, or a person at one of the sites stands out"
             raise self._ask(NEEDS_TRUE_VALUES, cause, set())
         super().require_true_values()
+
+    def offer_true_values(self) -> str:
+        if not self._true_values:
+            return ""
+        if self._training.withheld_results is None:
+            self._training.withheld_results = self._describe_overlap({true_values.TITLE})
+            self._site.save(self._training)
+        command = format_approval(self._site, self._training)
+        return (
+            f"its metrics or medians are withheld, as they need true values. {self._true_values} To allow them for"
+            f" repetitions on the same files, once it has ended: {command}"
+        )
 
     def require_approved_plan(self) -> None:
         """Raise `RuleBroken` if the operator has withdrawn the approval of the study's plan."""
@@ -478,8 +494,12 @@ class OverlapGuard(OverlapChecks):
             covers = covers | {true_values.TITLE}
         command = format_approval(self._site, self._training)
         error = Held(problem, f"it waits for you, as {cause}.{question} To allow it: {command}{advice}")
-        error.overlap = Overlap(recipe=self._recipe_hash, files=dict(self._data.files), covers=tuple(sorted(covers)))
+        error.overlap = self._describe_overlap(covers)
         return error
+
+    def _describe_overlap(self, covers: set[str]) -> Overlap:
+        """Return the scope of an approval of these items: this recipe, on the files that it has read."""
+        return Overlap(recipe=self._recipe_hash, files=dict(self._data.files), covers=tuple(sorted(covers)))
 
     @cached_property
     def _recipe_hash(self) -> str:

@@ -59,6 +59,8 @@ def judge_support(support: Support | None, rules: Rules) -> Reason | None:
         return Reason.UNCHECKED
     if support.has_negative_count:
         return Reason.NEGATIVE_COUNT
+    if support.needs_approval and rules.min_cell > 1:
+        return Reason.UNAPPROVED
     if support.sums_by_term:
         if support.screened is None:
             return Reason.UNSCREENED

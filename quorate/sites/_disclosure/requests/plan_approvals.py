@@ -14,12 +14,16 @@ from quorate.core.files import sync_folder, write_atomically
 
 
 class PlanApproval(BaseModel):
-    """Who has approved a plan, when, with which training run it was shown, and whether with true values."""
+    """Who has approved a plan, when, and with which training run it was shown.
+
+    Args:
+        true_values: Whether the approval covers true values; None if it is of version 0.6, which did not ask.
+    """
 
     by: str
     time: str
     training: str
-    true_values: bool = False
+    true_values: bool | None = None
 
 
 def read_approval(home: Path, plan: str) -> PlanApproval | None:

@@ -25,6 +25,10 @@ _CHOSEN_WEIGHTS = (
 )
 _IN_METRICS = "Its metrics, or their difference from those of a similar model, can then show that person's outcome."
 _IN_UPDATES = "Without differential privacy, its update then holds that person's values, even in a secure sum."
+_ASKS_AGAIN = (
+    "The earlier approval covers only metrics of grouped rows, which could be far off. This site now computes them from"
+    " its true rows, so it asks once more."
+)
 
 
 def list_dangers(recipe: Recipe, rules: Rules) -> list[str]:
@@ -52,40 +56,59 @@ def _list_dangerous_terms(recipe: Recipe, rules: Rules) -> list[str]:
     return list(dict.fromkeys(dangers))
 
 
-def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe) -> bool:
+def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe, has_code: bool = False) -> bool:
     """Return whether a person has to decide, and record why, or who has approved the plan.
 
     The server reads `Training.why`, and only the operator `Training.warning`.
+
+    Args:
+        has_code: Whether the recipe runs code of its own. Such a recipe is approved before it can be resolved, so the
+            exit gate asks for its true values.
     """
     plan = find_plan(recipe)
     dangers = list_dangers(recipe, rules)
     reasons = list(dangers)
+    question = describe_true_values(recipe, rules)
+    has_refused = any(each.true_values == "refused" for each in site.trainings())
+    is_asked = bool(question) and not (has_refused and recipe._fits_regression)
     if plan is None:
-        if training.approver or not (dangers or rules.approve == "ask"):
+        if not (dangers or rules.approve == "ask"):
             return False
+        if training.approver:
+            has_decided = training.true_values in ("approved", "refused") or _has_approved_when_held(training)
+            if not is_asked or has_decided or has_code:
+                return False
+            reasons = [_ASKS_AGAIN]
         if "weights" in recipe.tables["task"]:
             dangers += _warn_of_other_models(site, training)
     else:
         training.plan = plan.id
         approval = read_approval(site.home, plan.id)
-        if approval is not None:
+        if approval is None:
+            training.approved_by = ""
+            reasons.insert(0, f"The analysis plan `{plan.name}` needs one approval, for all its studies.")
+            dangers += _warn_of_other_studies(site, training)
+        else:
             training.approved_by = approval.by
             training.request["Plan approved"] = f"by {approval.by}, {approval.time}"
-            return False
-        training.approved_by = ""
-        reasons.insert(0, f"The analysis plan `{plan.name}` needs one approval, for all its studies.")
-        dangers += _warn_of_other_studies(site, training)
-    question = describe_true_values(recipe, rules)
-    has_refused = any(each.true_values == "refused" for each in site.trainings())
+            of_plan = [each for each in site.trainings() if each.plan == plan.id]
+            if not is_asked or approval.true_values is not None or any(map(_has_approved_when_held, of_plan)):
+                return False
+            reasons = [_ASKS_AGAIN]
     if training.true_values != "refused":
         training.true_values = ""
-    if question and not (has_refused and recipe._fits_regression):
+    if is_asked:
         training.true_values = "asked"
         training.request[TITLE] = question
         dangers.append(question)
     training.why = " ".join(reasons)
     training.warning = " ".join(filter(None, (*dangers, training.warning)))
     return True
+
+
+def _has_approved_when_held(training: Training) -> bool:
+    """Return whether the operator has approved true values in answer to a question of the exit gate."""
+    return any(TITLE in each.covers for each in training.approved_overlaps)
 
 
 def require_same_person(gate: DataGate, plan: AnalysisPlan) -> None:

@@ -39,8 +39,7 @@ class RanksView(RecordsView):
     """Hands out rows for quartiles. Each is one person's value, so they need the approval of true values."""
 
     def count_support(self, site: Site, data: Records) -> Support:
-        is_approved = isinstance(site, RecodedSite) and site.recoding.has_true_values
-        return Support(() if is_approved else (1,))
+        return Support(needs_approval=not site.disclosure._has_true_values)
 
 
 class UnscreenedView(RecordsView):

@@ -200,8 +200,20 @@ def needs_approval(limits: Disclosure) -> bool:
     return limits.has_rules and limits.own_min_cell > 1 and not limits._has_true_values
 
 
-def lacks_true_rows(own: Arrays) -> bool:
-    """Return whether an answer is of a site that needs an approval, or that has grouped its rows, as 0.6 did."""
+def lacks_approval(own: Arrays) -> bool:
+    """Return whether an answer is of a site that has evaluated no rows, because it needs an approval."""
+    rows = own["counts"][COUNTS.index("rows")] if "counts" in own else own["people"]
+    return _lacks_true_rows(own) and bool(rows == 0)
+
+
+def read_group_size(own: Arrays) -> int:
+    """Return the number of people in the groups that a site of 0.6 has evaluated; 1 for the answer of another site."""
+    if not _lacks_true_rows(own) or lacks_approval(own):
+        return 1
+    return find_group_size(find_strictest_limits(own))
+
+
+def _lacks_true_rows(own: Arrays) -> bool:
     return find_group_size(find_strictest_limits(own)) > 1 and bool(own["limits"][1] % 1 < _TRUE_ROWS)
 
 

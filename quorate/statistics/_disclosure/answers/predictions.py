@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from quorate.statistics import Arrays, Disclosure, Site
+from quorate.statistics import Arrays, Contribution, Disclosure, Site
 from quorate.statistics._disclosure.answers import metric_reports
+from quorate.statistics._disclosure.answers.gate import GatedAnswer
 from quorate.statistics._disclosure.answers.support import Support
 from quorate.statistics.results import Estimate
 from quorate.tasks._disclosure.people.counting import count_people
@@ -75,3 +76,8 @@ class ComparisonView(PredictionsView):
         if outcome == "binary":  # the exact fraction would reveal the number of events, which the site may withhold
             numbers = numbers.round(3)
         return Evaluated(federated, site.number, site.disclosure, numbers)
+
+
+def is_evaluation(answer: Contribution) -> bool:
+    """Return whether an answer was computed from the evaluated rows."""
+    return isinstance(answer, GatedAnswer) and issubclass(answer.view, PredictionsView)

@@ -26,6 +26,7 @@ class Support(NamedTuple):
         folds: The fold (n,) of each of their training rows.
         terms: The number of the regression's terms after the screening; 0 without a regression.
         has_negative_count: Whether the table does not fit a Poisson regression. The gate then withholds the answer.
+        needs_approval: Whether the answer shows true values that the operator has not approved.
     """
 
     people: Sequence[int] = ()
@@ -34,6 +35,7 @@ class Support(NamedTuple):
     folds: Integers | None = None
     terms: int = 0
     has_negative_count: bool = False
+    needs_approval: bool = False
 
 
 def find_group_size(limits: Disclosure) -> int:

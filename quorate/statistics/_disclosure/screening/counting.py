@@ -149,6 +149,15 @@ class _Census:
         is_required = ((counts > 0) | self._recoding.has_rules) & is_used & (least > 1)
         return Counts(counts, least, is_required)
 
+    def _waive_if_approved(self, counts: Counts) -> Counts:
+        """Return the part of tests of extreme values, none of which a site requires if its operator has approved them.
+
+        A study with a server or other sites of 0.6 can't switch to true values, and would otherwise fail.
+        """
+        if self._scope.design is None or not self._site.disclosure._has_true_values:
+            return counts
+        return Counts(counts.counts, counts.least, np.zeros_like(counts.is_required))
+
     def count_cells(self) -> dict[str, Counts]:
         """Count the people with each outcome, in each cell, and in each cell by outcome."""
         least = self._recoding.min_cell
@@ -199,8 +208,8 @@ class _Census:
         return {
             "leverage": _object(self._find_isolating()),
             "third_values": self._require(with_third_value, recoding.min_pair, has_third_value),
-            "decimals": self._count_finer(),
-            "tails": count_tails(scope, self._site, self._rows, self._table),
+            "decimals": self._waive_if_approved(self._count_finer()),
+            "tails": self._waive_if_approved(count_tails(scope, self._site, self._rows, self._table)),
             "own_cells": _object(is_small_here & is_readable),
             "pairs": self._count_pairs(),
             "classes": self._require(count_people_in(self._people, classes), recoding.min_cell, is_described),
