@@ -17,6 +17,7 @@ import difflib
 import re
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Self
 
 from quorate.core.terminal import escape_controls, escape_line, escape_paragraph
 
@@ -31,6 +32,7 @@ class QuorateError(Exception):
 
     public_problem: str | None = None
     """The text that a client sends to its server instead of `problem`, which may quote the client's data."""
+    _public_text: str | None = None
 
     def __init__(self, problem: str, hint: str | None = None) -> None:
         self.problem, self.hint = problem, hint
@@ -39,6 +41,20 @@ class QuorateError(Exception):
     def __str__(self) -> str:
         """Return the problem and the hint, with control characters escaped."""
         return escape_controls(super().__str__())
+
+    def _declare_public(self, problem: str | None = None, *, remedy: str | None = None) -> Self:
+        """Declare what the server of a protected run may learn of this error, and return the error.
+
+        Both texts must be built only from settings and from the server's messages; see `describe_publicly`.
+
+        Args:
+            problem: The text that is sent; None: the error's own `problem`, without its hint.
+            remedy: What the server's operator can do.
+        """
+        self._public_text = problem or self.problem
+        if remedy is not None:
+            self._public_text += f"; {remedy}"
+        return self
 
 
 def format_error(error: QuorateError) -> str:

@@ -517,6 +517,11 @@ class PrivacySettings(_Settings):
     example_noise_multiplier: float = Field(default=0.0, ge=0)
     count_noise_multiplier: float = Field(default=8.0, gt=0)
 
+    @property
+    def _hides_data(self) -> bool:
+        """Whether secure aggregation or differential privacy protects the clients' data."""
+        return bool(self.secure_aggregation) or self.noise_multiplier > 0 or self.example_noise_multiplier > 0
+
 
 def old_keys(model: type[BaseModel]) -> dict[str, str]:
     """Return a mapping from the current key of each renamed setting to its old key."""

@@ -236,7 +236,9 @@ class Client:
             RunError: If the kind is not allowed; the message names it.
         """
         if not (self.trains or kind == "evaluate" or is_study_request(kind)):
-            raise RunError(f"the server sends a request `{kind[:100]}`, but this client's recipe has no training")
+            raise RunError(
+                f"the server sends a request `{kind[:100]}`, but this client's recipe has no training"
+            )._declare_public()
 
     @cached_property
     def protected(self) -> ProtectedUpdates | None:
@@ -327,7 +329,9 @@ class Client:
         if find_scored_split(self.program) and self.schema is None:
             return self._score_initial_model(task)
         if not self._measures:
-            raise RunError("the server asks for the score of a model, but this client's recipe has no [early_stopping]")
+            raise RunError(
+                "the server asks for the score of a model, but this client's recipe has no [early_stopping]"
+            )._declare_public()
         if self.pooled is not None:
             return self._sum_measure(task, self.pooled)
         if self.withholds_measures:
@@ -432,7 +436,9 @@ class Client:
     def _handle_protocol_request(self, task: ClientTask, train: Train) -> Result:
         """Handle a request of the secure-aggregation protocol, which needs no training."""
         if self.protected is None:
-            return RunError("the server asks for secure aggregation, which this client's recipe does not use")
+            return RunError(
+                "the server asks for secure aggregation, which this client's recipe does not use"
+            )._declare_public()
         try:
             own = self._participant(task.client, task.request.round)
             if self.openings is not None:
@@ -497,7 +503,7 @@ class Client:
                 f"the server broadcasts {', '.join(sorted(request.tensors))}, but the recipe's algorithm"
                 f" {', '.join(sorted(templates))}",
                 "start server and clients with the same recipe",
-            )
+            )._declare_public(remedy="start server and clients with the same recipe")
         if request.kind != "train":
             return {name: message[0] for name, message in request.tensors.items()}
         at = StepContext(request.round, 0, self.size, self.training.rand.fold("downlink"))
@@ -522,7 +528,7 @@ class Client:
             raise RunError(
                 f"the server sends a request of the kind `{kind[:40]}`, which this client does not support",
                 "update quorate here",
-            )
+            )._declare_public(remedy="update quorate at the client")
         return {"parameters": initial} if kind == "evaluate" else {}
 
     def local(self, client: int, round: int, shard: Tensor, numbers: Mapping[str, float]) -> Local:

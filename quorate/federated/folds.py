@@ -75,7 +75,7 @@ def read_fold(numbers: Mapping[str, float], study: StudySettings, sites: int) ->
     raise RunError(
         "the server asks to leave out a fold or site that [study] in this client's recipe does not have",
         "start server and clients with the same recipe",
-    )
+    )._declare_public(remedy="start server and clients with the same recipe")
 
 
 @dataclass(frozen=True)

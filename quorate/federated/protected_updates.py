@@ -214,7 +214,7 @@ class ProtectedUpdates:
             raise RunError(
                 "the server's version of quorate protects running statistics, such as BatchNorm's, in another way",
                 "install the same version on server and clients",
-            )
+            )._declare_public(remedy="install the same version on server and clients")
         entries, losses = self.encodings(int(request.numbers[TERMS]))
         weight = self._relative_weight(numbers, request)
         generator = None
@@ -247,6 +247,9 @@ class ProtectedUpdates:
                 f"this client has the weight {weight:g}, but the secure sum of round {request.round + 1} has room for"
                 f" {unit:g}: it takes part in a later round",
                 "if the server runs quorate 0.3, update it",
+            )._declare_public(
+                f"this client's weight exceeds the room in the secure sum of round {request.round + 1}: it takes"
+                " part in a later round"
             )
         return weight / unit
 

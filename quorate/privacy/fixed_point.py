@@ -16,10 +16,11 @@ from typing import ClassVar
 import torch
 from torch import Tensor
 
-from quorate.core.errors import RecipeError, RunError
+from quorate.core.errors import NOT_FINITE, RecipeError, RunError
 
 DTYPES = {8: torch.int8, 16: torch.int16, 32: torch.int32}
 _LEAST_LEVELS = 7  # on each side of 0, for one client
+_LARGER_UNIT = "look for huge values in the data, or give their column a larger unit"
 
 
 @dataclass(frozen=True)
@@ -68,6 +69,9 @@ class FixedPoint:
             raise RunError(
                 f"an entry of the update is {largest:g}, and secure aggregation encodes up to {self.limit:g}",
                 f"value_range = {2 * largest:.3g} in [privacy]" if largest < 1e30 else "lower the learning rate",
+            )._declare_public(
+                f"an entry of the update is too large: secure aggregation encodes up to {self.limit:g}",
+                remedy="raise `value_range` in [privacy] of all recipes, or lower the learning rate",
             )
         scaled = x.double() if self.bits == 32 else x.float()
         scaled = scaled * (weight * self.levels / self.limit)
@@ -118,7 +122,10 @@ class MultiplePrecision:
             raise RunError(
                 f"a running statistic of the model, such as a variance, changes by {largest:g}, and secure aggregation"
                 f" encodes up to {limit:.3g}",
-                "lower the learning rate, and look for NaN or huge values in the data",
+                NOT_FINITE,
+            )._declare_public(
+                "a running statistic of the model, such as a variance, is outside the range of secure aggregation",
+                remedy=NOT_FINITE,
             )
         return _split_digits(x.double() * weight, self._units)
 
@@ -169,7 +176,9 @@ class WideFixedPoint:
         if not largest <= self.LIMIT:
             raise RunError(
                 f"a sum over this site's rows is {largest:g}, and statistics are encoded up to {self.LIMIT:.2g}",
-                "look for huge values in the data, or give their column a larger unit",
+                _LARGER_UNIT,
+            )._declare_public(
+                "a sum over this site's rows is outside the range in which statistics are encoded", remedy=_LARGER_UNIT
             )
         return _split_digits(x.double(), self._units)
 

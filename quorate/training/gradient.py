@@ -809,4 +809,6 @@ def _blame_non_finite_sample(error: TaskError, x: Any, y: Any, indices: Tensor) 
     return TaskError(
         f"sample {int(indices[found[0]])} of the training data, counted from 0, has {found[1]}; {error.problem}",
         "replace missing values, or leave the sample out",
+    )._declare_public(
+        "a sample of the training data holds NaN or infinity", remedy="replace missing values, or leave the sample out"
     )

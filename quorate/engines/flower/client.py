@@ -33,6 +33,7 @@ from quorate.network.frames import MalformedMessage
 
 _CHUNK = 1 << 20  # bytes that are hashed and written at once
 _REASON = 2000  # characters of an error that are sent
+_SAME_RECIPE = "start server and clients with the same recipe"
 
 
 @dataclass(frozen=True)
@@ -78,9 +79,8 @@ class FlowerClient:
             try:
                 reply = self._get_or_compute_reply(header, tensors, store)
             except QuorateError as error:
-                if error.public_problem is not None:
-                    logging.getLogger(__name__).error("%s", error)
-                return to_record(Failed(id=header.id, why=(error.public_problem or str(error))[:_REASON]))
+                logging.getLogger(__name__).error("%s", error)
+                return to_record(Failed(id=header.id, why=self.runtime.explain(error)[:_REASON]))
             return to_record(reply, store.content.read_bytes())
 
     def _get_or_compute_reply(self, header: TaskHeader, tensors: bytes, store: ClientStore) -> ReplyHeader:
@@ -94,8 +94,9 @@ class FlowerClient:
             limits = self.runtime.select_limits(header.what, header.tensors)
             validate_tensors(header.tensors, header.bytes, tensors, limits)
         except MalformedMessage as error:
-            raise MalformedMessage(
-                f"the server has sent {error.problem}", "start server and clients with the same recipe"
+            unfit = MalformedMessage(f"the server has sent {error.problem}", _SAME_RECIPE)
+            raise unfit._declare_public(
+                "the server's request does not fit this client's task", remedy=_SAME_RECIPE
             ) from error
         request = Request(header.round, read_tensors(header.tensors, tensors), header.numbers, header.what)
         return compute_reply(self.runtime, store, header.id, request, _CHUNK)

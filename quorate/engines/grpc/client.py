@@ -26,7 +26,7 @@ from quorate.core.log import Problem
 from quorate.core.settings import FederationSettings
 from quorate.engines.grpc._reconnection import ReconnectingClient
 from quorate.engines.grpc.broadcast import PartialRequest
-from quorate.engines.grpc.client_runtime import ClientRuntime, run_request
+from quorate.engines.grpc.client_runtime import ClientRuntime, _wrap_exception, run_request
 from quorate.engines.grpc.client_storage import ClientStore
 from quorate.engines.grpc.connection import (
     ClientRejected,
@@ -69,6 +69,13 @@ _CLOCK_SECONDS = 30.0  # between two clock reads; the clock may be adjusted, or 
 _FAILURES = 3  # consecutive failed requests after which a client exits
 _INFORM_SECONDS = 30.0  # how long after its start a client that can't train tries to notify the server
 _MAY_PASS = (OSError, MemoryError, torch.OutOfMemoryError)
+_SAME_TASK = "use the same task file as the other participants, on data with the same columns and categories"
+
+
+class _FailedRequest(Problem):
+    """The log line with the whole text of an error, of which the server may learn only a part."""
+
+    __slots__ = ()
 
 
 class FederationClient(ReconnectingClient[dict[str, float | None]]):
@@ -298,13 +305,13 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         try:
             problem = describe_mismatch(header.tensors, self._runtime.select_limits(header.what, header.tensors))
         except QuorateError as error:
-            await self._send(Failed(id=header.id, why=error.problem[:2000]))
+            self._log(_FailedRequest(f"round {header.round + 1} failed: {error}"))
+            await self._send_error(header.id, error)
             return
         if problem is not None:
-            unfit = RunError(
-                f"the server's request does not fit this client's task: {problem}",
-                "use the same task file as the other participants, on data with the same columns and categories",
-            )
+            unfit = RunError(f"the server's request does not fit this client's task: {problem}", _SAME_TASK)
+            # The shapes of its model may follow from its data, such as the number of categories.
+            unfit._declare_public("the server's request does not fit this client's task", remedy=_SAME_TASK)
             await self._report_failure(header.id, unfit, final=True)
             return
         if byte_ranges(header.tensors)[1] != header.bytes:
@@ -342,9 +349,12 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
             else:
                 self._store.drop_reply()
         except Exception as error:  # of any kind: the server must be informed
-            problem = error if isinstance(error, QuorateError) else RunError(f"{type(error).__name__}: {error}")
-            self._log(Problem(f"round {header.round + 1} failed: {problem.problem}"))
-            self._failures += not isinstance(error, Refused)  # a refusal is not this client's fault
+            problem = _wrap_exception(error)
+            if isinstance(error, Refused):  # which is not this client's fault
+                self._log(Problem(f"round {header.round + 1} failed: {problem}"))
+            else:
+                self._log(_FailedRequest(f"round {header.round + 1} failed: {problem}"))
+                self._failures += 1
             if self._request == header.id:
                 self._request = ""
             await self._report_failure(
@@ -363,16 +373,20 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
         if final:
             self._problem = error
         with suppress(ServerUnreachable):
-            await self._send(Failed(id=id, why=self._runtime.explain(error)[:2000]))
+            await self._send_error(id, error)
             if final:
                 await self._report_exit(error)
 
     async def _report_exit(self, error: QuorateError) -> None:
         """Send the server the error that makes this client exit; the server then closes the stream."""
-        await self._send(Failed(id=NO_REQUEST, why=self._runtime.explain(error)[:2000]))
+        await self._send_error(NO_REQUEST, error)
         self._ended = True
         if self._call is not None:
             await self._call.done_writing()
+
+    async def _send_error(self, id: str, error: QuorateError) -> None:
+        """Send what the server may learn of an error; no error leaves this client in another way."""
+        await self._send(Failed(id=id, why=self._runtime.explain(error)[:2000]))
 
     def _upload_reply(self, start: int) -> None:
         """Start a background upload of the stored reply, if there is one, from byte offset `start`."""
@@ -389,7 +403,9 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
             try:
                 content = map_bytes(self._store.content)
             except OSError as error:
-                await self._send(Failed(id=reply.id, why=f"its reply can't be read: {error}"[:2000]))
+                unreadable = RunError(f"its reply can't be read: {error}")._declare_public("its reply can't be read")
+                self._log(_FailedRequest(f"round {reply.round + 1} failed: {unreadable}"))
+                await self._send_error(reply.id, unreadable)
                 return
             await self._send(reply.model_copy(update={"start": start}))
             for offset in range(start, reply.bytes, self._chunk):

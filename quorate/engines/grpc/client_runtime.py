@@ -8,7 +8,7 @@ from pathlib import Path
 
 from torch import Tensor
 
-from quorate.core.errors import QuorateError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.engines.grpc.client_storage import ClientStore
@@ -48,7 +48,7 @@ class ClientRuntime:
     accepted: Callable[[Mapping[str, float]], None] = lambda numbers: None
     compare: Compare = lambda others: ()
     sends: Callable[[ReplyHeader], None] = lambda reply: None
-    explain: Callable[[QuorateError], str] = lambda error: error.problem
+    explain: Callable[[QuorateError], str] = lambda error: error.public_problem or error.problem
     other_limits: Callable[[str], Mapping[str, Message]] | None = None
     on_other_limits: Callable[[], None] = lambda: None
 
@@ -62,6 +62,15 @@ class ClientRuntime:
             return limits
         self.on_other_limits()
         return other
+
+
+def _wrap_exception(error: BaseException) -> QuorateError:
+    """Return an exception of any class as an error that `ClientRuntime.explain` takes."""
+    if isinstance(error, QuorateError):
+        return error
+    wrapped = RunError(f"{type(error).__name__}: {error}")
+    wrapped.__cause__ = error
+    return wrapped
 
 
 def compute_reply(runtime: ClientRuntime, store: ClientStore, id: str, request: Request, chunk: int) -> ReplyHeader:

@@ -137,6 +137,9 @@ class ProvenUpdates(ProtectedUpdates):
                 f"this client has {local.samples} rows, less than 1/{1 / LEAST_WEIGHT:g} of the unit of the sum, which"
                 " follows the largest client: its update would not be precise enough",
                 "leave out such clients by `require = {samples = ...}` in [program]",
+            )._declare_public(
+                "this client has too few rows for the unit of the sum, which follows the largest client",
+                remedy="leave out such clients by `require = {samples = ...}` in [program]",
             )
         statement = self.make_statement(local, parameters, weight)
         require_size(statement)
@@ -145,7 +148,9 @@ class ProvenUpdates(ProtectedUpdates):
         witness, adversary = compute_witness(statement, table), self.uplink.adversary
         if adversary is not None and own.number in adversary.byzantine(local.round, local.clients):
             if component_name(adversary.attack) == "crash" and materialize_tensor(update).isnan().all():
-                raise RunError("this client sends nothing, as the attack `crash` demands", "leave out [attack]")
+                raise RunError(
+                    "this client sends nothing, as the attack `crash` demands", "leave out [attack]"
+                )._declare_public()
             work = plan_training(self.algorithm, local, parameters)
             honest = parameters - train(self.training.gradient, local.layout, work).parameters
             if not torch.allclose(materialize_tensor(update), honest, rtol=0, atol=_ROUNDING):
@@ -155,7 +160,7 @@ class ProvenUpdates(ProtectedUpdates):
                 f"the update that encrypted proofs compute differs from PyTorch's by more than {_DEVIATION:g}: model or"
                 " loss do more than the proof describes, or the training is unstable",
                 "a lower `lr` in [optimizer], or `audits` in [program] in place of encrypted proofs",
-            )
+            )._declare_public(remedy="lower `lr` in [optimizer]")
         proof = encrypt_proof(statement, witness, numbers["loss"], keys)
         is_committed = bool(request.tensors[COMMITTED][0][own.number])
         rows = torch.empty(0, *CIPHERTEXT, dtype=torch.int64) if is_committed else encrypt_rows(table, keys)

@@ -96,7 +96,7 @@ class SiteStatistics:
             raise RunError(
                 f"this client does not know `{kind[:100]}`: upgrade the server and all sites to the same version of"
                 " quorate, and use one recipe"
-            )
+            )._declare_public()
         return self._formats[kind]
 
 

@@ -110,7 +110,7 @@ class Network:
             raise DataError(
                 f"encrypted proofs need the labels {first:g} and {second:g}, but a row has another one",
                 f"it has {float(y[wrong][0]):g}: use labels of two classes, without smoothing or ignored rows",
-            )
+            )._declare_public(remedy="use labels of two classes")
         return torch.cat([x.double().reshape(len(x), -1), targets], 1)
 
     def _read_table(self, data: Data, positions: Tensor) -> Tensor:
@@ -121,7 +121,7 @@ class Network:
                 "encrypted proofs commit to fixed rows of one length, but these samples are random or differ in shape",
                 "transform and pad them once, before training; or `secure_aggregation = true` in [privacy] with"
                 " `audits = 2` in [program]",
-            )
+            )._declare_public(remedy="transform and pad them once, before training")
         return self.encode_rows(x, y)
 
     def compute_loss(self, parameters: Tensor, table: Tensor) -> Tensor:

@@ -70,7 +70,7 @@ def require_table(table: Tensor) -> None:
         raise DataError(
             f"encrypted proofs need rows whose entries have a root mean square of at most {MAX_TABLE_RMS:g}",
             f"these have {size:.3g}: standardise the columns and the target, as the task `table` does",
-        )
+        )._declare_public(remedy="standardise the columns and the target")
 
 
 def encrypt_rows(table: Tensor, public_keys: Tensor) -> Tensor:
@@ -97,11 +97,11 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
         raise DataError(
             f"an entry of the update is too large: `value_range` is {statement.value_range:g}",
             f"it is {largest:.3g}: lower the learning rate, or raise `value_range` in [privacy]",
-        )
+        )._declare_public(remedy="lower the learning rate, or raise `value_range` in [privacy]")
     if circuit.largest_logit > MAX_LOGIT:
         raise DataError(
             f"encrypted proofs support logits up to {MAX_LOGIT:g}", f"one is {circuit.largest_logit:.3g}: {_SCALE_HINT}"
-        )
+        )._declare_public(remedy=_SCALE_HINT)
     of_empty_slots = NOISE * math.sqrt(2 * SLOTS * sum(statement.counts))
     noise = _estimate_noise(circuit)
     for _ in range((_LEAST_STEPS - 1) // max(1, len(statement.batches))):
@@ -110,7 +110,7 @@ def compute_witness(statement: Statement, table: Tensor) -> Witness:
         raise DataError(
             "the values of this training run are too large for the precision of encrypted proofs",
             f"use fewer local steps (`epochs` and `batch` in [program]) or less `momentum`, {_SCALE_HINT}",
-        )
+        )._declare_public(remedy=f"use fewer local steps, {_SCALE_HINT}")
     left, right = _collect_factors(circuit)
     table_factors = flatten_all([each.factor for each in circuit.table_products])
     return Witness(update, left, right, table_factors, circuit.is_near_kink)

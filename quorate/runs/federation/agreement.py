@@ -228,7 +228,9 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
     if own is not None and recipe.tables["task"].get("classes") and CLASSES in column_fingerprints(task):
         # The recipe numbers the classes by their names, and a site may have any of them.
         own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
-    return NOT_COMPARED if own is None else ({COMPARES: 1.0}, partial(differences, own))
+    if own is None:
+        return NOT_COMPARED
+    return {COMPARES: 1.0}, partial(differences, own, tells_counts=not recipe.privacy._hides_data)
 
 
 def buffer_protection_facts(clients: Client) -> dict[str, float]:

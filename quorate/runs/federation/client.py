@@ -52,7 +52,7 @@ from quorate.runs.federation.auditor_keys import address_openings
 from quorate.runs.federation.client_model import save_model
 from quorate.runs.federation.common_task import agree_as_client, is_settled
 from quorate.runs.federation.encryption_handshake import add_library
-from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate
+from quorate.runs.federation.exit_gate import OPEN_GATE, ExitGate, _choose_gate
 from quorate.runs.federation.handshake import (
     Log,
     load_federated_training,
@@ -190,7 +190,8 @@ async def run_client(
             """Pass a reply of the row-counting runs to `sends`, relabelled from "train" to `COUNTS`."""
             sends(reply.model_copy(update={"what": COUNTS}) if reply.what == "train" else reply)
 
-        run_short = partial(run_client, sends=sends_counts, gate=gate, key_home=key_home or home)
+        # The recipe of a counting run has its noise in the task, so its own [privacy] may look unprotected.
+        run_short = partial(run_client, sends=sends_counts, gate=_choose_gate(recipe, gate), key_home=key_home or home)
         recipe = await agree_as_client(run_short, recipe, identity, home, data, log, give_up, gate)
         torch.set_num_threads(threads)  # the counting has used one
     recipe = await receive_weights(recipe, identity, home, give_up, log)
@@ -285,6 +286,7 @@ async def run_with_task(
         key_home: the folder of the client's key for secure aggregation; None: `home`.
         threads: the number of PyTorch's threads with which requests are processed.
     """
+    gate = _choose_gate(recipe, gate)
     require_common_scale(training.task, recipe)
     if training.own_code is not None:
         training.own_code.use_secret_randomness(log)
@@ -388,6 +390,9 @@ def _too_few_samples_error(samples: int, recipe: Recipe) -> QuorateError | None:
         f"this client needs at least {least:g} samples to train on, but has {samples}: an update from fewer may reveal"
         " them",
         "lower `require = {samples = ...}` in [program] of all recipes, if that is acceptable",
+    )._declare_public(
+        f"this client needs at least {least:g} samples to train on, but has fewer",
+        remedy="lower `require = {samples = ...}` in [program] of all recipes, if that is acceptable",
     )
 
 

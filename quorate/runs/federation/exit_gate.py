@@ -1,7 +1,7 @@
 """The exit gate: the only path by which anything derived from a client's data reaches the server.
 
-A client calls its gate wherever something is sent. This default gate lets everything pass; a site's gate enforces the
-site's rules (`quorate.sites.site.exit_gate`).
+A client calls its gate wherever something is sent. This default gate lets everything pass except the private text of
+errors; a site's gate enforces the site's rules (`quorate.sites.site.exit_gate`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.trees import Tree
 from quorate.federated import InMemoryReply
 from quorate.federated.client import Client, ClientTask
+from quorate.privacy._public_errors import describe_publicly
 from quorate.privacy.differential.ledger import Charge
 from quorate.runs.recipe.recipe import Recipe
 
@@ -66,9 +67,23 @@ class ExitGate:
         return compute(task)
 
     def release_error(self, error: QuorateError) -> str:
-        """Return the text of an error that may be sent to the server."""
+        """Return the text of an error that may be sent to the server: only what is declared public, or its kind."""
+        return error.public_problem or describe_publicly(error)
+
+
+class _OpenGate(ExitGate):
+    """Also lets the text of errors pass."""
+
+    def release_error(self, error: QuorateError) -> str:
         return error.public_problem or error.problem
 
 
-OPEN_GATE = ExitGate()
-"""The gate of a client without rules."""
+OPEN_GATE: ExitGate = _OpenGate()
+"""The gate of a client without rules, unless the recipe protects its data."""
+
+
+def _choose_gate(recipe: Recipe, given: ExitGate = OPEN_GATE) -> ExitGate:
+    """Return the gate for a recipe, which is never open under secure aggregation or differential privacy."""
+    if given is OPEN_GATE and recipe.privacy._hides_data:
+        return ExitGate()
+    return given

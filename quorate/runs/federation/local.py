@@ -16,9 +16,10 @@ from typing import Any
 
 from quorate.core.errors import RunError
 from quorate.core.files import write_atomically
-from quorate.core.log import log_to_stderr
+from quorate.core.log import Problem, log_to_stderr
 from quorate.core.settings import AuditorSettings
 from quorate.engines.grpc.auditor_sessions import AuditorSessions
+from quorate.engines.grpc.client import _FailedRequest
 from quorate.engines.grpc.connection import ClientRejected
 from quorate.engines.grpc.server import FederationServer
 from quorate.engines.processes.launcher import launch
@@ -198,10 +199,12 @@ def run_local_process(where: Path, number: int, private: Path, progress: Progres
     home, part = where / "clients" / str(number), (number, recipe.workers)
     run = partial(run_client, device=facts.get("device"), threads=facts.get("threads"), saves_model=False)
     with suppress(ClientRejected):  # an excluded client must not stop the others
-        asyncio.run(run(client, recipe, home, data=data, part=part, log=_log_problem))
+        asyncio.run(run(client, recipe, home, data=data, part=part, log=partial(_log_problem, recipe, number)))
 
 
-def _log_problem(text: str) -> None:
-    """Print a client's note that its device is not used; the server reports all other events."""
+def _log_problem(recipe: Recipe, number: int, text: str) -> None:
+    """Print what only a client knows: that its device is not used, and private errors. The server reports the rest."""
     if isinstance(text, UnusedDevice):
         log_to_stderr(text)
+    elif isinstance(text, _FailedRequest) and recipe.privacy._hides_data:
+        log_to_stderr(Problem(f"client {number}: {text}"))

@@ -76,5 +76,7 @@ def _rewind_state(memory: Tree, algorithm: Algorithm, round: int, last: int) -> 
             f"the server continues from a backup, at round {round + 1}, but this client has trained up to round"
             f" {last + 1}: `{registry.component_name(algorithm)}` needs both at the same round",
             "restore the clients' folders from the same time as the backup, or begin a new run",
+        )._declare_public(
+            remedy="restore the clients' folders from the same time as the backup, or begin a new run"
         ) from LookupError("no later request can succeed")
     return {name: each for name, each in memory.items() if name != "codec"}

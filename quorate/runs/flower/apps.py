@@ -6,6 +6,7 @@ folder continues from the last commit, and with the replies accepted since.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping
 from contextlib import closing
@@ -18,13 +19,13 @@ from flwr.app import Message
 from flwr.clientapp import ClientApp
 from flwr.serverapp import ServerApp
 
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
 from quorate.engines.flower.client import FlowerClient
 from quorate.engines.flower.nodes import NodeLimits
 from quorate.engines.flower.server import FlowerServer
-from quorate.engines.grpc.client_runtime import ClientRuntime
+from quorate.engines.grpc.client_runtime import ClientRuntime, _wrap_exception
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.engines.trace import Trace
 from quorate.federated import InMemoryReply, Request
@@ -46,6 +47,7 @@ from quorate.runs.federation.client import load_client_secrets
 from quorate.runs.federation.common_task import require_settled
 from quorate.runs.federation.encryption_handshake import add_library
 from quorate.runs.federation.encryption_library import describe_fallback, require_library
+from quorate.runs.federation.exit_gate import OPEN_GATE, _choose_gate
 from quorate.runs.federation.handshake import (
     configuration_hashes,
     load_federated_training,
@@ -104,16 +106,33 @@ def client_app(recipe: Path) -> Any:
     @app.query()  # type: ignore[untyped-decorator]
     def identify(message: Any, context: Any) -> Any:
         """Answer the server's Flower query with the identification of this node's client."""
-        return Message(
-            build_flower_client(load(recipe), context.node_config).identify(message.content), reply_to=message
-        )
+        return _reply(load(recipe), FlowerClient.identify, message, context)
 
     @app.train()  # type: ignore[untyped-decorator]
     def handle(message: Any, context: Any) -> Any:
         """Pass a Flower training message to this node's Quorate client, and return the reply."""
-        return Message(build_flower_client(load(recipe), context.node_config).handle(message.content), reply_to=message)
+        return _reply(load(recipe), FlowerClient.handle, message, context)
 
     return app
+
+
+def _reply(recipe: Recipe, answer: Callable[[FlowerClient, Any], Any], message: Any, context: Any) -> Any:
+    """Load a node's client, and return its reply. Flower sends the text of any exception to the server."""
+    gate = _choose_gate(recipe)
+    try:
+        return Message(answer(build_flower_client(recipe, context.node_config), message.content), reply_to=message)
+    except (Exception, SystemExit) as error:
+        if gate is OPEN_GATE:
+            raise
+        logging.getLogger(__name__).exception("this client has failed")
+        text = gate.release_error(_wrap_exception(error))
+    # Outside the handler, the error has no context, which Flower's simulation would send as part of a traceback.
+    raise RunError(text)
+
+
+def _explain_with_hint(error: QuorateError) -> str:
+    """Return what the server of an unprotected run learns of an error."""
+    return error.public_problem or str(error)
 
 
 def _data_folder(config: Mapping[str, Any]) -> Path | None:
@@ -167,7 +186,9 @@ def build_flower_client(recipe: Recipe, node: Mapping[str, Any]) -> FlowerClient
 
     facts = {"samples": float(clients.samples(number, shard)), **base_model_fingerprints(training.base_model)}
     facts |= describe_reading(recipe) | _identify_untrained_weights(training)
-    runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts)
+    gate = _choose_gate(recipe)
+    explain = _explain_with_hint if gate is OPEN_GATE else gate.release_error
+    runtime = ClientRuntime(handle, request_limits(clients), configuration_hashes(recipe), facts, explain=explain)
     runtime = add_library(runtime, recipe, clients, log_to_stderr)
     return FlowerClient(number, runtime if secrets is None else replace(runtime, enter=secrets.use_run_vault), home)
 

@@ -5,40 +5,26 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from quorate.core.errors import DataError, Forbidden, MissingFile, QuorateError, RecipeError
+from quorate.core.errors import QuorateError
 from quorate.core.settings import PrivacySettings
-from quorate.privacy.differential.budget import BudgetSpent
-from quorate.privacy.secure_aggregation import Refused
+from quorate.privacy._public_errors import describe_publicly
 from quorate.runs.recipe.recipe import Recipe
 from quorate.sites.site.violations import list_task_columns, list_task_files
-from quorate.tasks.data_gate import DataRefused
-
-_WITHOUT_DATA = (Forbidden, DataRefused, BudgetSpent, Refused)
-"""Errors whose text holds nothing of the site's data."""
-_KINDS = (
-    (MissingFile, "a file is missing"),
-    (DataError, "its data don't fit the recipe"),
-    (RecipeError, "a setting of the recipe doesn't fit its data or its installation"),
-    (QuorateError, "an error has occurred"),
-)
 
 
 def redact(error: QuorateError, recipe: Recipe | None) -> str:
     """Return an error text without site data.
 
-    The text gives the error's kind, and the recipe's settings, files and columns that the error mentions.
+    A private error is reduced to its kind, and to the recipe's settings, files and columns that it mentions.
     """
-    if isinstance(error, _WITHOUT_DATA):
-        return error.problem
     task = {} if recipe is None else recipe.tables["task"]
     settings = [*task, *PrivacySettings.model_fields]
     mentioned = [
         *_find_mentioned([*list_task_files(task), *list_task_columns(task)], r"[`/]{}`", error.problem),
         *_find_mentioned(settings, r"`{0}`|\b{0} = ", f"{error.problem} {error.hint}"),
     ]
-    kind = next(text for each, text in _KINDS if isinstance(error, each))
-    about = f" ({', '.join(f'`{each}`' for each in dict.fromkeys(mentioned[:3]))})" if mentioned else ""
-    return f"{kind}{about}; the site's log has the details"
+    about = ", ".join(f"`{each}`" for each in dict.fromkeys(mentioned[:3]))
+    return describe_publicly(error, "site", about)
 
 
 def _find_mentioned(names: Iterable[str], pattern: str, text: str) -> list[str]:

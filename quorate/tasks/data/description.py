@@ -165,9 +165,13 @@ def _round_to_two_digits(number: float) -> float:
     return float(f"{number:.2g}")
 
 
-def differences(own: Description, others: Description) -> list[Difference]:
-    """Compare a site's data with other sites', and return the differences too large for sampling variation."""
-    if own.names and others.names and (found := _compare_column_names(own.names, others.names)):
+def differences(own: Description, others: Description, *, tells_counts: bool = True) -> list[Difference]:
+    """Compare a site's data with other sites', and return the differences too large for sampling variation.
+
+    Args:
+        tells_counts: whether the public text has the number of further columns, which may be that of categories.
+    """
+    if own.names and others.names and (found := _compare_column_names(own.names, others.names, tells_counts)):
         return [found]
     known = {_normalize_name(each.name): each for each in others.columns}
     pairs = [(each, known[_normalize_name(each.name)]) for each in own.columns if _normalize_name(each.name) in known]
@@ -179,7 +183,7 @@ def _normalize_name(name: str) -> str:
     return name.strip().lower()
 
 
-def _compare_column_names(own: Sequence[str], others: Sequence[str]) -> Difference | None:
+def _compare_column_names(own: Sequence[str], others: Sequence[str], tells_counts: bool) -> Difference | None:
     """Return a `Difference` if this site's table has missing, extra or reordered columns; else None."""
     mine, theirs = [_normalize_name(each) for each in own], [_normalize_name(each) for each in others]
     missing = [name for name in others if _normalize_name(name) not in mine]
@@ -190,7 +194,10 @@ def _compare_column_names(own: Sequence[str], others: Sequence[str]) -> Differen
         public.append(parts[0])
     if further:  # their names may be categories, and so say what a row holds
         parts.append(f"it has {_format_names(further)}, which the others lack")
-        public.append(f"it has {len(further)} column{'s'[: len(further) != 1]} that the others lack")
+        if tells_counts:
+            public.append(f"it has {len(further)} column{'s'[: len(further) != 1]} that the others lack")
+        else:
+            public.append("it has columns that the others lack")
     if parts:
         hint = "give the table the others' columns, with 0 for a category that no row has: table.reindex(columns=...)"
         return Difference(

@@ -2,20 +2,24 @@ from __future__ import annotations
 
 import json
 import tomllib
+import traceback
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 pytest.importorskip("flwr", reason="needs `pip install -e '.[flower]'`, in an environment of its own")
 
-from flwr.app import ConfigRecord, RecordDict
+from flwr.app import ConfigRecord, Message, RecordDict
 from flwr.supercore.task_identity import TaskIdentity
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorate.core.errors import RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.engines.flower.messages import (
+    PROTOCOL,
+    IdentityRequest,
     TaskHeader,
     read_record,
     read_tensors,
@@ -280,3 +284,36 @@ def test_early_stopping_scores_the_last_model(tmp_path, secure):
     result = served(tmp_path / "run", Grid(chosen, tmp_path / "homes"), chosen)
     assert "last_clients_loss" in (tmp_path / "run" / "metrics.jsonl").read_text()
     assert result["parameters_sha256"] == simulated(tmp_path / "simulated", chosen)
+
+
+def test_a_protected_client_keeps_the_values_of_its_error(tmp_path, capsys):
+    protected = {"[optimizer]": "[privacy]\nsecure_aggregation = true\nvalue_range = 1e-6\n[optimizer]"}
+    chosen = recipe(**CALM, **protected, patience="patience = 0.5")
+    reasons = set()
+
+    def note_failure(client, reply):
+        header, _ = read_record(reply, (ReplyHeader, Failed))
+        if isinstance(header, Failed):
+            reasons.add(header.why)
+        return reply
+
+    with pytest.raises(RunError, match="raise `value_range`"):
+        served(tmp_path / "run", Grid(chosen, tmp_path, change=note_failure), chosen)
+    assert reasons == {
+        "an entry of the update is too large: secure aggregation encodes up to 1e-06; raise `value_range` in [privacy]"
+        " of all recipes, or lower the learning rate; the client's log has the details"
+    }
+    assert "hint: value_range = " in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_protected", [False, True])
+def test_flower_gets_no_exception_of_a_protected_client_that_fails_to_load(tmp_path, capsys, is_protected):
+    (tmp_path / "task.py").write_text("def task():\n    float('Erika Muster')\n")
+    privacy = "[privacy]\nsecure_aggregation = true\n" if is_protected else ""
+    (tmp_path / "r.toml").write_text(RECIPE.replace('"digits"', '"task.py:task"').replace("quorum = 2", "") + privacy)
+    message = Message(to_record(IdentityRequest(protocol=PROTOCOL)), dst_node_id=1, message_type="query")
+    context = SimpleNamespace(node_config={"partition-id": 0, "home": str(tmp_path)})
+    with pytest.raises(QuorateError) as caught:
+        apps.client_app(tmp_path / "r.toml")(message, context)
+    assert ("Erika Muster" in "".join(traceback.format_exception(caught.value))) != is_protected
+    assert ("Erika Muster" in capsys.readouterr().err) == is_protected

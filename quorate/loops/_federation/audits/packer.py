@@ -149,7 +149,7 @@ class AuditedPacker(Packer):
         assert self._settings.auditor is not None
         last = self._opening
         if last is None or read_bytes(request, "sequence") != str(last[0]).encode():
-            raise QuorateError("this process has not sent that change")
+            raise QuorateError("this process has not sent that change")._declare_public()
         return {OPENING: write_bytes(seal(save(last[1]), bytes.fromhex(self._settings.auditor.key), LABEL))}
 
     def complete(self, update: Update, tensors: PendingMessages) -> Packet:

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from quorate.core.errors import QuorateError
 from quorate.core.keys import KEY_BYTES, Signer
+from quorate.core.log import print_event
 from quorate.loops._federation.audits.packer import AuditedPacker
 from quorate.loops._federation.audits.periods import OPENING, Trainee
 from quorate.loops._federation.masks.holder import Holder
@@ -26,10 +27,11 @@ from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.wrappers import _count_optimizer_steps, unwrap_model
+from quorate.privacy._public_errors import describe_publicly
+from quorate.privacy.secure_aggregation import Refused
 from quorate.privacy.secure_aggregation._vaults import identity
 from quorate.programs._rounds.messages import (
     Hello,
-    InvalidMessage,
     Packet,
     Question,
     Reply,
@@ -162,10 +164,19 @@ class Protections:
             elif self._audited is not None and question.topic == OPENING:
                 tensors = self._audited.open(request)
             else:
-                raise InvalidMessage("this worker answers no such question")
+                raise Refused("this worker answers no such question")
         except QuorateError as error:
-            return Packet(Reply(number=question.number, refusal=error.problem[:500]))
+            return Packet(Reply(number=question.number, refusal=self._release_error(error)[:500]))
         return Packet(Reply(number=question.number), tensors)
+
+    def _release_error(self, error: QuorateError) -> str:
+        """Return what the server may learn of an error. A refusal is the only text that a worker sends about one."""
+        if not self.hides_data:
+            return error.problem
+        text = describe_publicly(error, "worker")
+        if text != error.problem:
+            print_event(f"this worker refuses a question of the server: {error}")
+        return text
 
     def make_packer(self, worker: int) -> Packer:
         """Return the packer of all updates."""
