@@ -12,8 +12,9 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from quorate.loops._federation.revisions import NEWEST, Revision
 from quorate.loops._federation.wire import TIMEOUTS, Alive, PacketReader, Position, iterate_frames
-from quorate.network.frames import MessageHeader, frame
+from quorate.network.frames import MessageHeader
 from quorate.programs._rounds.messages import Arrival, Packet
 
 _HEADER_BYTES = 1 << 13  # that a packet is taken to occupy besides its tensors
@@ -29,11 +30,13 @@ class Session:
     Args:
         number: The server's random number for it.
         model_bytes: See `PacketReader`.
-        heartbeat: The idle seconds after which to send one; None if the other end is of 0.6, which reads none.
+        heartbeat: The idle seconds after which to send one; None for never.
+        revision: That of the other end.
     """
 
-    def __init__(self, number: int, model_bytes: int, heartbeat: float | None) -> None:
+    def __init__(self, number: int, model_bytes: int, heartbeat: float | None, revision: Revision = NEWEST) -> None:
         self.number = number
+        self.revision = revision
         self.reader = PacketReader(model_bytes)
         self._heartbeat = heartbeat
         self._large = max(_CONFIRMED_BYTES, min(_ALWAYS_LARGE, _LARGE_SHARE * model_bytes))
@@ -51,7 +54,7 @@ class Session:
     def has_large_transfer(self) -> bool:
         """Whether a packet is on its way for whose rest it is worth waiting after a break."""
         sizes = [self.reader.size, *(size for _, size in self._unconfirmed)]
-        return self._heartbeat is not None and (self._start is not None or max(sizes) >= self._large)
+        return self.revision.has_sessions and (self._start is not None or max(sizes) >= self._large)
 
     @property
     def patience(self) -> float:
@@ -61,7 +64,7 @@ class Session:
         return max(TIMEOUTS.stall, 8 * self._longest_gap)  # the next piece may be twice as large
 
     def put(self, packet: Packet) -> None:
-        """Queue a packet."""
+        """Queue a packet that `Revision.reduce` has returned."""
         self._unsent.append(packet)
         self._changed.set()
 
@@ -100,7 +103,7 @@ class Session:
             is_idle = not await self._wait()
             if self._heartbeat is not None and (is_idle or self._owed >= _CONFIRMED_BYTES):
                 self._owed = 0
-                await send(frame(Alive(packets=self.reader.position.packets)))
+                await send(self.revision.frame(Alive(packets=self.reader.position.packets)))
             if self._unsent:
                 await self._write_packet(send, count)
 
@@ -117,7 +120,7 @@ class Session:
     async def _write_packet(self, send: Callable[[bytes], Awaitable[None]], count: Callable[[int], object]) -> None:
         packet = self._unsent.popleft()
         size = packet.count_bytes() + _HEADER_BYTES
-        if self._heartbeat is not None:
+        if self.revision.has_sessions:
             self._unconfirmed.append((packet, size))
             self._unconfirmed_bytes += size
         start = self._start

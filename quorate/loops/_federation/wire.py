@@ -2,6 +2,7 @@
 
 A worker opens its stream with the port's `Hello`, and with `Joining`. The server answers with `Admitted` or `Rejected`.
 Then a packet is a `Head`, followed by the bytes of its tensors in `Piece`s.
+`revisions` says what earlier releases lack.
 """
 
 from __future__ import annotations
@@ -22,10 +23,6 @@ from quorate.network.frames import Count, MalformedMessage, MessageHeader, Spec,
 from quorate.network.serialization import Blob, byte_ranges, deserialize
 from quorate.programs._rounds.messages import HEADERS, Arrival, Header, Hello, Packet, dump_header
 
-CONFIGURATION = {"own loop": "3"}
-"""In place of a recipe's hashes, so that servers refuse the clients of recipes, and the loops of other revisions."""
-SERVED = (CONFIGURATION, {"own loop": "2"})
-"""Those that a server accepts; the workers of 0.6 lack only optional fields."""
 TIMEOUTS = FederationSettings(reconnect_most=2.0)
 # Pieces double, so that few calls carry a large packet, and yet one of them arrives soon on the slowest link.
 _FIRST_PIECE, _LARGEST_PIECE = 1 << 16, 1 << 20
@@ -37,7 +34,7 @@ class RunClaim(BaseModel):
 
     Args:
         name: The name of its folder.
-        folder: The random id of the folder of the last server that has admitted the worker; "" if none has.
+        folder: What the last server that has admitted the worker has given it; "" if none has. See `RunIdentity`.
         is_stopped: Whether an operator has stopped that server.
     """
 
@@ -89,14 +86,7 @@ class Enrolled(MessageHeader):
     certificate: Annotated[str, Field(max_length=1 << 14)]
 
 
-class AdmittedWithoutSession(MessageHeader):
-    """The form of `Admitted` that the workers of 0.6 read."""
-
-    kind = "admitted"
-    federation: Annotated[str, Field(max_length=200)]
-
-
-class Admitted(AdmittedWithoutSession):
+class Admitted(MessageHeader):
     """The server's notice that a worker takes part.
 
     Args:
@@ -104,6 +94,8 @@ class Admitted(AdmittedWithoutSession):
         warning: How it differs from the other workers.
     """
 
+    kind = "admitted"
+    federation: Annotated[str, Field(max_length=200)]
     run: RunClaim | None = None
     session: Count = 0
     position: Position | None = None

@@ -175,7 +175,7 @@ class Hello(_Header):
         crc: That of its whole initial model, with which it may need no download.
         generators: A checksum of each global generator.
         samplers: A checksum of the seeds of its samplers.
-        inherits: Whether it reads a welcome's fields for newcomers, such as `cursor`, unlike the workers of 0.6.
+        inherits: Whether it can take over a share of the data by a `cursor`, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
     """

@@ -86,7 +86,7 @@ class Rates:
             if not self._method.summed:  # otherwise each worker measures its own part
                 self.watch.add(round, record.pace, self._control.fidelity)
             self._follow_skew(_shorten(self.watch.skew))
-            if len(counted) > 1 and not any(can_find_skew(each.update.momentum) for each in counted):
+            if len(counted) > 1 and not all(can_find_skew(each.update.momentum) for each in counted):
                 self._tell_once("blind", _BLIND)
         if record.step >= self._verdict_due and self._workers:
             self._verdict_due = 4 * record.step

@@ -376,9 +376,9 @@ class Server:
             same_generator=any(repeated),
             same_samplers=scripts.is_repeated("samplers", hello.samplers, hello.process),
             replaces=member.is_replaced,
-            has_predecessor=hello.inherits and (self._has_lost_worker or self._first_step > 0),
-            warms_up=hello.inherits and self.record.warms_up,
-            scale=scripts.scale if hello.inherits else None,
+            has_predecessor=self._has_lost_worker or self._first_step > 0,
+            warms_up=self.record.warms_up,
+            scale=scripts.scale,
         )
         tensors: Mapping[str, Message] = {}
         if sends_model:

@@ -95,7 +95,7 @@ def draw_operations(seed):
     if draws.random() < 0.5:
         events.append(Event("new server", draws.randrange(1, STEPS * 3 // 4), 0, draws.choice([1, 30]), 0))
     else:
-        folders += [("run", False), ("other/run", False), ("other/run", True)]
+        folders += [("run", False), ("other/run", False), ("other/next", True)]
     if draws.random() < 0.5:
         events.append(Event("stop", draws.randrange(1, STEPS // 2), 0, draws.choice([1, 30]), draws.choice(folders)))
     return events

@@ -94,7 +94,7 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         return asyncio.run(questions.ask(ClientIdentity.load(federation), question, wire.TIMEOUTS)).why
 
     def greet_with_other_revision(number, **settings):
-        link.CONFIGURATION = {"own loop": "4"}
+        link.REVISIONS = (link.NEWEST._replace(number=99),)
         train(number, **settings)
 
     endless = {"count": 10**6, "steps": 10**6, "period": 5, "pause": 0.02}

@@ -18,6 +18,7 @@ from quorate.engines.grpc import protocol
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation import session, wire
 from quorate.loops._federation.naming import Naming
+from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.server import connections, rounds, storage
 from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.rounds import Rounds
@@ -56,7 +57,7 @@ class Stream:
         self.read = self.frames.get
         self._session = Session(0, lab.setup.count_bytes(), None)
         self._sequence = 0
-        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=wire.CONFIGURATION, facts={})
+        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=NEWEST.configuration, facts={})
         joining = wire.Joining(setup=lab.setup.model_dump(mode="json"), hello=Hello(process=process), **fields)
         for each in (greeting, joining):
             self.frames.put_nowait(frame(each))
@@ -349,7 +350,7 @@ def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
     run(wait)
 
 
-def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path):
+def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path, monkeypatch):
     values = {"Acc@1": 1.0, "Acc_1": 2.0, "<b>[red]损失": 3.0}
 
     async def test(lab):
@@ -367,7 +368,10 @@ def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(ru
         lab.rounds.note_recovery(1)
         assert not watched.problem()
         worker.frames.put_nowait(grpc.aio.EOF)
-        await until(lambda: watched.problem() == "no worker is connected")
+        await until(lambda: lab.rounds.connections.is_empty and not query().training.steps_per_second)
+        assert not watched.problem()
+        monkeypatch.setattr("quorate.sites._loops_monitoring._HALT_SECONDS", 0.0)
+        assert watched.problem() == "no worker is connected"
         metrics = {each.name: each.values for each in watched.metrics()}
         assert metrics["steps_per_second"] == metrics["workers"] == {"": 0}
         assert metrics["worker_steps_per_second"] == {"w0": 0}
@@ -398,7 +402,7 @@ def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypat
 
 def test_a_worker_of_another_run_neither_decides_the_setup_nor_evicts_another(run):
     async def refuse(lab):
-        leftover = Stream(lab, 0, 99, run=wire.RunClaim(name="earlier", folder="id"))
+        leftover = Stream(lab, 0, 99, run=wire.RunClaim(name="earlier", folder="id:named"))
         await until(leftover.served.done)
         return leftover.rejected.is_final
 

@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from quorate.core.errors import RunError
+from quorate.core.locks import lock_file
 from quorate.loops._federation.server import run_identity
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.wire import RunClaim
@@ -17,27 +18,48 @@ def serve(tmp_path):
             (tmp_path / each).mkdir(exist_ok=True, parents=True)
         (tmp_path / out / "run.json").touch()
         run = RunIdentity(tmp_path / identity, tmp_path / out, folder_id, print)
-        run.training = training
+        run.note_training(training)
         return run
 
     return start
 
 
 @pytest.mark.parametrize("identity", ["net", "older copy"])
-def test_a_lost_run_continues_under_its_name_only(serve, tmp_path, identity):
-    claim = serve("a/run", "first").claim
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("has_claim", [False, True])
+def test_a_lost_run_continues_in_any_folder(serve, tmp_path, capsys, identity, is_deleted, has_claim):
+    first = serve("a/run", "first", training=7)
+    claim = first.claim if has_claim else None
+    if is_deleted:
+        shutil.rmtree(tmp_path / "a")
+    assert serve("other", "second", identity).judge(claim, 7) is None
+    is_known = has_claim or identity == "net"
+    assert ("workers of the run `run` have lost their server" in capsys.readouterr().out) == is_known
+
+
+@pytest.mark.parametrize("has_claim", [False, True])
+def test_only_a_folder_in_the_place_of_the_lost_one_gives_up_a_model_of_its_own(serve, tmp_path, has_claim):
+    first = serve("a/run", "first", training=7)
+    claim = first.claim if has_claim else None
+    assert "still exists" in serve("b/run", "second", training=8).judge(claim, 7).why
     shutil.rmtree(tmp_path / "a")
-    assert serve("b/run", "second", identity).judge(claim, 7) is None
-    other = serve("other", "third", identity)
-    assert "`--out run`" in other.judge(claim, 7).why
-    assert not other.judge(claim, 7).is_final
-    other.training = 8
-    assert other.judge(claim, 7).is_final
+    refusal = serve("other", "third", training=9).judge(claim, 7)
+    assert ("`--out run`" in refusal.why, refusal.is_final) == (True, True)
+    assert serve("c/run", "fourth", training=10).judge(claim, 7) is None
 
 
-def test_a_run_whose_folder_exists_is_not_lost(serve):
+def test_a_script_that_names_its_run_continues_under_that_name_only(serve):
+    claim = serve("a/run", "first", training=7).make_claim(RunClaim(name="run"))
+    assert not serve("other", "second").judge(claim, 7).is_final
+    same = serve("b/run", "third")
+    assert same.judge(claim, 7) is None
+    assert serve("other", "fourth").judge(same.make_claim(claim), 7) is not None
+
+
+def test_a_run_whose_server_is_running_is_not_lost(serve, tmp_path):
     claim = serve("a/run", "first").claim
-    assert "still exists" in serve("b/run", "second").judge(claim, 7).why
+    with lock_file(tmp_path / "a/run/lock"):
+        assert "still running" in serve("b/run", "second").judge(claim, 7).why
 
 
 @pytest.mark.parametrize("training", [0, 7])
@@ -58,11 +80,20 @@ def test_a_script_that_names_its_run_waits_for_it(serve):
     assert not run.judge(RunClaim(name="second"), 0).is_final
 
 
-def test_a_worker_of_0_6_is_believed_only_if_there_was_no_other_run(serve):
-    run = serve("run", "first")
-    assert run.judge(None, 7) is None
-    run.end()
-    assert serve("run", "second").judge(None, 7).is_final
+def test_a_worker_of_0_6_is_known_by_its_model(serve):
+    serve("stopped", "first", training=6).end()
+    serve("killed", "second", training=7)
+    run = serve("run", "third")
+    assert run.judge(None, 6).is_final
+    assert [run.judge(None, training) for training in (0, 7, 8)] == [None] * 3
+
+
+def test_the_last_folder_of_a_model_decides_whether_its_run_has_ended(serve):
+    first = serve("a", "first", training=7).claim
+    serve("b", "second", training=7).end()
+    assert all(serve("c", "third").judge(each, 7).is_final for each in (None, first))
+    serve("b", "second", training=7)
+    assert [serve("d", "fourth").judge(each, 7) for each in (None, first)] == [None, None]
 
 
 def test_a_damaged_list_is_refused_and_a_folder_that_cannot_be_written_is_named(serve, tmp_path, capsys):
@@ -82,11 +113,12 @@ def test_the_end_of_a_run_covers_its_lost_folders_but_no_run_that_began_meanwhil
     continued.end()
     later = serve("d/run", "fourth")
     assert "has ended" in later.judge(lost, 7).why
-    assert "still exists" in later.judge(parallel, 7).why
+    assert later.judge(parallel, 7) is None
 
 
-def test_beside_another_run_a_worker_of_0_6_needs_this_runs_model_or_none(serve):
-    serve("other", "first")
+def test_a_worker_of_0_6_may_be_of_an_ended_run_whose_models_are_not_listed(serve, tmp_path):
+    (tmp_path / "net").mkdir()
+    (tmp_path / "net/runs.json").write_text('{"format":1,"folders":{"old":{"path":"/old","has_ended":true}}}')
     run = serve("run", "second", training=7)
     assert [run.judge(None, training) is None for training in (0, 7, 8)] == [True, True, False]
 
@@ -100,5 +132,5 @@ def test_a_resumed_run_can_be_lost_again(serve):
 def test_only_the_latest_runs_are_remembered(serve, monkeypatch):
     monkeypatch.setattr(run_identity, "_REMEMBERED", 2)
     claims = [serve(f"{each}/run", each).claim for each in "abc"]
-    run = serve("run", "d")
-    assert [run.judge(each, 7) is None for each in claims] == [True, False, False]
+    run = serve("run", "d", training=8)
+    assert [run.judge(each, 7) is None for each in claims] == [True, True, False]

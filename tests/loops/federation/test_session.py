@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from quorate.loops._federation import session, wire
+from quorate.loops._federation.revisions import NEWEST, REVISIONS
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.wire import Alive, Head, Piece, Position
 from quorate.network.frames import Spec, unframe
@@ -109,8 +110,8 @@ def read_piece(receiver, size):
 
 @pytest.mark.parametrize(("model", "large"), [(4 << 20, 1 << 20), (24 << 20, 3 << 20), (1 << 30, 16 << 20)])
 def test_a_transfer_is_large_from_an_eighth_of_the_model_within_1_to_16_mib(model, large):
-    for size, heartbeat, expected in ((large - 64, 5.0, False), (large, 5.0, True), (large, None, False)):
-        receiver = Session(1, model, heartbeat)
+    for size, revision, expected in ((large - 64, NEWEST, False), (large, NEWEST, True), (large, REVISIONS[-1], False)):
+        receiver = Session(1, model, 5.0, revision)
         read_head(receiver, size)
         assert receiver.has_large_transfer == expected
 

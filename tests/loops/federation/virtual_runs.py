@@ -8,13 +8,17 @@ from pathlib import Path
 
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.server.speedometer import Speedometer
+from quorate.loops._federation.wire import RunClaim
 from tests.loops.federation.virtual import World
 
 _LOOK = 0.25  # seconds between two looks at the display
 
 
 class OperatedWorld(World):
-    """Its folders are in the working directory. It fails as soon as a run hears a worker of an earlier one."""
+    """Its folders are in the working directory. It fails as soon as a run hears a worker of an earlier one.
+
+    Its scripts name their runs, since others would continue in the next folder of a killed server.
+    """
 
     def __init__(self, monkeypatch, store_every):
         super().__init__(monkeypatch, store_every)
@@ -62,11 +66,11 @@ class OperatedWorld(World):
         self.crash(seconds, keeps_folder=False)
 
     def _judge(self, machine):
-        self._run.training = self.stored[0].training if self.stored else 0
+        self._run.note_training(self.stored[0].training if self.stored else 0)
         rejected = self._run.judge(machine.claim, machine.hello.training)
         assert (rejected is not None) == (machine in self.leftovers), rejected
         if rejected is None:
-            machine.claim = self._run.claim
+            machine.claim = self._run.make_claim(machine.claim or RunClaim(name=self._out.name))
         return rejected
 
     def join(self, machine):

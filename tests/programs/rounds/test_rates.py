@@ -121,9 +121,9 @@ def test_a_fixed_pace_ignores_a_skew():
     assert record.pace == WHOLE
 
 
-def test_a_warning_says_once_that_the_momentum_of_all_workers_hides_a_skew():
+def test_a_warning_says_once_that_the_momentum_of_a_worker_hides_a_skew():
     rates, _, lines = make_rates()
-    for momenta, count in (([1.0], 0), ([1.0, 0.9], 0), ([1.0, 0.99], 1), ([1.0, 0.99], 1)):
+    for momenta, count in (([1.0], 0), ([0.0, 0.9], 0), ([0.9, 0.99], 1), ([1.0, 0.99], 1)):
         rates.measure(make_round(), {}, [contribute(momentum=each) for each in momenta])
         assert len(lines) == count
 

@@ -108,7 +108,7 @@ def test_a_newcomer_has_a_predecessor_after_a_loss_or_a_restart(monkeypatch):
     ("settings", "inherits", "expected"),
     [
         ({}, True, (True, True, -5, Cursor(1, 0, 7))),
-        ({}, False, (False, False, None, None)),
+        ({}, False, (True, True, -5, None)),
         (ROBUST, True, (True, True, -5, None)),
     ],
 )

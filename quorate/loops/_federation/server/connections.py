@@ -22,17 +22,15 @@ from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
 from quorate.loops._federation.optimizers import compare_optimizers
+from quorate.loops._federation.revisions import MissingFeature, Revision, find_revision
 from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.guarded import find_role_problem
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
-    CONFIGURATION,
-    SERVED,
     TIMEOUTS,
     Admitted,
-    AdmittedWithoutSession,
     Alive,
     Enrolled,
     Enrolment,
@@ -42,13 +40,14 @@ from quorate.loops._federation.wire import (
     Position,
     Rejected,
     Released,
+    RunClaim,
     Stopping,
 )
 from quorate.network.background import describe
 from quorate.network.frames import MalformedMessage, MessageHeader, frame, unframe
 from quorate.network.identity._shared_secrets import find_secret, is_unlisted_member
 from quorate.network.identity.credentials import AccessDenied, ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Header, Hello
+from quorate.programs._rounds.messages import Arrival, Header, Hello, Packet
 
 _MOST_ENTRIES = 1 << 31  # of a model
 _MOST_EVENTS = 256  # of a connection that wait to be handled; further ones stay in the network
@@ -101,7 +100,7 @@ class Connection:
     """The session of an admitted worker. It ends with its stream, unless that breaks within a large transfer.
 
     Args:
-        is_current: Whether the worker is newer than 0.6.
+        claim: That with which it is to connect again.
         difference: How its optimizers differ from the run's.
         events: The number of its events that wait to be handled.
         closed: Gets the last message for the worker, or None, when the server ends the session.
@@ -112,17 +111,30 @@ class Connection:
     setup: Setup
     session: Session
     process: int
-    is_current: bool
+    claim: RunClaim
     difference: str
     events: int = 0
     closed: asyncio.Future[MessageHeader | None] = field(default_factory=asyncio.Future)
     stream: asyncio.Future[None] | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
+    def send(self, packet: Packet) -> None:
+        """Queue what the worker's release can read of a packet; refuse the worker if it would miss a feature."""
+        revision = self.session.revision
+        if self.closed.done():
+            return
+        try:
+            self.session.put(revision.reduce(packet))
+        except MissingFeature as error:
+            why = f"it runs quorate {revision.release}, which does not support {error.feature}, but the run uses that"
+            self.peer.problem = why
+            self.peer.is_refused = True
+            self.close(Rejected(why=why, hint=f"install quorate {VERSION} on this worker", is_final=True))
+
     def close(self, last: Rejected | Released | Stopping | None = None) -> None:
         """End the session."""
         if not self.closed.done():
-            self.closed.set_result(last if self.is_current or isinstance(last, Rejected) else None)
+            self.closed.set_result(last if last is not None and self.session.revision.reads(type(last)) else None)
 
 
 class Event(NamedTuple):
@@ -282,8 +294,8 @@ class Connections:
             return protocol.Refusal(why="it can't read its list of clients", final=False)
         peer = self._find_peer(number)
         try:
-            configuration = (await _read_first(context, protocol.Hello)).configuration
-            if configuration not in SERVED:
+            revision = await _read_revision(context)
+            if revision is None:
                 self._note_refusal(peer, _NO_RECIPES)
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             joining = await _read_first(context, Joining)
@@ -300,14 +312,14 @@ class Connections:
                 return Rejected(why=problem[:500], hint=_SAME_SETUP, is_final=True)
             if _is_contested(peer, joining.hello):
                 return Rejected(why=f"another process is training with this invitation; {_REPLICAS}", is_final=False)
-            return await self._stay_connected(peer, joining, configuration == CONFIGURATION, context)
+            return await self._stay_connected(peer, joining, revision, context)
         except MalformedMessage as error:
             self.count_violation(peer, error.problem)
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=self._is_excluded(peer))
 
     async def _enrol(self, pem: bytes, context: Any) -> MessageHeader:
         try:
-            if (await _read_first(context, protocol.Hello)).configuration not in SERVED:
+            if await _read_revision(context) is None:
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             return await self._enroller.enrol(pem, await _read_first(context, Enrolment))
         except MalformedMessage as error:
@@ -361,7 +373,7 @@ class Connections:
         return None
 
     async def _stay_connected(
-        self, peer: Peer, joining: Joining, is_current: bool, context: Any
+        self, peer: Peer, joining: Joining, revision: Revision, context: Any
     ) -> MessageHeader | None:
         """Continue the worker's session on this stream if that is possible, and otherwise begin a new one."""
         connection = peer.connection
@@ -371,11 +383,11 @@ class Connections:
             async with connection.lock:
                 if not connection.closed.done() and connection.session.resume(joining.position):
                     return await self._carry(connection, connection.session.reader.position, context)
-        connection = self._open(peer, joining, is_current)
+        connection = self._open(peer, joining, revision)
         async with connection.lock:
             return await self._carry(connection, None, context)
 
-    def _open(self, peer: Peer, joining: Joining, is_current: bool) -> Connection:
+    def _open(self, peer: Peer, joining: Joining, revision: Revision) -> Connection:
         hello = joining.hello
         if peer.connection is not None:
             why = "another process has connected with the same certificate"
@@ -384,10 +396,10 @@ class Connections:
             peer.connection.close(Rejected(why=why, hint=_REPLICAS, is_final=True))
         own = Setup.model_validate(joining.setup)
         self.setup = (self.setup or own).complete(own)
-        heartbeat = TIMEOUTS.keepalive if is_current else None
-        session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), heartbeat)
+        heartbeat = TIMEOUTS.keepalive if revision.has_sessions else None
+        session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), heartbeat, revision)
         difference = compare_optimizers(self.setup.optimizers, own.optimizers)
-        connection = Connection(peer, self.setup, session, hello.process, is_current, difference)
+        connection = Connection(peer, self.setup, session, hello.process, self._run.make_claim(joining.run), difference)
         connection.closed.add_done_callback(lambda _: self._note_end(connection))
         peer.connection = connection
         peer.problem = ""
@@ -399,19 +411,19 @@ class Connections:
     def _note_end(self, connection: Connection) -> None:
         if connection.peer.connection is connection:
             connection.peer.connection = None
+            if connection.peer.is_refused:
+                self._log(Problem(f"`{connection.peer.name}` was refused: {connection.peer.problem}"))
         self._add_event(connection, None)
 
     async def _carry(self, connection: Connection, position: Position | None, context: Any) -> MessageHeader | None:
         """Pass a session's packets over a stream until either ends; return the last message for the worker."""
-        admitted = AdmittedWithoutSession(federation=self._identity.federation)
-        if connection.is_current:
-            admitted = Admitted(
-                federation=admitted.federation,
-                run=self._run.claim,
-                session=connection.session.number,
-                position=position,
-                warning=connection.difference,
-            )
+        admitted = Admitted(
+            federation=self._identity.federation,
+            run=connection.claim,
+            session=connection.session.number,
+            position=position,
+            warning=connection.difference,
+        )
         stream = asyncio.Future[None]()
         connection.stream = stream
         connection.peer.last_seen = time.monotonic()
@@ -444,8 +456,10 @@ class Connections:
             self.traffic.up += len(data)
             message, content = unframe(data, (Head, Piece, Alive))
             arrival = connection.session.read(message, content)
-            if arrival is not None or isinstance(message, Head):
-                self._add_event(connection, arrival or connection.session.reader.header)
+            if arrival is not None:
+                self._add_event(connection, connection.session.revision.complete(arrival))
+            elif isinstance(message, Head):
+                self._add_event(connection, connection.session.reader.header)
             del arrival  # it may be as large as the model
             while connection.events > _MOST_EVENTS:
                 await asyncio.sleep(0.01)
@@ -467,7 +481,7 @@ class _Writer:
         self._lock = asyncio.Lock()
 
     async def run(self, first: MessageHeader) -> None:
-        await self._write(frame(first))
+        await self._write(self._connection.session.revision.frame(first))
         await self._connection.session.write(self._write, self._count)
 
     async def stop(self, task: asyncio.Task[None]) -> None:
@@ -505,9 +519,15 @@ async def _read_first(context: Any, kind: type[Any]) -> Any:
     return unframe(data, (kind,))[0]
 
 
+async def _read_revision(context: Any) -> Revision | None:
+    """Read a client's greeting; see `find_revision`."""
+    greeting = await _read_first(context, protocol.Hello)
+    return find_revision(greeting.configuration)
+
+
 async def _refuse_stranger(context: Any, why: str) -> MessageHeader:
     """Return the refusal of a certificate, in the form that its client reads."""
     with suppress(MalformedMessage):
-        if (await _read_first(context, protocol.Hello)).configuration in SERVED:
+        if await _read_revision(context) is not None:
             return Rejected(why=why[:500], is_final=True)
     return protocol.Refusal(why=why, final=True)

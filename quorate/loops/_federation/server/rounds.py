@@ -41,6 +41,10 @@ _FORGOTTEN = (
     " so are later revocations: repeat each `quorate federation revoke`"
 )
 _COUNTS_ANEW = "this server continues a lost run; the curves, the time, the traffic and the workers' steps begin here"
+_OWN_SCALES = (
+    "runs quorate {release}, which keeps Adam's own scales, so with such different data the model may end worse;"
+    " upgrade that worker, and start it again"
+)
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
 _NEEDS_KERNELS = 1 << 23  # parameters
 _SMALL = 1 << 21  # bytes of a model whose rounds take less time than the calls of a thread
@@ -55,7 +59,7 @@ class Rounds:
         self.saved = load_run(store)
         """The newest state, whether it is on the disk or not."""
         self.run = RunIdentity(identity.folder, where, store.run, log)
-        self.run.training = 0 if self.saved is None else self.saved.record.training
+        self.run.note_training(0 if self.saved is None else self.saved.record.training)
         self.connections = Connections(identity, self.run, self.saved and self.saved.setup, log)
         self._invited = sum(each.state != "revoked" for each in identity.registry.clients)
         # An older copy of the registry lacks the members of its secrets.
@@ -66,6 +70,7 @@ class Rounds:
         self._setup: Setup | None = None
         self._joined: dict[int, Connection] = {}
         self._auditor = 0  # its number among them, which no worker has before
+        self._uncorrected: set[int] = set()  # processes that `_name_uncorrected_workers` has named
         self._left: dict[int, float] = {}
         self._names: dict[int, str] = {}
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
@@ -180,12 +185,23 @@ class Rounds:
                 self._handle_event(worker, connection, content)
         if self._server is not None:
             for worker, packet in self._advance(self._server, now):
-                self._actions.append(partial(self._joined[worker].session.put, packet))
+                self._actions.append(partial(self._joined[worker].send, packet))
+            self._name_uncorrected_workers(self._server)
             for worker in self._server.list_released() & self._joined.keys():
                 self._actions.append(partial(self._joined[worker].close, Released()))
         if self.saved is not None:  # no further round may come
             self._writer.store_if_due(self.saved, self._method.streams)
         self.progress.write_if_due()
+
+    def _name_uncorrected_workers(self, server: Server) -> None:
+        """Say once of each process that it lacks a part of the correction for different data."""
+        if not (server.has_model and server.record.pace.corrects_drift and self._method.is_adaptive):
+            return
+        for worker, connection in self._joined.items():
+            revision = connection.session.revision
+            if not revision.corrects_drift and connection.process not in self._uncorrected:
+                self._uncorrected.add(connection.process)
+                self.note_problem(worker, "differs", _OWN_SCALES.format(release=revision.release))
 
     def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
         """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""
@@ -313,10 +329,12 @@ class Rounds:
         """Store the state if that is due, and record the round."""
         assert self._setup is not None
         self.progress.start_clock()
-        self.run.training = record.training
+        self.run.note_training(record.training)
         if self.saved is None:
             if record.step:
-                self.log(Problem(f"the lost run `{self.run.claim.name}` continues at step {record.step}. {_FORGOTTEN}"))
+                self.log(
+                    Problem(f"the lost run continues as `{self.run.claim.name}` at step {record.step}. {_FORGOTTEN}")
+                )
                 append_event(self._where, {"step": record.step, "note": _COUNTS_ANEW})
             self.log(f"its settings: {self._setup.settings.describe()}")
             for line in describe_protections(self._setup.settings):

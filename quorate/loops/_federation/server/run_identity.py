@@ -1,8 +1,11 @@
 """Which workers belong to a server's run.
 
 A run has the name of its folder. Its workers remember that, and the folder's random id. A server with a new folder
-continues only a run of the same name that is lost: nobody has ended it, and its folder is gone. The identity folder's
-`runs.json` tells that; a machine whose copy is older learns of a stop from the workers that were connected.
+continues only a run that is lost: nobody has ended it, and its server is gone. The identity folder's `runs.json` tells
+that; a machine whose copy is older learns of a stop from the workers that were connected.
+
+A folder that replaces a deleted one of the same name always takes such workers. Any other folder may be meant for the
+next run. It takes them only until it has a model of its own, and never those whose scripts name another run.
 """
 
 from __future__ import annotations
@@ -15,21 +18,28 @@ from pydantic import BaseModel, ValidationError
 
 from quorate.core.errors import RunError
 from quorate.core.files import quote_path, write_atomically
+from quorate.core.locks import lock_file
 from quorate.core.log import Problem
 from quorate.core.terminal import escape_line
 from quorate.loops._federation.wire import Rejected, RunClaim
 
 _REMEMBERED = 1000  # folders
 _NEW_PROCESS = "a new process can join the server's present run"
+_FOR_NEW_RUN = "For a new run instead, end this one by `quorate federation stop`, and serve with another --out"
+# Ends the id in the claim of a script that has given `run`. A worker repeats the id, so every later server sees that.
+_NAMED = ":named"
 
 
 class _Folder(BaseModel):
+    """A run folder; `trainings` are the random numbers of its models, which a server of 0.7 has not listed."""
+
     path: str
     has_ended: bool = False
+    trainings: list[int] | None = None
 
 
 class _Served(BaseModel):
-    """The run folders that servers with one identity have had, by their ids."""
+    """The run folders that servers with one identity have had, by their ids; the last one has had the last server."""
 
     format: int = 1
     folders: dict[str, _Folder] = {}
@@ -44,47 +54,102 @@ class RunIdentity:
         self._log = log
         self.claim = RunClaim(name=_to_text(os.path.basename(os.path.abspath(where))), folder=folder_id)
         """That of the workers which this server admits."""
-        self.training = 0
-        """The random number of the model that the server has; 0 while it has none."""
+        self._training = 0
         self._own = {folder_id}  # with the lost folders whose workers it has admitted
         self._served = self._read()
-        self._served.folders[folder_id] = _Folder(path=self._path)
+        earlier = self._served.folders.pop(folder_id, None)
+        trainings = [] if earlier is None else earlier.trainings or []
+        self._served.folders[folder_id] = _Folder(path=self._path, trainings=trainings)
         self._write()
+
+    def note_training(self, training: int) -> None:
+        """Take the random number of the model that the server has; 0 while it has none."""
+        is_new = training not in (0, self._training)
+        self._training = training
+        if not is_new:
+            return
+        served = self._read()
+        own = served.folders.setdefault(self.claim.folder, _Folder(path=self._path))
+        own.trainings = sorted({*(own.trainings or ()), training})
+        self._served = served
+        self._write()
+
+    def make_claim(self, given: RunClaim | None) -> RunClaim:
+        """Return the claim for a worker that is admitted with a given one."""
+        if given is not None and _is_named(given):
+            return self.claim.model_copy(update={"folder": self.claim.folder + _NAMED})
+        return self.claim
 
     def judge(self, claim: RunClaim | None, training: int) -> Rejected | None:
         """Return the refusal of a worker of another run, given the random number of its model; None admits it."""
-        if training and training == self.training:
+        if training and training == self._training:
+            return None
+        if claim is None and not training:
             return None
         if claim is None:
-            if training and any(each.has_ended or self._is_elsewhere(each) for each in self._served.folders.values()):
-                why = "it may belong to an earlier run, which its version of quorate can't tell"
-                return Rejected(why=why, hint=_NEW_PROCESS, is_final=True)
-            return None
-        if claim.folder == self.claim.folder:
+            claim = self._find_claim(training)
+        if claim is None:
+            return self._judge_unknown()
+        folder_id = claim.folder.removesuffix(_NAMED)
+        if folder_id == self.claim.folder:
             return None
         name = escape_line(claim.name[:200])
-        known = self._served.folders.get(claim.folder)
+        known = self._served.folders.get(self._find_folder(training) or folder_id)
         if claim.is_stopped or (known is not None and known.has_ended):
             why = f"it belongs to the run `{name}`, which has ended or was stopped; the server holds another run"
             return Rejected(why=why, hint=_NEW_PROCESS, is_final=True)
-        if known is not None and self._is_elsewhere(known):
-            remedy = "`quorate resume` with its folder, which still exists"
-        elif claim.name != self.claim.name:
-            remedy = f"a server with `--out {quote_path(Path(name))}`"
-        else:
-            self._own.add(claim.folder or self.claim.folder)
+        has_folder = known is not None and self._is_elsewhere(known)
+        has_same_place = claim.name == self.claim.name and not has_folder
+        wants_other_name = _is_named(claim) and claim.name != self.claim.name
+        if known is not None and has_folder and _is_served(Path(known.path)):
+            remedy = "its own server, which is still running"
+        elif has_same_place or folder_id in self._own or not (self._training or wants_other_name):
+            self._adopt(folder_id, name, has_same_place)
             return None
+        elif has_folder:
+            remedy = "`quorate resume` with its folder, which still exists"
+        else:
+            remedy = f"a server with `--out {quote_path(Path(name))}`"
         why = f"it belongs to the run `{name}`, which needs {remedy}; this server holds another run"
         # Until this run has begun, its operator may notice the mistake. A script that names its run may be early.
-        return Rejected(why=why, hint=_NEW_PROCESS, is_final=bool(self.training and claim.folder))
+        return Rejected(why=why, hint=_NEW_PROCESS, is_final=bool(self._training and claim.folder))
 
     def end(self) -> None:
         """Note that the run is finished or stopped, so that only its own folder continues it."""
         self._served = self._read()
-        earlier = {key for key, each in self._served.folders.items() if each.path == self._path}
+        folders = self._served.folders
+        earlier = {key for key, each in folders.items() if each.path == self._path}
         for key in sorted(earlier | self._own):
-            self._served.folders[key] = _Folder(path=self._path, has_ended=True)
+            folders.setdefault(key, _Folder(path=self._path, trainings=[])).has_ended = True
         self._write()
+
+    def _adopt(self, folder_id: str, name: str, has_same_place: bool) -> None:
+        """Count a lost folder as one of this run."""
+        if not folder_id or folder_id in self._own:
+            return
+        self._own.add(folder_id)
+        if not has_same_place:
+            self._log(Problem(f"workers of the run `{name}` have lost their server, and continue here. {_FOR_NEW_RUN}"))
+
+    def _find_folder(self, training: int) -> str | None:
+        """Return the id of the last folder that has had a model."""
+        folders = reversed(self._served.folders.items())
+        return next((key for key, each in folders if training in (each.trainings or ())), None)
+
+    def _find_claim(self, training: int) -> RunClaim | None:
+        """Return the claim of a worker that has got none, since it or its server is of 0.6."""
+        folder_id = self._find_folder(training)
+        if folder_id is None:
+            return None
+        return RunClaim(name=os.path.basename(self._served.folders[folder_id].path), folder=folder_id)
+
+    def _judge_unknown(self) -> Rejected | None:
+        """Judge a worker without a claim, whose model is in no folder's list."""
+        unlisted = [each for each in self._served.folders.values() if each.trainings is None]
+        if any(each.has_ended or (self._training and self._is_elsewhere(each)) for each in unlisted):
+            why = "it may belong to an earlier run, which its version of quorate can't tell"
+            return Rejected(why=why, hint=_NEW_PROCESS, is_final=True)
+        return None
 
     def _is_elsewhere(self, folder: _Folder) -> bool:
         return folder.path != self._path and os.path.exists(Path(folder.path, "run.json"))
@@ -106,6 +171,20 @@ class RunIdentity:
             write_atomically(self._file, _Served(folders=recent).model_dump_json().encode())
         except OSError as error:
             self._log(Problem(f"can't write `{self._file}` ({error.strerror}), so give each run its own --out"))
+
+
+def _is_named(claim: RunClaim) -> bool:
+    """Return whether a worker's script has named its run."""
+    return not claim.folder or claim.folder.endswith(_NAMED)
+
+
+def _is_served(where: Path) -> bool:
+    """Return whether a server holds the lock of a run folder."""
+    try:
+        with lock_file(where / "lock", shared=True, wait=False):
+            return False
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
 
 
 def _to_text(path: str | Path) -> str:

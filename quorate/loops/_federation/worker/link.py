@@ -17,13 +17,14 @@ import grpc
 from quorate.core.errors import RunError
 from quorate.core.messages import Message
 from quorate.core.terminal import escape_line
+from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
+from quorate.loops._federation.revisions import NEWEST, REVISIONS, MissingFeature
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
-    CONFIGURATION,
     TIMEOUTS,
     Admitted,
     Alive,
@@ -40,7 +41,7 @@ from quorate.loops._federation.wire import (
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.network._relayed_stream import open_relayed_stream
 from quorate.network.channels import _choose_window, channel_options
-from quorate.network.frames import MessageHeader, frame
+from quorate.network.frames import MalformedMessage, MessageHeader, frame
 from quorate.network.identity import x509
 from quorate.network.identity.credentials import ClientIdentity
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, Question, State, Upload, Welcome
@@ -49,6 +50,10 @@ _POLL = 0.05  # seconds between two checks whether the loop has ended
 _IDLE = 0.5  # seconds between two calls of `on_idle`
 _CLOSING = 10.0  # seconds for the thread to end
 _TICK = 0.5  # seconds between two checks for a silent server
+
+
+class _RefusedGreeting(Exception):
+    """The server does not speak the revision of a greeting; the argument is its reason."""
 
 
 class Responder(Protocol):
@@ -99,6 +104,8 @@ class GrpcLink(ReconnectingClient[None]):
         self._line: _Line | None = None
         self._silence = 0.0  # the seconds since the server's last frame
         self._is_released = False
+        self._revision = NEWEST  # of the last greeting
+        self._unreadable = 0  # messages of the server
         self._on_idle = on_idle
         self._responder = responder
         self._idle_seconds = min(_IDLE, timeout / 4)
@@ -145,6 +152,7 @@ class GrpcLink(ReconnectingClient[None]):
         self._is_leaving |= isinstance(packet.header, Farewell)
         line = self._newest if isinstance(packet.header, Upload) or self._hello.auditor else self._welcomed
         if line is not None and self._loop is not None:
+            packet = line.session.revision.reduce(packet)
             with suppress(RuntimeError):  # the link has failed, which the next `receive` reports
                 self._loop.call_soon_threadsafe(line.session.put, packet)
 
@@ -200,9 +208,11 @@ class GrpcLink(ReconnectingClient[None]):
     @asynccontextmanager
     async def _open_stream(self, address: str, request: MessageHeader) -> AsyncIterator[Any]:
         options = [*channel_options(self._settings), *_choose_window(address)]
+        greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=self._revision.configuration, facts={})
+        request_frame = self._revision.frame(request)
         with open_relayed_stream(self._identity, address, options, f"/{protocol.SERVICE}/{protocol.METHOD}") as call:
-            await call.write(frame(protocol.Hello(protocol=protocol.PROTOCOL, configuration=CONFIGURATION, facts={})))
-            await call.write(frame(request))
+            await call.write(frame(greeting))
+            await call.write(request_frame)
             self._silence = 0.0
             async with asyncio.timeout(None) as limit:
                 watching = asyncio.create_task(self._watch(limit))
@@ -221,6 +231,8 @@ class GrpcLink(ReconnectingClient[None]):
     def _find_patience(self) -> float:
         if self._line is None or not self.is_connected:
             return 2 * self._settings.stall  # which covers the start of a process on a busy machine
+        if not self._revision.has_sessions:  # such a server sends no heartbeats, so only gRPC notices a break
+            return inf
         return self._line.session.patience + self._settings.keepalive
 
     async def _enrol(self, address: str) -> None:
@@ -242,6 +254,39 @@ class GrpcLink(ReconnectingClient[None]):
             self._changed.notify_all()
 
     async def _connect(self, address: str) -> None:
+        """Try the revisions in turn. Each connection begins with the newest, since the server may be upgraded."""
+        why = ""
+        for revision in REVISIONS:
+            self._revision = revision
+            try:
+                revision.find_excluded(self._setup)  # before a shared secret takes a place
+                return await self._join(address)
+            except _RefusedGreeting as refusal:
+                why = str(refusal)
+            except MissingFeature as error:
+                raise self._make_refusal(f"quorate {revision.release} does not support {error.feature}") from None
+            except MalformedMessage as error:
+                self._count_unreadable(error)
+                raise
+        raise self._make_refusal(why)
+
+    def _make_refusal(self, why: str) -> RunError:
+        return RunError(
+            f"the server refuses `{self._identity.name}`; it runs an older quorate, or serves a recipe ({why})",
+            "install this version of quorate there, and start `quorate federation serve` without a recipe;"
+            " it continues the older one's run",
+        )
+
+    def _count_unreadable(self, error: MalformedMessage) -> None:
+        """Give up a server that keeps sending what this worker can't read; each connection would reset `timeout`."""
+        self._unreadable += 1
+        if self._unreadable >= self._settings.max_protocol_violations:
+            raise RunError(
+                f"this worker can't read the server's messages: it has sent {escape_line(error.problem)}",
+                f"install the same version of quorate on both; this worker has {VERSION}",
+            ) from error
+
+    async def _join(self, address: str) -> None:
         if self._needs_identity:
             await self._enrol(address)
         for _attempt in range(2):
@@ -259,7 +304,8 @@ class GrpcLink(ReconnectingClient[None]):
         if self._responder is not None:
             hello = self._responder.introduce(hello, to_worker(self._identity.number))
         number = self._identity.number if self._is_shared else None
-        joining = Joining(setup=self._setup.model_dump(mode="json"), hello=hello, run=self._claim, number=number)
+        setup = self._setup.model_dump(mode="json", exclude=self._revision.find_excluded(self._setup))
+        joining = Joining(setup=setup, hello=hello, run=self._claim, number=number)
         if self._line is None:
             return joining
         session = self._line.session
@@ -272,7 +318,8 @@ class GrpcLink(ReconnectingClient[None]):
         self.warning = escape_line(admitted.warning)
         text = f"connected to federation `{admitted.federation}` as `{self._identity.name}`"
         if admitted.position is None:
-            session = Session(admitted.session, self._setup.count_packet_bytes(), self._settings.keepalive)
+            most_bytes = self._setup.count_packet_bytes()
+            session = Session(admitted.session, most_bytes, self._settings.keepalive, self._revision)
             self._line = _Line(session, to_worker(self._identity.number))
             if admitted.run is not None:
                 text += f", for the run `{escape_line(admitted.run.name)}`"
@@ -281,6 +328,10 @@ class GrpcLink(ReconnectingClient[None]):
             raise ServerUnreachable("its last session can't be continued")
         elif done := self._line.session.reader.position.bytes or admitted.position.bytes:
             text += f"; a transfer continues after {done / 1e6:.1f} MB"
+        if self._revision != NEWEST:
+            text += f"; the server runs quorate {self._revision.release}"
+        if self._setup.settings.program == "auto" and not self._revision.corrects_drift:
+            text += ", whose `auto` does not notice if the workers' data differ, and may then lose accuracy"
         self._log(text)
         return self._line
 
@@ -292,6 +343,7 @@ class GrpcLink(ReconnectingClient[None]):
         except (ServerUnreachable, grpc.RpcError):
             if not self._is_leaving:
                 raise
+            self._is_released = not self._revision.has_sessions  # such a server answers by ending the stream
         finally:
             self.is_connected = False
             self._last_contact = time.monotonic()
@@ -310,7 +362,8 @@ class GrpcLink(ReconnectingClient[None]):
             header = arrival.packet.header
             if isinstance(header, Question) and self._responder is not None:
                 self._silence = -inf  # nothing is read meanwhile
-                line.session.put(await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors))
+                reply = await asyncio.to_thread(self._responder.answer, header, arrival.packet.tensors)
+                line.session.put(self._revision.reduce(reply))
                 self._silence = 0.0
                 continue
             if isinstance(header, State):
@@ -332,12 +385,7 @@ class GrpcLink(ReconnectingClient[None]):
             why = escape_line(message.why)
             raise RunError(f"the server refuses `{self._identity.name}`: {why}", escape_line(message.hint) or None)
         if isinstance(message, protocol.Refusal) and message.final:
-            raise RunError(
-                f"the server refuses `{self._identity.name}`; it runs an older quorate, or serves a recipe"
-                f" ({message.why})",
-                "install this version of quorate there, and start `quorate federation serve` without a recipe;"
-                " it continues the older one's run",
-            )
+            raise _RefusedGreeting(escape_line(message.why))
         if isinstance(message, Rejected | protocol.Refusal):
             raise ServerUnreachable(escape_line(message.why))
         return message, content

@@ -11,6 +11,7 @@ import torch
 
 from quorate.engines.grpc import protocol
 from quorate.loops._federation import wire
+from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.server.storage import Saved
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.network.frames import frame, unframe
@@ -163,7 +164,7 @@ class Stream:
         await self.send_frames(grpc.aio.EOF)
 
 
-async def connect(connections, name="anna", setup=None, hello=None, configuration=wire.CONFIGURATION, **fields):
+async def connect(connections, name="anna", setup=None, hello=None, configuration=NEWEST.configuration, **fields):
     """Open a stream as a worker does; `fields` are those of `Joining`."""
     setup = setup or make_setup()
     greeting = protocol.Hello(protocol=protocol.PROTOCOL, configuration=configuration, facts={})

@@ -13,7 +13,7 @@ from quorate.loops._federation.server import connections, enrolment
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.network.frames import frame
 from quorate.network.identity._shared_secrets import Enrolled
-from quorate.programs._rounds.messages import Call, Hello, Packet, Upload
+from quorate.programs._rounds.messages import Call, Hello, Pace, Packet, Result, Schedule, Update, Upload
 from tests.loops.federation.server.stand_ins import (
     AUDITED,
     AUDITOR,
@@ -39,7 +39,7 @@ def lines():
 @pytest.fixture
 def server(tmp_path, lines):
     run = RunIdentity(tmp_path, tmp_path / "run", "id", lines.append)
-    run.training = 7
+    run.note_training(7)
     return connections.Connections(Identity(tmp_path), run, None, lines.append)
 
 
@@ -76,8 +76,28 @@ async def test_a_worker_of_0_6_gets_only_messages_that_it_can_read(server):
     await settle()
     assert replaced.last.is_final
     assert old.served.done()
-    assert old.written == [frame(wire.AdmittedWithoutSession(federation="test"))]
+    assert old.written == [b'\x1d\x00\x00\x00admitted{"federation":"test"}']
     assert new.written[1:] == [frame(wire.Alive()), frame(wire.Stopping())]
+
+
+async def test_a_worker_of_0_6_is_refused_when_the_run_needs_what_it_lacks(server, lines):
+    old = await connect(server, configuration=OF_0_6)
+    result = Result(version=1, step=1, pace=Pace(period=1, fragments=1, skew=0.5), checksum=0)
+    connection = server.peers[0].connection
+    for each in (result, change(result, schedule=Schedule(clock=3)), result):
+        connection.send(Packet(each))
+        await settle()
+    assert (old.kinds, old.last.is_final, server.describe()[0].state) == (["result"], True, "refused")
+    assert b"skew" not in b"".join(old.written)
+    assert "0.6, which does not support `quorate.split_work`" in old.last.why
+    assert lines == [f"`anna` was refused: {old.last.why}"]
+
+
+@pytest.mark.parametrize(("configuration", "momentum"), [(OF_0_6, 0.9), ({"own loop": "3"}, 1.0)])
+async def test_only_a_worker_that_cannot_state_its_momentum_gets_the_usual_one(server, configuration, momentum):
+    stream = await connect(server, configuration=configuration)
+    await stream.send(Update(sequence=1, version=0, step=1))
+    assert server.events[-1].content.packet.header.momentum == momentum
 
 
 @pytest.mark.parametrize("name", ["anna", "stranger", "secret"])

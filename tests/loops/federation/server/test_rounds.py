@@ -91,7 +91,7 @@ async def test_the_first_model_starts_the_clock_and_tells_whether_the_run_was_lo
     await worker.send(Upload(**state), as_messages(make_model()))
     await run.wait(3)
     assert run.rounds.progress.seconds == pytest.approx(3, abs=0.01)
-    assert (run.rounds.run.training, run.rounds.progress.describe_run().step) == (7, step)
+    assert (run.rounds.run._training, run.rounds.progress.describe_run().step) == (7, step)
     assert any("the auditor `carl` replays" in each for each in run.lines)
     assert any("the lost run" in each for each in run.lines) == bool(step)
     assert [each["step"] for each in run.read("events") if "note" in each] == [12] * bool(step)
@@ -99,7 +99,7 @@ async def test_the_first_model_starts_the_clock_and_tells_whether_the_run_was_lo
 
 async def test_a_restarted_server_continues_the_stored_run_and_names_another_optimizer(run):
     run.start(make_saved(12))
-    assert run.rounds.run.training == 7
+    assert run.rounds.run._training == 7
     await run.join(optimizers={"optimizer": "Adam"})
     assert run.read("events") == [
         {"step": 12, "note": "the server has started again"},

@@ -18,10 +18,11 @@ from quorate.loops._federation import wire
 from quorate.loops._federation.worker import link
 from quorate.network.frames import frame, unframe
 from quorate.network.identity.credentials import ClientIdentity
-from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, WantsModel
-from tests.loops.federation.server.stand_ins import JumpingSelector
+from quorate.programs._rounds.messages import Farewell, Hello, Packet, Question, Reply, Schedule, Update, WantsModel
+from tests.loops.federation.server.stand_ins import MASKED, JumpingSelector, make_setup
 from tests.loops.federation.worker.stand_ins import make_state
 
+OF_0_6 = protocol.Refusal(why="this server has no recipe", final=True)
 ANSWER_SECONDS = 20  # longer than a session may be silent
 
 
@@ -41,9 +42,11 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 class Stream:
     def __init__(self):
         self.written = []
+        self.frames = []
         self.answers = asyncio.Queue()
 
     async def write(self, data):
+        self.frames.append(data)
         message, _ = unframe(data, (protocol.Hello, wire.Joining, wire.Enrolment, wire.Head, wire.Alive))
         if not isinstance(message, protocol.Hello | wire.Alive):
             self.written.append(message)
@@ -85,12 +88,11 @@ class Server(nullcontext):
         self.streams.append(Stream())
         return nullcontext(self.streams[-1])
 
-    def connect(self, is_shared=False, run=None, timeout=100.0, responder=None, **hello):
+    def connect(self, is_shared=False, run=None, timeout=100.0, responder=None, settings=(), **hello):
         identity = ClientIdentity(b"key", b"certificate", b"ca", "anna", 3, ("127.0.0.1:1",), "test")
-        setup = SimpleNamespace(model_dump=lambda mode: {}, count_packet_bytes=lambda: 100)
         self.link = link.GrpcLink(
             link.Invitation(identity, is_shared, run),
-            setup,
+            make_setup(**dict(settings)),
             Hello(process=7, **hello),
             timeout,
             self.lines.append,
@@ -154,7 +156,8 @@ def server(monkeypatch):
 
 def test_a_worker_claims_the_given_run_and_then_the_one_that_has_admitted_it(server):
     own = server.connect(run="mine")
-    assert server.last == wire.Joining(setup={}, hello=Hello(process=7), run=wire.RunClaim(name="mine"))
+    setup = make_setup().model_dump(mode="json")
+    assert server.last == wire.Joining(setup=setup, hello=Hello(process=7), run=wire.RunClaim(name="mine"))
     assert (own.wait_for_identity().name, own.is_connected) == ("anna", False)
     claim = wire.RunClaim(name="mine", folder="id")
     server.admit(run=claim, warning="has another rate")
@@ -202,7 +205,8 @@ def test_only_a_final_refusal_ends_the_wait_for_an_identity(server, passing, fin
     own = server.connect(is_shared=True)
     server.answer(passing)
     assert len(server.streams) == 2
-    server.loop.call_later(2, server.streams[-1].answers.put_nowait, frame(final))
+    for seconds in (2, 3):  # a refused greeting is repeated in the earlier revision
+        server.loop.call_later(seconds, lambda: server.streams[-1].answers.put_nowait(frame(final)))
     with pytest.raises(RunError, match=says):
         own.wait_for_identity()
 
@@ -303,3 +307,62 @@ def test_a_stop_before_the_admission_is_waited_out(server):
     server.answer(wire.Stopping())
     assert "waits for `quorate resume`" in server.lines[0]
     assert (len(server.streams), server.last.run) == (2, None)
+
+
+def test_a_server_of_0_6_gets_its_own_revision_and_need_not_send_heartbeats(server):
+    own = server.connect(inherits=True)
+    server.answer(OF_0_6)
+    server.admit()
+    server.welcome()
+    own.send(Packet(Update(sequence=1, version=0, step=1, momentum=0.9)))
+    server.wait(70)
+    assert (len(server.streams), server.lines[-1].endswith("the server runs quorate 0.6")) == (2, True)
+    sent = b"".join(server.streams[-1].frames)
+    assert b'"own loop":"2"' in sent
+    assert b"alive   {}" in sent
+    assert not [each for each in (b"inherits", b"session", b"optimizers", b"audits", b"0.9") if each in sent]
+    with pytest.raises(RunError, match=r"runs quorate 0\.6, which does not support `quorate\.split_work`"):
+        own.send(Packet(Update(sequence=2, version=0, step=2, schedule=Schedule(clock=2))))
+    server.cut()
+    assert b'"own loop":"3"' in server.streams[-1].frames[0]
+
+
+def test_a_server_of_0_6_answers_a_farewell_by_ending_the_stream(server):
+    own = server.connect()
+    server.answer(OF_0_6)
+    server.admit()
+    server.welcome()
+    own.send(Packet(Farewell(stays=True)))
+    assert server.last.header == {"kind": "farewell"}
+    server.cut()
+    assert own.wait_for_release(2)
+
+
+@pytest.mark.parametrize(
+    ("given", "feature"), [({"settings": MASKED}, "`secure_aggregation`"), ({"run": "mine"}, "named runs")]
+)
+def test_a_worker_gives_up_no_feature_for_an_older_server(server, given, feature):
+    own = server.connect(**given)
+    server.answer(OF_0_6)
+    with pytest.raises(RunError, match=f"does not support {feature}"):
+        drive(own.receive(None))
+    assert not any(each.frames for each in server.streams[1:])
+
+
+@pytest.mark.parametrize(
+    "unreadable",
+    [
+        frame(wire.Head(header={"kind": "call", "step": 1, "later": 1}, tensors=())),
+        frame(wire.Head(header={"kind": "later"}, tensors=())),
+        frame(wire.Enrolment(request="", host="")),
+    ],
+)
+def test_a_worker_gives_up_a_server_whose_messages_it_cannot_read(server, unreadable):
+    own = server.connect()
+    for _ in range(3):
+        server.admit()
+        server.welcome()
+        server.send_frames([unreadable])
+    with pytest.raises(RunError, match="can't read the server's messages"):
+        drive(own.receive(None))
+    assert len(server.streams) == 3
