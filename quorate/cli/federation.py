@@ -299,9 +299,11 @@ def status(
     if watch and as_json:
         raise RecipeError("--watch and --json exclude each other", "give one of them")
     identity, address = _load_operator(run, control, operator)
+    was_killed = False
 
     def query() -> Status:
         """Return the recorded status if the run has ended, or else ask the server."""
+        nonlocal was_killed
         recorded = None if run is None else read_last_status(run)
         try:
             return recorded or control_plane.status(identity, address)
@@ -309,16 +311,17 @@ def status(
             recorded = None if run is None else read_killed_status(run)
             if recorded is None:
                 raise
+            was_killed = True
             return recorded
 
     if watch:
         live_table.watch(query, out_console)
-        return
-    current = query()
-    if as_json:
-        print(control_plane.to_json(current).decode())
+    elif as_json:
+        print(control_plane.to_json(query()).decode())
     else:
-        out_console.print(live_table.status_tables(current))
+        out_console.print(live_table.status_tables(query()))
+    if was_killed:  # scripts restart a server whose status fails
+        raise typer.Exit(1)
 
 
 @app.command(rich_help_panel=_TRAIN)

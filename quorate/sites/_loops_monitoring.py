@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping
 from operator import attrgetter
 
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.runs.federation.live_table import _BUSY, _explain_halt
+from quorate.runs.federation.live_table import _BUSY, _explain_halt, _is_hanging
 from quorate.sites.monitoring import Metric, Watched
 
+# A probe that restarts an unhealthy server must leave it time to get workers. Kubernetes delays the restarts of a
+# container that lasts less long, which would make the workers give up.
+_HALT_SECONDS = 600.0
 _MEASURES = {
     "steps": ("training.step", "The steps that are done"),
     "loss": ("training.loss", "The latest loss that a script has logged"),
@@ -21,7 +25,16 @@ _MEASURES = {
 
 
 def watch_loops(query: Callable[[], Status]) -> Watched:
-    """Return the metrics of a running server, which is unhealthy while a run that has begun makes no steps."""
+    """Return the metrics of a running server. It is unhealthy if all its workers hang, or after a long halt."""
+    started = time.monotonic()
+
+    def find_problem() -> str:
+        status = query()
+        assert status.training is not None
+        halted = time.monotonic() - started
+        if status.training.age is not None:
+            halted = min(halted, status.training.age)
+        return _explain_halt(status) if halted >= _HALT_SECONDS or _is_hanging(status) else ""
 
     def list_metrics() -> Iterator[Metric]:
         status = query()
@@ -37,7 +50,7 @@ def watch_loops(query: Callable[[], Status]) -> Watched:
         yield Metric("logged_step", "The step of each logged value.", "name", status.training.value_steps)
         yield Metric("seconds_left", "The time until the end, at the present speed.", "", _read({"": status}, "eta"))
 
-    return Watched(list_metrics, lambda: _explain_halt(query()))
+    return Watched(list_metrics, find_problem)
 
 
 def _read(statuses: Mapping[str, Status | ClientStatus], path: str) -> dict[str, float]:

@@ -8,6 +8,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import typer
 
 from quorate.cli import commands, federation
 from quorate.core.errors import RunError
@@ -229,7 +230,9 @@ def test_a_silent_server_is_an_error_while_it_may_be_running(silent_run):
 
 
 def test_the_folder_answers_for_a_server_that_was_killed_or_stopped(silent_run, capsys):
-    federation.status(silent_run, as_json=True)
+    with pytest.raises(typer.Exit) as ended:
+        federation.status(silent_run, as_json=True)
+    assert ended.value.exit_code == 1
     assert json.loads(capsys.readouterr().out)["state"] == "failed"
     run_folder.update(silent_run, {"status": "stopped"})
     federation.stop(silent_run)

@@ -1,11 +1,15 @@
 """The Prometheus metrics and the health of a server of own loops."""
 
+import pytest
+
 from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
+from quorate.sites import _loops_monitoring
 from quorate.sites._loops_monitoring import watch_loops
+from tests.loops.federation.server.stand_ins import Clock
 
 
-def test_a_halted_run_is_unhealthy_and_reports_its_last_measurements():
+def test_a_halted_run_reports_its_last_measurements():
     workers = tuple(
         ClientStatus(age, state, state, 1.0, 2, 3, 4, 0, training=TrainingStatus(5, age=age))
         for age, state in enumerate(["asked", "sending", "away"])
@@ -17,4 +21,23 @@ def test_a_halted_run_is_unhealthy_and_reports_its_last_measurements():
     assert [found[name][""] for name in ("workers", "steps_per_second", "age_seconds", "seconds_left")] == [2, 0, 7, 60]
     assert found["worker_age_seconds"] == {"asked": 0, "sending": 1, "away": 2}
     assert found["logged_step"] == {"loss": 38}
-    assert "no round ends" in watched.problem()
+
+
+@pytest.mark.parametrize(
+    ("state", "uptime", "age", "problem"),
+    [
+        ("away", 5, 9000, ""),  # a restarted server
+        ("away", 9000, 599, ""),
+        ("away", 9000, 600, "no worker is connected"),
+        ("away", 600, None, "no worker is connected"),
+        ("asked", 9000, 600, "no round ends: the workers are too few, or they pause"),
+        ("stalled", 5, 5, "no connected worker makes steps"),
+    ],
+)
+def test_a_server_is_unhealthy_if_all_workers_hang_or_after_a_long_halt(monkeypatch, state, uptime, age, problem):
+    clock = Clock(monkeypatch, _loops_monitoring)
+    workers = (ClientStatus(0, "anna", state, 1.0, 2, 3, 4, 0),)
+    training = TrainingStatus(40, 90, 0.0, age=age)
+    watched = watch_loops(lambda: Status("run", "running", 3, None, 200.0, 60.0, None, workers, training=training))
+    clock.now += uptime
+    assert watched.problem() == problem

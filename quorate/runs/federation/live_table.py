@@ -62,12 +62,18 @@ def _format_metrics(values: Mapping[str, float]) -> str:
     return "  ".join(f"{name} {value:.4f}" for name, value in values.items()) or "-"
 
 
+def _is_hanging(status: Status) -> bool:
+    """Return whether workers are connected, and all of them hang."""
+    states = {each.state for each in status.clients}
+    return "stalled" in states and states.isdisjoint(_BUSY)
+
+
 def _explain_halt(status: Status) -> str:
     """Return why a run of own loops that has begun makes no steps; "" if it does, or has ended."""
     if status.state != "running" or status.training is None or status.training.steps_per_second != 0:
         return ""
     states = {each.state for each in status.clients}
-    if "stalled" in states and states.isdisjoint(_BUSY):
+    if _is_hanging(status):
         return "no connected worker makes steps"
     if not status.round and not status.seconds:
         return ""

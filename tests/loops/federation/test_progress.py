@@ -265,7 +265,7 @@ def test_after_the_end_only_new_values_get_a_line(run):
     run.wait(5)
     run.progress.close()
     columns = run.read("workers", "val", "worker/ben/val", "worker/anna/steps_per_second")
-    assert columns[1:] == [(1, 9, 9, None), (None, None, None, None), (None, 2, None, 3)]
+    assert columns[1:] == [(1, 9, 9, None), (1, 9, 9, None), (1, 2, 9, 3)]
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
@@ -352,3 +352,16 @@ def test_the_line_before_a_halt_has_the_workers_columns_even_in_a_long_run(run):
     run.progress.set_workers({"anna"}, 3)
     run.wait(1)
     assert run.read("step", "worker/anna/bytes_up") == [(4, 1), (8, 1)]
+
+
+def test_a_line_without_a_new_round_has_all_columns_of_the_run(run):
+    run.train()
+    run.step += 10
+    report(run, loss=4)
+    run.progress.add_round(make_saved(run.step), {"anna": 10}, [], streams=False)
+    run.progress.set_workers(set(), 1)
+    run.wait(5)
+    record_rewind(run.where, make_saved(run.step))
+    usual, *others = read_lines(run.where / "metrics.jsonl")[-3:]
+    columns = {name for name in usual if not name.startswith("worker/")}
+    assert [(each["worker_steps"], each["loss"], columns - each.keys()) for each in others] == [({}, 4, set())] * 2

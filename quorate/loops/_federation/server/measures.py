@@ -2,8 +2,9 @@
 
 A line has what scripts have logged since the last one, `waiting_share`, the present `steps_per_second` and `workers`,
 and the totals `bytes_up` and `bytes_down`. A worker's are named `worker/NAME/...`; a long run has them in fewer lines.
-`value_steps` has the steps of values that were reported before the line's step. A line without a round has empty
-`worker_steps`; that of a rewind has `worker_totals`, the steps of each worker up to that model.
+`value_steps` has the steps of values that were reported before the line's step. A line without a new round has
+empty `worker_steps`, and repeats the run's other columns; that of a rewind has `worker_totals`, the steps of each
+worker up to that model.
 """
 
 from __future__ import annotations

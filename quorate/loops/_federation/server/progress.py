@@ -15,7 +15,13 @@ from quorate.core.log import Problem
 from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.loops._federation.server.connections import Traffic
 from quorate.loops._federation.server.measures import Measures
-from quorate.loops._federation.server.recorded import append_event, append_metrics, describe_position, read_recorded
+from quorate.loops._federation.server.recorded import (
+    append_event,
+    append_metrics,
+    describe_position,
+    read_recorded,
+    repeat_columns,
+)
 from quorate.loops._federation.server.speedometer import Speedometer
 from quorate.loops._federation.server.storage import Saved
 from quorate.programs._rounds.messages import Report
@@ -202,6 +208,9 @@ class Progress:
         may_be_last = self._is_over or speed == 0 or not self._has_new_rounds
         # The scripts end one after another, and each line has the mean of all that have.
         line |= self._measures.take_columns(line["step"], self.seconds, may_be_last, keeps_values=is_after_end)
+        last = self._recorded.last_line
+        if not self._has_new_rounds and last.get("step", 0) <= line["step"]:  # otherwise its values are of a lost model
+            line = repeat_columns(line, last, with_workers=is_after_end)
         line = append_metrics(self._where, line)
         with self._lock:
             self._recorded.add(line, with_reports=False)

@@ -15,12 +15,13 @@ from quorate.core.jsonl import append_line, read_lines
 from quorate.core.locks import lock_file
 from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
-from quorate.loops._federation.server.measures import is_logged, split_line
+from quorate.loops._federation.server.measures import WORKER, is_logged, split_line
 from quorate.loops._federation.server.storage import Saved
 from quorate.runs import run_folder
 
 _POINTS = 1000  # of a curve, at most
 _WORKERS = 1000  # that are remembered
+_OF_ONE_LINE = {"value_steps", "worker_totals", "written_at"}
 _STATES = {"finished": "over"}
 
 
@@ -74,6 +75,7 @@ class Recorded:
         self.curves: dict[str, list[tuple[float, float]]] = {}
         """The steps and values of each of the run's columns."""
         self.step = 0
+        self.last_line: Mapping[str, Any] = {}
         self.run = Latest()
         self.workers: dict[str, Latest] = {}
         self._steps: Counter[str] = Counter()
@@ -90,6 +92,7 @@ class Recorded:
         run, workers = split_line(line)
         if "step" not in run:
             return
+        self.last_line = line
         step = int(run["step"])
         if step != self.step:
             self._move_to(step, run)
@@ -211,6 +214,26 @@ def describe_position(saved: Saved) -> dict[str, Any]:
     return line
 
 
+def repeat_columns(line: Mapping[str, Any], earlier: Mapping[str, Any], with_workers: bool) -> dict[str, Any]:
+    """Return a line without a new round, completed by an earlier one, since readers expect the same columns in each.
+
+    Args:
+        with_workers: Whether to repeat the columns of single workers, too.
+    """
+    repeated = {name: each for name, each in earlier.items() if name not in line and name not in _OF_ONE_LINE}
+    if not with_workers:
+        repeated = {name: each for name, each in repeated.items() if not name.startswith(WORKER)}
+    value_steps = dict(line.get("value_steps", {}))
+    for name in filter(is_logged, repeated):
+        step = earlier.get("value_steps", {}).get(name, earlier["step"])
+        if step < line["step"]:
+            value_steps[name] = step
+    completed = {**line, **repeated}
+    if value_steps:
+        completed["value_steps"] = value_steps
+    return completed
+
+
 def append_metrics(where: Path, columns: Mapping[str, Any]) -> dict[str, Any]:
     """Add a line with the present time to `metrics.jsonl`, and return it."""
     line = {**columns, "written_at": datetime.now(UTC).isoformat(timespec="milliseconds")}
@@ -229,15 +252,18 @@ def record_rewind(where: Path, saved: Saved) -> None:
     totals: Counter[str] = Counter()
     found: Counter[str] = Counter()
     last: dict[str, Any] = {"step": 0}
+    reached: dict[str, Any] = {}  # the last line up to that step
     for line in read_lines(where / "metrics.jsonl"):
         if last["step"] < step <= line["step"] and "worker_totals" not in line:
             share = (step - last["step"]) / (line["step"] - last["step"])  # a line may have several rounds
             found = totals + Counter({name: round(share * each) for name, each in line["worker_steps"].items()})
         totals = _count_steps(totals, line)
         last = line
+        if line["step"] <= step:
+            reached = line
     kept = {name: last[name] for name in ("clock_seconds", "bytes_up", "bytes_down") if name in last}
     idle = {"worker_steps": {}, "worker_totals": dict(found), "workers": 0, "steps_per_second": 0.0}
-    append_metrics(where, describe_position(saved) | kept | idle)
+    append_metrics(where, repeat_columns(describe_position(saved) | kept | idle, reached, with_workers=False))
     append_event(where, {"step": step, "note": f"an operator has rewound the run from step {last['step']}"})
 
 

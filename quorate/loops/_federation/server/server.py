@@ -158,7 +158,10 @@ async def _train(rounds: Rounds, where: Path, log: Log) -> None:
     assert rounds.saved is not None
     await asyncio.to_thread(_write_result, rounds.saved, where)
     rounds.run.end()
-    log(f"the training has ended; absent workers have {TIMEOUTS.reconnect_grace:g} seconds to get the model")
+    log(
+        f"the training has ended, and the model is in `{where}`; absent workers have {TIMEOUTS.reconnect_grace:g}"
+        " seconds to get it, and the server records what scripts log until they leave their `with`"
+    )
     await rounds.deliver_last_model()
 
 
