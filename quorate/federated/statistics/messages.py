@@ -64,7 +64,7 @@ REASONS = {
     Reason.MIN_PEOPLE: "a part of the answer would rest on fewer people than its rule `min_people` allows",
     Reason.MIN_SITES: "the sum would have fewer sites than its rule `min_sites` allows",
     Reason.SITE_SUMS: "the server could read or derive its own sums, and its rules lack `site_sums = true`",
-    Reason.ROWS_PER_TERM: "its rule `people_per_term` needs more people, or fewer `predictors`",
+    Reason.ROWS_PER_TERM: "its rule `people_per_term` needs more people, or fewer terms",
     Reason.MAX_QUERIES: "it has answered as many different queries as this statistic needs",
     Reason.UNCHECKED: "the statistic can't tell how many people are behind its entries, as its rule `min_cell` needs",
     Reason.MIN_CELL: (
@@ -77,7 +77,7 @@ REASONS = {
     ),
     Reason.NEGATIVE_COUNT: (
         "Poisson regression needs counts, but the outcome has a negative value in its whole table; give that column"
-        ' `{min = 0}` in `rows`, or write family = "linear"'
+        " `{min = 0}` in `rows`"
     ),
 }
 
@@ -119,7 +119,9 @@ class Sums:
             RunError: If the recipe has no such requests.
         """
         if self.protocol is None or phase not in PHASES:
-            raise RunError("the server asks for secure aggregation that this client's recipe does not have")
+            raise RunError(
+                "the server asks for secure aggregation that this client's recipe does not have"
+            )._declare_public()
         if phase == MEMBERS:
             return member_cards.describe_request(self.size)
         return self.protocol.request_like(phase, (), self.size)
@@ -191,7 +193,7 @@ class Format:
         """
         flat = tensors[ARGUMENTS][0] if ARGUMENTS in tensors else torch.empty(0, dtype=torch.float64)
         if flat.shape != (_count_elements(self.statistic.argument_shapes),) or flat.dtype != torch.float64:
-            raise RunError(f"the server's arguments for `{self.statistic.name}` have the wrong shape")
+            raise RunError(f"the server's arguments for `{self.statistic.name}` have the wrong shape")._declare_public()
         self._require_finite(flat)
         return split_arrays(flat, self.statistic.argument_shapes)
 
@@ -224,7 +226,7 @@ class Format:
 
     def _require_finite(self, arguments: Tensor) -> None:
         if not arguments.isfinite().all():
-            raise RunError(f"the arguments of a query for `{self.statistic.name}` are not all finite")
+            raise RunError(f"the arguments of a query for `{self.statistic.name}` are not all finite")._declare_public()
 
 
 def split_arrays(flat: Tensor, shapes: Shapes) -> dict[str, Floats]:
