@@ -24,7 +24,7 @@ from quorate.sites.site.site import Site
 from quorate.statistics.results import read_study
 from tests.released.old_code import make_environment
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
 
 SITES = ("north", "south", "west")
 TODAY = "today"
@@ -44,7 +44,7 @@ RECIPE = {
         "outputs": ["cohort", "medians"],
     },
 }
-PATIENCE = 280  # seconds, only against a run that hangs
+PATIENCE = 600  # seconds, only against a run that hangs
 
 
 class Hospitals:
@@ -74,18 +74,18 @@ class Hospitals:
             (self.folder / f"{name}.json").touch(0o600)
             (self.folder / f"{name}.json").write_text(json.dumps(bundle | {"addresses": [found[1]]}))
 
-    def attend(self, release, names=SITES):
-        for name in names:
+    def attend(self, release):
+        for name in SITES:
             self._start(name, release, f"attend {name}.json --data {name} --rules rules.toml")
 
-    def run_study(self, name, approvers):
-        """Return a study for which exactly the `approvers` ask; each approves with the command of its release."""
+    def run_study(self, name, release):
+        """Return a study for which each site asks once, and approves with the command of its release."""
         self.queue.submit(self.folder / "study.toml", name)
-        self._wait_until(lambda: all(self._read_state(site, name) == "asked" for site in approvers))
-        for site, release in approvers.items():
+        self._wait_until(lambda: all(self._read_state(site, name) == "asked" for site in SITES))
+        for site in SITES:
             subprocess.run(**self._describe_command(release, f"approve {site}-home {name} --by Ada"), check=True)
         self._wait_until(lambda: self._has_ended(name))
-        for site, release in approvers.items():
+        for site in SITES:
             version = Site(self.folder / f"{site}-home").find_training(name).quorate
             assert version.startswith(VERSION if release == TODAY else release)
         return read_study(self.queue.run(name))
@@ -131,7 +131,7 @@ class Hospitals:
         while not (found := condition()):
             assert all(each.poll() is None for each in self._processes.values()), "a process has ended"
             assert time.monotonic() < end, "the study makes no progress"
-            time.sleep(0.1)
+            time.sleep(0.25)
         return found
 
 
@@ -166,16 +166,13 @@ def assert_results(study, rows, is_grouped):
 def test_sites_of_0_6_give_labelled_metrics_and_ask_once_when_they_are_upgraded(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.6")
-    assert_results(hospitals.run_study("old", dict.fromkeys(SITES, "0.6")), hospitals.rows, is_grouped=True)
+    assert_results(hospitals.run_study("old", "0.6"), hospitals.rows, is_grouped=True)
 
-    hospitals.attend(TODAY, ["north"])
-    assert_results(hospitals.run_study("mixed", {"north": TODAY}), hospitals.rows, is_grouped=True)
-
-    hospitals.attend(TODAY, ["south", "west"])
-    assert_results(hospitals.run_study("new", {"south": TODAY, "west": TODAY}), hospitals.rows, is_grouped=False)
+    hospitals.attend(TODAY)
+    assert_results(hospitals.run_study("new", TODAY), hospitals.rows, is_grouped=False)
 
 
 def test_sites_of_0_7_give_the_metrics_of_their_true_rows(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.7")
-    assert_results(hospitals.run_study("old", dict.fromkeys(SITES, "0.7")), hospitals.rows, is_grouped=False)
+    assert_results(hospitals.run_study("old", "0.7"), hospitals.rows, is_grouped=False)

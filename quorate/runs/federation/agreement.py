@@ -142,6 +142,9 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
         classes = task["features"][-1].get("categories", ()) if task.get("features") else ()
         if "unchecked" in map(str.lower, classes):  # earlier versions guess that this class is the event
             task.setdefault("event", "checked")
+    if recipe._fits_regression and tables["program"].get("robust") is None:
+        # Versions before 0.8 lack this setting, and must be refused only if it is set.
+        tables["program"] = {key: value for key, value in tables["program"].items() if key != "robust"}
     study = recipe.study.model_dump(mode="json", exclude_defaults=True)
     return tables | {"task": task} | ({"study": study} if study else {})
 

@@ -473,6 +473,8 @@ class Attendant:
             self._handle_unfinished(ended, status)
         elif ended.state == "asked":
             self._asked[ended.id] = rules
+            if ended.warning:
+                self._log(Problem(ended.warning), ended)
             self._log_question(ended)
         elif ended.state == "refused":
             self._log_unreported_refusal(ended)

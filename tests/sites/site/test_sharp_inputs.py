@@ -41,7 +41,7 @@ def test_knots_in_a_recipe_wait_for_the_operator(ward):
     training = ward.site.load(id)
     assert training.state == "asked"
     assert "`knots`" in training.why
-    ward.site.save(training.model_copy(update={"approved_by": "Ann"}))
+    ward.site.decide(id, refuse=False, who="Ann")
     assert ward.take_part(id, [("train", 0, {})])
 
 

@@ -189,6 +189,17 @@ def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_the
     assert find_quartiles(federation.run(recipe).study) == pytest.approx(np.quantile(rows.age, [0.25, 0.5, 0.75]))
 
 
+def test_study_with_sites_of_0_6_runs_once_its_extreme_value_is_excluded(tmp_path, rows, monkeypatch):
+    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
+    rows = rows.assign(lab=rows.lab.clip(upper=25))
+    federation = connect(tmp_path, rows)
+    federation.rules = [each.model_copy(update={"similar_studies": "allow"}) for each in federation.rules]
+    task = {"formula": "died ~ lab"}
+    assert "exclude such values with `rows`" in federation.run(format_recipe(task, {"name": "regression"})).why
+    outcome = federation.run(format_recipe(task | {"rows": {"lab": {"max": 20}}}, {"name": "regression"}))
+    assert_exact(outcome, rows[rows.lab <= 20], task["formula"])
+
+
 def test_run_that_a_person_has_approved_under_0_6_asks_once_more(tmp_path, rows):
     federation = connect(tmp_path, rows)
     rules = federation.rules[0].model_copy(update={"approve": "ask"})

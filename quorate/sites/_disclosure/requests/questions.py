@@ -76,7 +76,7 @@ def review_request(site: Site, rules: Rules, training: Training, recipe: Recipe,
             return False
         if training.approver:
             has_decided = training.true_values in ("approved", "refused") or _has_approved_when_held(training)
-            if not is_asked or has_decided or has_code:
+            if not is_asked or has_decided or has_code or asks_for_true_rows(recipe, rules):
                 return False
             reasons = [_ASKS_AGAIN]
         if "weights" in recipe.tables["task"]:
