@@ -330,8 +330,10 @@ class GrpcLink(ReconnectingClient[None]):
             text += f"; a transfer continues after {done / 1e6:.1f} MB"
         if self._revision != NEWEST:
             text += f"; the server runs quorate {self._revision.release}"
+        if not self._revision.has_sessions:
+            text += ". It does not record what is logged after the last step"
         if self._setup.settings.program == "auto" and not self._revision.corrects_drift:
-            text += ", whose `auto` does not notice if the workers' data differ, and may then lose accuracy"
+            text += ". Its `auto` does not notice if the workers' data differ, and may then lose accuracy"
         self._log(text)
         return self._line
 

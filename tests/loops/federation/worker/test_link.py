@@ -316,7 +316,7 @@ def test_a_server_of_0_6_gets_its_own_revision_and_need_not_send_heartbeats(serv
     server.welcome()
     own.send(Packet(Update(sequence=1, version=0, step=1, momentum=0.9)))
     server.wait(70)
-    assert (len(server.streams), server.lines[-1].endswith("the server runs quorate 0.6")) == (2, True)
+    assert (len(server.streams), "the server runs quorate 0.6" in server.lines[-1]) == (2, True)
     sent = b"".join(server.streams[-1].frames)
     assert b'"own loop":"2"' in sent
     assert b"alive   {}" in sent
