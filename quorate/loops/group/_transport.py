@@ -108,6 +108,7 @@ class GroupTransport:
                 'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
         self.steps_locally = not self._traits.equal_replicas
+        self.exchanges_gradients = not self._traits.steps_locally
         self.extrapolates = self._traits.has_outer_state
         self._last_step = steps
         self._has_begun = False

@@ -61,7 +61,7 @@ class DistributedLoop(Loop):
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
 
     Raises:
-        QuorateError: If optimizers share a parameter, or one calls its closure several times. At
+        QuorateError: If optimizers share a parameter, or one calls its closure at other weights. At
             the end of the context, if the workers have made different numbers of steps. From `optimizer.step()`, a
             RunError that names the ranks that have failed or are late.
 

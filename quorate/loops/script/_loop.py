@@ -9,32 +9,16 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-import torch
-
 from quorate.core._shared_models import mark_shared
+from quorate.core._torch_internals import get_backward_pass_id
 from quorate.core.errors import QuorateError
 from quorate.loops.script._boost import Boost
+from quorate.loops.script._closures import EarlyClosures
 from quorate.loops.script._step_ends import StepEnds
 from quorate.loops.script._step_hooks import Closure, Step, StepHooks
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._optimizer_trial import Behaviour
-
-
-def _evaluate(closure: Closure) -> Closure:
-    """Compute the gradients now, and return a closure that only gives the loss."""
-    with torch.enable_grad():
-        losses = [closure()]
-
-    def get_loss() -> Any:
-        if not losses:
-            raise QuorateError(
-                "the optimizer computes several gradients in a step, which workers can't exchange",
-                "use one that calls its closure once, such as SGD or Adam",
-            )
-        return losses.pop()
-
-    return get_loss
 
 
 class Loop(ABC):
@@ -71,6 +55,9 @@ class Loop(ABC):
         optimizers = script.optimizers
         behaviours = script.behaviours if transport.steps_locally else [Behaviour()] * len(optimizers)
         self._boosts = list(map(Boost, optimizers, behaviours))
+        self._closures = list(map(EarlyClosures, optimizers))
+        self._backward_passes = [-1] * len(optimizers)  # those of their last steps, if these were within one
+        self._has_partial_steps = False
         self._step_ends = StepEnds(len(optimizers))
         self._hooks: list[StepHooks] = []
         self._on_finish: Callable[[float, int], None] | None = None
@@ -89,11 +76,12 @@ class Loop(ABC):
         transport = self._transport
         boost = self._boosts[number]
 
+        self._check_partial_step(number)
         script.require_possible_step()
         if number == 0 and self._step_ends.close():
             self._end_step(is_late=True)
         if closure is not None and transport.reads_gradients:
-            closure = _evaluate(closure)
+            closure = self._closures[number].evaluate(closure)
         elif closure is not None:
             closure = partial(boost.call_with_own_settings, closure)
 
@@ -111,6 +99,23 @@ class Loop(ABC):
             script.clock.count_step()
             transport.end_step(is_late=False)
         self._remember_weights()
+
+    def _check_partial_step(self, number: int) -> None:
+        """Refuse an optimizer's second step within one backward pass, unless the workers only merge weights."""
+        before = self._backward_passes[number]
+        self._backward_passes[number] = get_backward_pass_id()
+        if before == -1 or before != self._backward_passes[number]:
+            return
+        problem = "the optimizer steps for each parameter during `backward()`"
+        remedy = "turn off its gradient release, and call `optimizer.step()` after `backward()`"
+        if self._transport.exchanges_gradients or self._script.clock.is_used:
+            raise QuorateError(f"{problem}, so the workers can't tell its steps apart", remedy)
+        if not self._has_partial_steps:
+            self._has_partial_steps = True
+            self._transport.warn(
+                f"{problem}. Each of these calls counts as a step, also for `period` and `steps`; to count batches,"
+                f" {remedy}"
+            )
 
     def _skip_update(self, number: int) -> None:
         """Count an update for which the transport has taken gradients, but that the script has left out."""

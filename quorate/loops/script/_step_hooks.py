@@ -12,8 +12,6 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
-from quorate.core._torch_internals import get_backward_pass_id
-from quorate.core.errors import QuorateError
 from quorate.loops.script._hooks import replace_methods
 from quorate.loops.script._search import is_or_wraps
 
@@ -36,7 +34,6 @@ class StepHooks:
         self._step: Step | None = None
         self._nested = 0  # PyTorch runs the hooks again if a subclass calls `super().step()`
         self._count = 0
-        self._backward_pass = -1  # that of the last step, if it was within one
         untraced: Any = torch.compiler.disable
         stack.callback(self._abandon)
         self._pre_hook = stack.enter_context(optimizer.register_step_pre_hook(untraced(self._begin)))
@@ -66,7 +63,6 @@ class StepHooks:
             self._nested += 1
             return None
         self._abandon()
-        self._require_whole_step()
         self._count += 1
         self._step = self._run_step(kwargs.get("closure", args[1] if len(args) > 1 else None))
         closure = next(self._step)
@@ -75,15 +71,6 @@ class StepHooks:
         if "closure" in kwargs:
             return args, {**kwargs, "closure": closure}
         return (args[0], closure, *args[2:]), kwargs
-
-    def _require_whole_step(self) -> None:
-        before = self._backward_pass
-        self._backward_pass = get_backward_pass_id()
-        if before == self._backward_pass != -1:
-            raise QuorateError(
-                "the optimizer steps for each parameter during `backward()`, so the workers can't tell its steps apart",
-                "turn off its gradient release, and call `optimizer.step()` after `backward()`",
-            )
 
     def _is_within_step(self) -> bool:
         """Return whether the optimizer itself is the caller; if not, its last step has raised an error."""

@@ -19,6 +19,8 @@ class Transport(Protocol):
     """Whether the workers' models may differ between steps."""
     reads_gradients: bool
     """Whether `before_update` needs the gradients."""
+    exchanges_gradients: bool
+    """Whether it may replace them, which it can do only for whole backward passes."""
     extrapolates: bool
     """Whether an outer optimizer continues each change of the weights."""
     workers: int

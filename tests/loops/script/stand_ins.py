@@ -30,6 +30,7 @@ class RecordingTransport:
     script: Any
     steps_locally: bool = True
     reads_gradients: bool = False
+    exchanges_gradients: bool = False
     extrapolates: bool = False
     workers: int = 3
     differs: bool = True

@@ -141,11 +141,56 @@ def test_a_closure_sees_the_scripts_rate_and_precedes_a_transport_that_needs_gra
     assert loop.read_weights() == [0.25, 0.25]
 
 
-def test_a_second_call_of_the_closure_is_refused_if_gradients_are_exchanged():
+def test_a_closure_may_be_called_again_at_the_same_weights():
+    losses = []
     with BareLoop(reads_gradients=True) as loop:
-        loop.first.register_step_pre_hook(lambda _, args, kwargs: kwargs["closure"]())
+        loop.first.register_step_pre_hook(lambda _, args, kwargs: losses.append(kwargs["closure"]()))
+        for loss in (5.0, 6.0):
+            assert loop.first.step(closure=lambda loss=loss: loss) == loss
+    assert losses == [5, 6]
+    assert loop.read_weights() == [1 - 2 * 2 / 8, 1]
+
+
+@pytest.mark.parametrize("change", [lambda weight: weight.data.neg_(), lambda weight: weight.grad.zero_()])
+def test_a_closure_that_would_compute_other_gradients_is_refused(change):
+    def call_and_change(optimizer, args, kwargs):
+        kwargs["closure"]()
+        change(loop.model[0])
+
+    with BareLoop(reads_gradients=True) as loop:
+        loop.first.register_step_pre_hook(call_and_change)
         with pytest.raises(QuorateError, match="several gradients"):
             loop.first.step(closure=lambda: None)
+
+
+def release_gradients(optimizer):
+    """Return two weights whose gradients each cause a step."""
+    weights = [torch.ones(1, requires_grad=True) for _ in range(2)]
+    for each in weights:
+        each.register_post_accumulate_grad_hook(lambda _: optimizer.step())
+    return weights
+
+
+@pytest.mark.parametrize(("exchanges_gradients", "has_clock"), [(True, False), (False, True)])
+def test_a_backward_pass_may_hold_one_step_but_not_two_if_batches_count(exchanges_gradients, has_clock):
+    with BareLoop(exchanges_gradients=exchanges_gradients) as loop:
+        loop.script.clock.is_used = has_clock
+        weights = release_gradients(loop.first)
+        for each in weights:
+            each.sum().backward()
+        assert loop.read_weights() == [1 - 2 * 2 / 8, 1]
+        with pytest.raises(QuorateError, match="steps for each parameter"):
+            sum(weights).backward()
+
+
+def test_local_steps_within_a_backward_pass_are_made_with_one_warning():
+    with BareLoop() as loop:
+        weights = release_gradients(loop.first)
+        for _ in range(2):
+            sum(weights).backward()
+    assert loop.read_weights() == [1 - 4 * 2 / 8, 1]
+    (warning,) = loop.transport.warnings
+    assert "Each of these calls counts as a step" in warning
 
 
 @pytest.mark.parametrize("number", [0, 1])

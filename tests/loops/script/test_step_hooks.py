@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.core.errors import QuorateError
 from quorate.loops.script._step_hooks import StepHooks
 
 STEP = ["begin", "update", "restore", "script's hook", "end"]
@@ -126,13 +125,3 @@ def test_each_call_of_a_scaler_for_this_optimizer_is_one_step(optimizer, stack):
     for given in (optimizer, SimpleNamespace(optimizer=optimizer), Recording(stack)):
         scaler.step(given, is_finite=False)
     assert optimizer.events == 2 * STEP + 2 * ["begin", "restore", "end"]
-
-
-def test_a_backward_pass_may_hold_one_step_but_not_two(optimizer):
-    weights = [torch.ones(1, requires_grad=True) for _ in range(2)]
-    for each in weights:
-        each.register_post_accumulate_grad_hook(lambda _: optimizer.step())
-        each.sum().backward()
-    assert optimizer.events == 2 * STEP
-    with pytest.raises(QuorateError, match="steps for each parameter"):
-        sum(weights).backward()

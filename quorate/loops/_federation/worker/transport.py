@@ -69,6 +69,7 @@ class ServerTransport:
 
     steps_locally = True
     reads_gradients = False
+    exchanges_gradients = False
     _state: State
 
     def __init__(
