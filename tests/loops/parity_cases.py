@@ -131,7 +131,7 @@ def release_gradients(optimizer):
 
 
 MISTAKES = {
-    "steps for each parameter": make_script(prepare=release_gradients),
+    "steps for each parameter": make_script(LOCAL | {"steps": None}, prepare=release_gradients),
     "no parameter of the model": make_script(make=lambda _: habits.create()[1]),
     "LBFGS computes": with_optimizer(torch.optim.LBFGS),
     "no optimizer of the loop has": make_script(make=lambda model: torch.optim.SGD(model[0].parameters(), 0.05)),
@@ -216,6 +216,16 @@ def read_and_repeat(optimizer, closure):
 class TwoGradients(torch.optim.SGD):
     def step(self, closure=lambda: None):
         closure()
+        weight = self.param_groups[0]["params"][0].data
+        weight.mul_(2)
+        closure()
+        weight.div_(2)
+        super().step()
+
+
+class RepeatsClosure(torch.optim.SGD):
+    def step(self, closure=lambda: None):
+        closure()
         super().step(closure)
 
 
@@ -248,6 +258,13 @@ DIFFERENCES = {
 """By words of the manual's row: the script, and what a process group and a federation say."""
 
 
+def case_a_closure_that_is_called_twice_at_the_same_weights_gives_the_steps_of_plain_pytorch(folder):
+    script = with_optimizer(RepeatsClosure, step=lambda each, closure: each.step(lambda: (each.zero_grad(), closure())))
+    for outcome in observe_both({"twice": script})["twice"]:
+        assert outcome[1:] == (set(), "")
+        torch.testing.assert_close(outcome.result, script(), rtol=0, atol=1e-12)
+
+
 def case_the_transports_differ_as_the_manual_says(folder):
     section = (
         (ROOT / "docs/details/loop-rules.md").read_text().split("## Process group or federation")[1].split("##")[0]
@@ -276,6 +293,18 @@ def train_heads(kind, settings, steps):
         own = nn.utils.parameters_to_vector(model.parameters()).detach()
     assert optimizer.param_groups[0]["owner"] == rank
     return gather(own)
+
+
+def case_a_stream_has_the_same_result_if_its_own_connections_are_refused(folder):
+    def refuse(_):
+        raise ConnectionRefusedError("refused by a firewall")
+
+    expected = train_heads(torch.optim.AdamW, AHEAD, 6)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("quorate.engines.processes._socket_mesh._begin_connection", refuse)
+        with nullcontext() if join() else pytest.warns(QuorateWarning, match="refused by a firewall"):
+            found = train_heads(torch.optim.AdamW, AHEAD, 6)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
 def case_optimizers_are_equal_when_auto_returns_to_gradients(folder):

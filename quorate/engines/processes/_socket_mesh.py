@@ -29,9 +29,11 @@ from quorate.engines.processes.detours import _find_route
 from quorate.engines.processes.interfaces import _find_ipv6_address, interface_address
 
 _POLL = 0.02  # seconds between two reads of the store
+_CHECK_INTERVAL = 1.0  # seconds between two checks whether another rank has failed to connect
 _CONNECT_TIMEOUT = 60.0  # seconds, once all ranks listen
 _LONGEST_WAIT = 2e6  # seconds; `poll` takes milliseconds in 32 bits
 _WAKE = 1 << 16  # bytes that are worth waking up for
+_FAILED = "failed"  # a key of the store
 _TOKEN, _RANK = 8, 4  # bytes of a connection's first message
 
 
@@ -94,9 +96,27 @@ class SocketMesh:
         self.arrivals = [0.0] * size
         """The seconds that each rank's message has taken in the last `swap`."""
         self._aborted = threading.Event()
+        self._next_check = time.monotonic() + _CHECK_INTERVAL
 
     def connect(self) -> None:
         """Connect to all other ranks, which must call this, too."""
+        try:
+            self._connect_peers()
+        except OSError:
+            self._store.set(_FAILED, "")  # so that no rank waits for this one
+            raise
+
+    def gather_errors(self, own: str) -> list[str]:
+        """Return the errors of all ranks' `connect`, given this rank's, which is "" if it has succeeded."""
+        gather = StoreGather(self._store, "errors", self._rank, json.dumps(own), _POLL)
+        until = time.monotonic() + self._timeout + _CONNECT_TIMEOUT
+        while len(found := gather.read()) < self._size:
+            if time.monotonic() > until:
+                raise TimeoutError(f"only {len(found)} of {self._size} ranks have tried to connect")
+        errors = [json.loads(found[rank]) for rank in range(self._size)]
+        return [each for each in errors if each]
+
+    def _connect_peers(self) -> None:
         with _listen() as listener, selectors.DefaultSelector() as selector:
             own = _Address(*listener.getsockname()[:2], token_hex(_TOKEN))  # type: ignore[call-arg]
             selector.register(listener, selectors.EVENT_READ, partial(self._accept, selector, own))
@@ -119,7 +139,7 @@ class SocketMesh:
         gather = StoreGather(self._store, "addresses", self._rank, json.dumps(own), _POLL)
         until = time.monotonic() + self._timeout
         while len(found := gather.read()) < self._size:
-            if self._aborted.is_set() or time.monotonic() > until:
+            if self._must_give_up(until):
                 raise TimeoutError(f"only {len(found)} of {self._size} ranks have begun to connect")
         return [_Address(*json.loads(found[rank])) for rank in range(self._size)]
 
@@ -127,13 +147,23 @@ class SocketMesh:
         """Call the handler of each socket that is ready; a stray connection holds up no rank."""
         until = time.monotonic() + min(self._timeout, _CONNECT_TIMEOUT)
         while len(self.peers) < self._size - 1:
-            if self._aborted.is_set() or time.monotonic() > until:
+            if self._must_give_up(until):
                 missing = format_ranks(sorted(set(range(self._size)) - {self._rank, *self.peers}))
                 raise TimeoutError(f"{listener.getsockname()[0]} has no connection with the ranks {missing}")
             for key, _ in selector.select(_POLL):
                 if key.fileobj is not listener:
                     selector.unregister(key.fileobj)
                 key.data(key.fileobj)
+
+    def _must_give_up(self, until: float) -> bool:
+        """Return whether to stop waiting for the other ranks. The store is asked rarely, since it may be far away."""
+        now = time.monotonic()
+        if self._aborted.is_set() or now > until:
+            return True
+        if now < self._next_check:
+            return False
+        self._next_check = now + _CHECK_INTERVAL
+        return bool(self._store.check([_FAILED]))
 
     def _introduce(self, rank: int, address: _Address, peer: socket.socket) -> None:
         """Send the first message of a connection that this rank has begun."""

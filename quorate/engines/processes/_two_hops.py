@@ -42,6 +42,7 @@ class TwoHops:
         self._rank = rank
         self.mesh = mesh
         self._is_used = False
+        self._connection: Future[Exception | None] = Future()
         self._calls: SimpleQueue[tuple[Call, Callable[[], None]] | None] = SimpleQueue()
         self._thread = threading.Thread(
             target=self._serve, args=(torch.get_num_threads(),), name="quorate-two-hops", daemon=True
@@ -75,9 +76,15 @@ class TwoHops:
         self._is_used = True
         return call
 
+    def gather_errors(self) -> list[str]:
+        """Wait until all workers have tried to connect, and return why any have failed; all must call this once."""
+        error = self._connection.result()
+        return self.mesh.gather_errors("" if error is None else str(error) or type(error).__name__)
+
     def _serve(self, threads: int) -> None:
         initialize_thread_count(threads)
         error = self._attempt(self.mesh.connect)
+        self._connection.set_result(error)
         while (item := self._calls.get()) is not None:
             call, run = item
             # After an error, the workers' messages would no longer match.

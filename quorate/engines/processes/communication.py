@@ -11,6 +11,7 @@ deadlock. Those messages go through host memory and gloo.
 from __future__ import annotations
 
 import time
+import warnings
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
@@ -23,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.distributed_c10d import Store
 
-from quorate.core.errors import QuorateError, RunError
+from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.group_node import no_such_rank
 from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, validate_ragged
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
@@ -164,6 +165,7 @@ class Communication:
         self._gathers = OrderedCompletion()
         self._unawaited = UnawaitedSends()
         self._hops: TwoHops | None = None
+        self._hop_errors: list[str] | None = None
 
     def _process_group(self, device: torch.device) -> Any:
         """Return torch's process group for tensors on a device; None for the default one."""
@@ -495,6 +497,27 @@ class Communication:
             )
 
         return start
+
+    def _are_hops_connected(self) -> bool:
+        """Return whether all ranks have got the connections of `_open_hops`; the first call waits for all of them."""
+        assert self._hops is not None
+        if self._hop_errors is None:
+            what = "connect"
+            start = self._worker.now()
+            try:
+                with self._worker.waiting(what):
+                    self._hop_errors = self._hops.gather_errors()
+            except (OSError, RuntimeError) as error:
+                raise self._worker.failure(what, *self._worker.progress, start, error, self._members) from error
+            if self._hop_errors and self.rank == 0:
+                warnings.warn(
+                    f"the processes can't open TCP connections of their own: {'; '.join(self._hop_errors)}. Their"
+                    " changes go through the process group instead, which is slower; GLOO_SOCKET_IFNAME chooses the"
+                    " network interface",
+                    QuorateWarning,
+                    stacklevel=2,
+                )
+        return not self._hop_errors
 
     def _get_arrivals(self) -> list[float]:
         """Return the seconds that each rank's part has taken in a first hop, while the parts are being combined."""

@@ -46,6 +46,12 @@ def open_hops(node: Node) -> StartHops:
     return partial(_start_in_background, node)
 
 
+def are_hops_connected(node: Node) -> bool:
+    """Return whether the hops that `open_hops` has returned can be used. All workers must call this."""
+    ask_own = getattr(node, "_are_hops_connected", None)
+    return ask_own is None or bool(ask_own())
+
+
 def _start_in_background(
     node: Node, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int, wait: Wait = None
 ) -> Awaitable[list[Message]]:

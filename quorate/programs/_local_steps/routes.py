@@ -14,7 +14,7 @@ from quorate.core.messages import Message, Ragged
 from quorate.core.node import Node
 from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaves
-from quorate.exchange.collectives._two_hops import open_hops
+from quorate.exchange.collectives._two_hops import are_hops_connected, open_hops
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket
 from quorate.programs._local_steps.fragments import Fragment, Outgoing
@@ -110,7 +110,8 @@ class AllGather:
             self._append(bucket, message, sent.get_stretch(bucket), None if number else note)
             for number, (bucket, message, _) in enumerate(sent.iterate())
         ]
-        if self._start_hops is None or any(isinstance(like, Ragged) for _, like in outgoing):
+        is_ragged = any(isinstance(like, Ragged) for _, like in outgoing)
+        if self._start_hops is None or is_ragged or not are_hops_connected(self._node):
             sent.wait()
             calls = [self._node.all_gather(message, like) for message, like in outgoing]
             return self._read([await each for each in calls], sent, shares, note is not None)

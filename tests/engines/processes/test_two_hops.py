@@ -1,9 +1,13 @@
 from __future__ import annotations
 
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 import torch
 from torch.distributed import HashStore
 
+from quorate.engines.processes import _socket_mesh
 from quorate.engines.processes._socket_mesh import SocketMesh
 from quorate.engines.processes._two_hops import TwoHops
 
@@ -58,3 +62,32 @@ def test_an_abort_fails_a_call_that_waits_for_the_others(workers):
     call = workers[0].start(cut(torch.ones(6)), add, LIKE)
     workers[0].abort()
     assert isinstance(call.exception(10), RuntimeError)
+
+
+def test_connected_workers_gather_no_errors(workers):
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(TwoHops.gather_errors, workers)) == [[]] * 3
+
+
+@pytest.mark.parametrize("function", ["_listen", "_begin_connection"])
+def test_all_workers_learn_that_one_could_not_connect_before_their_timeout(monkeypatch, function):
+    working = getattr(_socket_mesh, function)
+    calls = itertools.count()
+
+    def fail_once(*args):
+        if next(calls) == 0:
+            raise PermissionError("not permitted")
+        return working(*args)
+
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    monkeypatch.setattr(_socket_mesh, function, fail_once)
+    monkeypatch.setattr(_socket_mesh, "_CONNECT_TIMEOUT", 3e7)
+    monkeypatch.setattr(_socket_mesh, "_CHECK_INTERVAL", 0.01)
+    store = HashStore()
+    workers = [TwoHops(rank, SocketMesh(store, rank, 2, 3e7)) for rank in range(2)]
+    with ThreadPoolExecutor(2) as pool:
+        first, second = pool.map(TwoHops.gather_errors, workers)
+    for each in workers:
+        each.close()
+    assert first == second
+    assert "not permitted" in first
