@@ -143,7 +143,13 @@ def claim_errors(claim: Claim, procedure: Procedure, nonce: str, worker: bytes |
         )
     if job.steps != expected.steps:
         errors.append(f"it has {job.steps} steps, not {expected.steps}")
-    return errors + differing_settings(job.declared, expected.declared)
+    errors += differing_settings(job.declared, expected.declared)
+    if job.declared.get("kept_weights") != expected.declared.get("kept_weights"):
+        errors.append(
+            "worker and verifier must have the same frozen weights: load them from one file, or, if they are only"
+            " random, give both sides `initialize=quorate.proofs.loop.reset_weights` and record again"
+        )
+    return errors
 
 
 def verify(

@@ -213,6 +213,14 @@ def test_keep_begins_with_the_given_weights_also_after_a_state_was_loaded():
     torch.testing.assert_close(own.begin(Rand(0)), given, rtol=0, atol=0)
 
 
+def test_a_rejection_for_other_frozen_weights_names_a_remedy_that_works(tmp_path):
+    claim = record_adapted(tmp_path / "kept").claim
+    assert "initialize=quorate.proofs.loop.reset_weights" in claim_errors(claim, adapted(base=0.25), "", None)[-1]
+    claim = record_adapted(tmp_path / "drawn", initialize=reset_weights).claim
+    agreed = adapted(base=0.25, initialize=reset_weights)
+    assert verify(claim, Proof(tmp_path / "drawn", agreed), [0], agreed).accepted
+
+
 def test_a_function_initializes_frozen_weights_too():
     own = adapted(initialize=lambda module: module.base.weight.fill_(3))
     assert own.begin(Rand(0))["weights/base.weight"].eq(3).all()
