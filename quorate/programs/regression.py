@@ -30,7 +30,7 @@ from quorate.statistics import Procedure
 from quorate.statistics._details import OLD_SITES, Details
 from quorate.statistics._disclosure.screening.plan_tests import build_scope
 from quorate.statistics._log_rank import describe_test
-from quorate.statistics._screening.notes import NO_MEDIANS, NOT_SCREENED, list_lost_groups, list_notes
+from quorate.statistics._screening.notes import NO_MEDIANS, NOT_SCREENED, list_notes
 from quorate.statistics._screening.plans import describe_plan, require_intact_subgroup, warn_of_subgroup
 from quorate.statistics._screening.procedure import Screening, screen
 from quorate.statistics._screening.ungrouped import leave_out_ungrouped
@@ -111,6 +111,7 @@ async def regression(
     ridge: float = 0.0,
     ties: Literal["efron", "breslow"] = "efron",
     max_rounds: int = 50,
+    robust: bool | None = None,
     cohort: int | None = None,
     gathering: Seconds = 30.0,
     patience: Seconds = 600.0,
@@ -130,6 +131,9 @@ async def regression(
             With a penalty, there are no p-values, and the intervals are not confidence intervals.
         ties: How Cox regression handles equal times.
         max_rounds: The largest number of rounds of the fit.
+        robust: Whether standard errors are robust (sandwich estimator) although everybody has one row. None: only for
+            overdispersed counts within a plan. With `group` in [task], or if people have several rows, they are always
+            cluster-robust. Sites need version 0.8 for this setting.
         cohort: The number of sites with which the study begins; None: all.
         gathering: The seconds for which it then waits for the others.
         patience: The seconds for which a site is waited for, before the run stops and can be resumed.
@@ -141,7 +145,7 @@ async def regression(
     assert training.task.records is not None
     schema, initial = training.task.records.schema, training.initial()
     settings: dict[str, Any] = {"family": family, "reference": reference, "site_effects": site_effects, "ridge": ridge}
-    settings |= {"ties": ties, "max_rounds": max_rounds}
+    settings |= {"ties": ties, "max_rounds": max_rounds, "robust": robust}
     design, models = plan_regression(schema, settings, study, server.size)
     statistics = build_statistics(training, study, settings, server.size)
     rounds = StatisticsRounds(server, statistics, exchange, patience=patience, least=cohort, gathering=gathering)
@@ -159,12 +163,12 @@ async def regression(
         found = model.state.derivatives
         rounds.commit(math.nan if found is None else -found.objective / model.problem.rows, to_parameters(model))
 
-    async def run_unless_withheld(procedure: Procedure[T]) -> T | None:
-        """Run a procedure; if its statistics are unavailable, note the reason and return None."""
+    async def run_unless_withheld(result: str, procedure: Procedure[T]) -> T | None:
+        """Run a procedure; if its statistics are unavailable, note the result and the reason, and return None."""
         try:
             return await rounds.run(procedure)
         except StatisticsUnavailable as error:
-            missing.append(error.problem)
+            missing.append(f"The study has no {result}: {error.problem}")
             return None
 
     missing = list[str]()
@@ -183,32 +187,35 @@ async def regression(
     fit = await rounds.run(screening.run(fit_regression(design, models, min_cell, commit)))
     details = Details(fit)
     if is_current:
-        for step in details.list_steps(screening, study):
-            await run_unless_withheld(step)
+        for result, step in details.list_steps(screening, study):
+            await run_unless_withheld(result, step)
     else:
         details.notes.append(OLD_SITES)
     description = None
     if study.describe is not False:
         test = "" if details.log_rank is None else describe_test(details.log_rank, len(fit.sites))
-        description = await run_unless_withheld(screening.describe_cohort(study, test, is_current))
+        result = "medians" if study.medians else "cohort table"
+        description = await run_unless_withheld(result, screening.describe_cohort(study, test, is_current))
         if description is None and study.medians:  # the rest of the table needs no approval
             without_medians = study.model_copy(update={"medians": False})
-            description = await run_unless_withheld(screening.describe_cohort(without_medians, test, is_current))
+            describing = screening.describe_cohort(without_medians, test, is_current)
+            description = await run_unless_withheld("cohort table", describing)
             if description is not None:
                 missing.append(NO_MEDIANS)
     if description is not None and schema._criteria and is_current:
-        details.exclusions = await run_unless_withheld(count_exclusions(schema, description.cohort)) or ()
+        counting = count_exclusions(schema, description.cohort)
+        details.exclusions = await run_unless_withheld("numbers of excluded rows", counting) or ()
 
     schemes = list_schemes(design, models, has_test_rows=fit.count("test_rows") > 0)
     if recoding is not None and not recoding.has_folds:
         schemes = [each for each in schemes if each.kind != "cross_validation"]
-    validations = [await run_unless_withheld(screening.run(validate(scheme, fit))) for scheme in schemes]
+    validations = [await run_unless_withheld("validation", screening.run(validate(scheme, fit))) for scheme in schemes]
     found = [each for each in validations if each is not None]
     notes = [*describe_plan(schema), *rounds.notes, *missing, *details.notes]
     if recoding is not None:
-        notes += list_notes(schema, recoding)
+        notes += list_notes(schema, recoding, models.folds)
     parameters = to_parameters(fit.model, details)
-    warnings = (*warn_of_subgroup(schema), *screening.warnings, *list_lost_groups(schema, study, recoding))
+    warnings = (*warn_of_subgroup(schema), *screening.list_warnings(study))
     return FittedStudy(parameters, details.fit, description, found, notes, warnings, min_cell, details)
 
 

@@ -25,14 +25,22 @@ from quorate.statistics.regression._absolute_risk import (
     estimate_risks,
 )
 from quorate.statistics.regression._proportional_hazards import TimeTrends, check_proportional_hazards
-from quorate.statistics.regression._refits import build_refit_statistics, cluster_by_person, fit_unadjusted
+from quorate.statistics.regression._refits import (
+    add_robust_sums,
+    build_refit_statistics,
+    fit_unadjusted,
+    needs_robust_errors,
+)
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.validation import _has_maximum
 from quorate.statistics.results import Exclusion, HypothesisTest
 
 NOT_CHECKED = "The sites' data were not checked for other units and codes."
-OLD_SITES = "A site has an earlier version of quorate, or the run began with one. Some tests are therefore missing."
+OLD_SITES = (
+    "A site has an earlier version of quorate, or the run began with one. Some tests are therefore missing. Upgrade"
+    " all sites, and run the study again."
+)
 
 
 def build_statistics(
@@ -81,31 +89,34 @@ class Details:
     exclusions: tuple[Exclusion, ...] = ()
     notes: list[str] = field(default_factory=list)
 
-    def list_steps(self, screening: Screening, study: StudySettings) -> Iterator[Procedure[None]]:
-        """Yield the procedures, each of which must have run before the next one is taken."""
+    def list_steps(self, screening: Screening, study: StudySettings) -> Iterator[tuple[str, Procedure[None]]]:
+        """Yield the procedures with their results' names. Each must have run before the next one is taken."""
         design = self.fit.model.problem.design
         min_cell = screening.tighten(study).min_cell
-        yield self._store("findings", check_data(design.schema, min_cell))
-        yield self._store("fit", screening.run(cluster_by_person(self.fit)))
+        is_robust = needs_robust_errors(self.fit)
+        yield "checks of the data", self._store("findings", check_data(design.schema, min_cell))
+        yield "robust standard errors", self._store("fit", screening.run(add_robust_sums(self.fit, is_robust)))
         if study.unadjusted:
-            yield self._store("unadjusted", screening.run(fit_unadjusted(design, min_cell)))
+            fitting = screening.run(fit_unadjusted(design, min_cell, is_robust))
+            yield "unadjusted estimates", self._store("unadjusted", fitting)
         group = survival.find_group(design.schema, study)
         if group is not None:
-            yield self._store("log_rank", screening.run(compare_curves(design.schema, group)))
+            yield "log-rank test", self._store("log_rank", screening.run(compare_curves(design.schema, group)))
         if design.family != "cox" or not len(self.fit.model.problem.columns):
             return
         if not _has_maximum(self.fit.model):
             self.notes.append("Without a maximum of the likelihood, hazards are not tested, and there are no risks.")
             return
         if not design.settings.ridge:
-            yield self._store("trends", screening.run(check_proportional_hazards(self.fit)))
+            testing = screening.run(check_proportional_hazards(self.fit))
+            yield "tests of proportional hazards", self._store("trends", testing)
         if not study.risk_at:
             return
         if design.recoding is None or not design.recoding.has_rules or min_cell == 1:
-            yield self._store("risks", screening.run(estimate_risks(self.fit, study.risk_at, min_cell)))
+            yield "risks", self._store("risks", screening.run(estimate_risks(self.fit, study.risk_at, min_cell)))
         else:
             grid = Grid(design.schema, group)
-            yield self._store("risks", screening.run(bound_risks(self.fit, study.risk_at, min_cell, grid)))
+            yield "risks", self._store("risks", screening.run(bound_risks(self.fit, study.risk_at, min_cell, grid)))
             self.notes.append(f"At sites with rules, absolute risks are within {TOLERANCE} of the pooled rows'.")
 
     def _store(self, name: str, procedure: Procedure[object]) -> Procedure[None]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from quorate.statistics._advice import name_setting
 from quorate.statistics._curve_bounds import (
     TOLERANCE,
     Bounds,
@@ -21,7 +22,7 @@ from quorate.statistics._disclosure.answers.time_tree import build_tree, find_sl
 from quorate.statistics._grid_counts import CountedGrid
 from quorate.statistics.results import SurvivalCurve
 from quorate.statistics.suppression import Mask
-from quorate.tasks.records import Floats
+from quorate.tasks.records import Floats, Schema
 
 _DEFAULT_TIMES = 60
 
@@ -36,7 +37,7 @@ def describe_method(counted: CountedGrid) -> str:
     )
 
 
-def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[float]) -> SurvivalCurve:
+def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[float], schema: Schema) -> SurvivalCurve:
     """Return a curve from time 0 on.
 
     Args:
@@ -48,7 +49,7 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
     times = np.array([each for each in listed if each > 0]) if listed else default
     is_shown = _find_shown(before, times)
 
-    remedy = "Select more rows"
+    remedy = "Include more people"
     if curve:
         remedy += ", or choose `curves_by` with fewer and larger groups"
     if len(counted.searches) > 1:
@@ -59,11 +60,11 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
         nearest = np.unique(possible[np.abs(times[~is_shown, None] - possible).argmin(axis=1)])
         nearest = np.setdiff1d(nearest, times[is_shown])
         if len(nearest):
-            remedy = f"The nearest possible `times` in [study] are {format_times(nearest)}."
+            remedy = f"Try {format_times(nearest)} as {name_setting(schema, 'times')}, which are the nearest possible."
     note = " ".join(describe_withheld(times[~is_shown], remedy))
     if not is_shown.any():
         note = note or f"There are too few events for a curve. {remedy}"
-        return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note)
+        return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note, omission=note)
 
     times = np.append(0.0, times[is_shown])
     slots = find_slots(build_tree().times, times)
@@ -77,6 +78,7 @@ def build_curve(label: str, counted: CountedGrid, curve: int, listed: Sequence[f
         survival=tuple(estimates),
         at_risk=tuple(_count_at_risk(before, each + each % 2, each + 1) for each in slots[1:]),
         note=note,
+        omission=note,
         at_start=_count_at_risk(before, 1, 1),
     )
     # Most tables have no event at time 0, so a value below 1 would mislead unless some are certain.

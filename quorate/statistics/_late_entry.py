@@ -32,7 +32,6 @@ _METHOD = (
     f" about {_FINE:,}. Each value is within {TOLERANCE} of the pooled rows' estimate, which is unstable if few rows"
     " are at risk early."
 )
-_REMEDY = f"{survival._FINER_GRID} If few rows are at risk early, leave out the earliest times with `rows`."
 
 
 @dataclass(frozen=True)
@@ -77,17 +76,27 @@ def estimate_curves(
     events = np.column_stack([events, counts[:, EVENT, -1]])
     allowed = np.append(np.full(len(grid), shown.total), False)
     cuts = survival._find_cuts(events, allowed, rule)
-    whole = _build_curve(survival.ALL, grid, counts.sum(axis=0), cuts, rule)
+    remedy = (
+        f"{survival._advise_finer_grid(schema)} If few rows are at risk early, leave out the earliest times with `rows`"
+        f" in [{schema._section}]."
+    )
+    whole = _build_curve(survival.ALL, grid, counts.sum(axis=0), cuts, rule, remedy)
     curves = [whole.model_copy(update={"note": f"{_METHOD} {whole.note}".strip()})]
     group = survival.find_group(schema, settings)
     for index, name in enumerate(() if group is None else schema.predictors[group].categories):
-        if counts[index].any():
-            own = survival._add_cuts(cuts, events[index], allowed, rule) & shown.group_totals[index]
-            curves.append(_build_curve(name, grid, counts[index], own, rule))
+        if not counts[index].any():
+            continue
+        if shown.group_totals[index]:
+            own = survival._add_cuts(cuts, events[index], allowed, rule)
+            curves.append(_build_curve(name, grid, counts[index], own, rule, remedy))
+        else:
+            curves.append(survival._withhold_group(name, schema))
     return tuple(curves)
 
 
-def _build_curve(label: str, grid: Floats, counts: Floats, is_shown: Mask, rule: CellRule) -> SurvivalCurve:
+def _build_curve(
+    label: str, grid: Floats, counts: Floats, is_shown: Mask, rule: CellRule, remedy: str
+) -> SurvivalCurve:
     """Return the curve of counts (3, slots). Numbers at risk would differ by a few people, unless `min_cell` is 1."""
     before = accumulate_counts(np.pad(counts, ((0, 0), (1, 0))))
     entered = before.lower[ENTERED]
@@ -100,11 +109,13 @@ def _build_curve(label: str, grid: Floats, counts: Floats, is_shown: Mask, rule:
     shares, variance = estimate_survival(before.lower)
     estimates = map(add_interval, bounds.clip(shares[slots])[is_narrow], variance[slots[is_narrow]])
     followed = (entered - left)[[edges[0], *slots[is_narrow] + 1]]
+    omission = " ".join(describe_withheld(grid[chosen[~is_narrow]], remedy))
     return SurvivalCurve(
         label=label,
         times=(0.0, *grid[chosen[is_narrow]].tolist()),
         survival=(Estimate(value=1.0), *estimates),
         at_risk=tuple(int(each) if rule.min_cell == 1 else None for each in followed),
         at_start=int(followed[0]) if rule.min_cell == 1 else None,
-        note=" ".join(describe_withheld(grid[chosen[~is_narrow]], _REMEDY)),
+        note=omission,
+        omission=omission,
     )

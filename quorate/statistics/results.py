@@ -243,6 +243,7 @@ class SurvivalCurve(_Result):
 
     Args:
         at_start: The rows at risk before any event, also if time 0 is withheld; None if withheld or before 0.6.
+        omission: The sentences of `note` that say what is withheld, and how to get it.
     """
 
     label: str
@@ -251,6 +252,7 @@ class SurvivalCurve(_Result):
     at_risk: tuple[int | None, ...]
     note: str = ""
     at_start: int | None = None
+    omission: str = ""
 
 
 class Study(_Result):

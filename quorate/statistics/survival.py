@@ -25,6 +25,7 @@ import numpy as np
 from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import StudySettings
 from quorate.statistics import Arrays, Contribution, Procedure, Query, Shapes, Statistic, _grid_curves
+from quorate.statistics._advice import name_setting
 from quorate.statistics._base import Renamed, SingleQuery
 from quorate.statistics._curve_bounds import (
     TOLERANCE,
@@ -50,11 +51,10 @@ _FINE = "fine."  # the prefix of the counts between the recipe's times
 _ROUND_TIMES = 8  # at most so many times of that grid are preferred as the ends of collections
 _STEPS = tuple(float(f"{digit}e{power}") for power in range(-4, 10) for digit in (1, 2, 5))
 _CENSORED, _EVENT = 0, 1
-_FINER_GRID = "List more `times` in [study] before these, which makes the grid finer."
 _TOO_FEW = "There are too few people."
-_SIZE_WITHHELD = (
-    "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
-    " another or no category, leave them out with `rows` in [task] or [plan]."
+_NO_TEST = (
+    "There is no log-rank test: at sites with rules, only a regression computes it, for groups that can be compared"
+    " within sites."
 )
 _INDEPENDENT_ROWS = "Intervals and tests treat the rows of one person as independent."
 
@@ -121,7 +121,9 @@ def require_valid_curves(schema: Schema, settings: StudySettings) -> None:
         raise RecipeError(
             f"`{'times' if times else 'curves_by'}` in [study] is for Kaplan-Meier curves, which need a column of times"
             " and a target with two classes",
-            'time = "..." and event = "..." in [task]; or remove the setting',
+            "name the time as Surv(time, event) in `formula`; or remove the setting"
+            if schema._formula is not None
+            else 'time = "..." and event = "..." in [task]; or remove the setting',
         )
     find_group(schema, settings)
 
@@ -306,10 +308,13 @@ def estimate_curves(
     parts = [
         _coarsen_counts(rows[index], people[index], rule, not shown.group_events[index], is_round) for index in drawn
     ]
+    finer = _advise_finer_grid(schema)
     at_zero = total["events_at_zero"].round()
     timed = rows[:, :, :-1].sum(axis=(1, 2))
     curves = {
-        index: _begin_curve(_build_curve(names[index], grid, is_listed, [part]), at_zero[index], timed[index], rule)
+        index: _begin_curve(
+            _build_curve(names[index], grid, is_listed, [part], finer), at_zero[index], timed[index], rule
+        )
         for index, part in zip(drawn, parts, strict=True)
     }
     rest = [index for index in range(len(rows)) if index not in drawn and rows[index].any()]
@@ -326,11 +331,11 @@ def estimate_curves(
         if test and settings.times:
             test.append(
                 f"The test ends at {grid[-1]:g}, the last of `times`, and ignores later events. To test the whole"
-                " follow-up, remove `times` from [study]."
+                f" follow-up, remove {name_setting(schema, 'times')}."
             )
         notes += test
-    of_groups = [curves.get(index) or _withhold_curve(names[index], _SIZE_WITHHELD) for index in present]
-    whole = _build_curve(ALL, grid, is_listed, parts, notes)
+    of_groups = [curves.get(index) or _withhold_group(names[index], schema) for index in present]
+    whole = _build_curve(ALL, grid, is_listed, parts, finer, notes)
     return _begin_curve(whole, at_zero.sum(), timed.sum(), rule), *of_groups
 
 
@@ -352,26 +357,37 @@ def _estimate_with_rules(
         if not counted.before.upper[index + 1].any():
             continue
         if shown.group_totals[index]:
-            of_groups.append(_grid_curves.build_curve(name, counted, index + 1, settings.times))
+            of_groups.append(_grid_curves.build_curve(name, counted, index + 1, settings.times, schema))
         else:
-            of_groups.append(_withhold_curve(name, _SIZE_WITHHELD))
+            of_groups.append(_withhold_group(name, schema))
 
-    whole = _grid_curves.build_curve(ALL, counted, 0, settings.times)
+    whole = _grid_curves.build_curve(ALL, counted, 0, settings.times, schema)
     notes = [_grid_curves.describe_method(counted)]
     if whole.note:
         notes.append(f"Curve of all rows: {whole.note}")
     if schema.has_groups:
         notes.append(_INDEPENDENT_ROWS)
+    omission = whole.omission
     if len(of_groups) > 1 and not has_test:
-        notes.append(
-            "There is no log-rank test: at sites with rules, it needs the program `regression`, and groups that can be"
-            " compared within sites."
-        )
-    return whole.model_copy(update={"note": " ".join(notes)}), *of_groups
+        notes.append(_NO_TEST)
+        omission = f"{omission} {_NO_TEST}".strip()
+    return whole.model_copy(update={"note": " ".join(notes), "omission": omission}), *of_groups
 
 
 def _withhold_curve(label: str, note: str) -> SurvivalCurve:
-    return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note)
+    return SurvivalCurve(label=label, times=(), survival=(), at_risk=(), note=note, omission=note)
+
+
+def _withhold_group(label: str, schema: Schema) -> SurvivalCurve:
+    note = (
+        "The size of this group is withheld in the cohort's table, and its curve would reveal it. If a few rows have"
+        f" another or no category, leave them out with `rows` in [{schema._section}]."
+    )
+    return _withhold_curve(label, note)
+
+
+def _advise_finer_grid(schema: Schema) -> str:
+    return f"List these and many earlier times as {name_setting(schema, 'times')}, which makes the grid finer."
 
 
 def _find_round_times(grid: Floats, people: Floats, rule: CellRule) -> Mask:
@@ -455,7 +471,7 @@ def _tabulate(rows: Floats) -> tuple[Floats, Floats, Floats]:
 
 
 def _build_curve(
-    label: str, grid: Floats, is_listed: Mask, parts: Sequence[_Released], notes: Sequence[str] = ()
+    label: str, grid: Floats, is_listed: Mask, parts: Sequence[_Released], remedy: str, notes: Sequence[str] = ()
 ) -> SurvivalCurve:
     """Return the curve of some groups together, after time 0."""
     rows = np.sum([each.rows for each in parts], axis=0)
@@ -471,7 +487,7 @@ def _build_curve(
     counts = np.pad(exact, ((0, 1), (2, 0)))
     counts[-1, 0] = exact.sum()  # all rows enter at the start
     bounds = bound_survival(accumulate_counts(counts), 2 * chosen + 3)
-    withheld = describe_withheld(grid[chosen[~bounds.is_narrow]], _FINER_GRID)
+    withheld = describe_withheld(grid[chosen[~bounds.is_narrow]], remedy)
     values = bounds.clip(survival[chosen].astype(np.float64))[bounds.is_narrow]
     chosen = chosen[bounds.is_narrow]
     followed = [int(rows.sum()), *(int(remaining[each]) if has_at_risk[each] else None for each in chosen)]
@@ -484,6 +500,7 @@ def _build_curve(
         at_risk=tuple(followed[1:]),
         at_start=followed[0],
         note=" ".join([*notes, *_list_limits(parts), *withheld]),
+        omission=" ".join(withheld),
     )
 
 

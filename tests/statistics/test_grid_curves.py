@@ -82,14 +82,14 @@ def test_the_last_day_of_a_fixed_follow_up_is_shown_and_no_later_one():
     assert "Withheld at 400" in curve.note
     assert "nearest possible" not in curve.note
     (curve,) = Trial(time, np.arange(211) < 60, times=(180, 400)).estimate_curves()
-    assert "nearest possible `times` in [study] are 365" in curve.note
+    assert "Try 365 as `times` in [study]" in curve.note
 
 
 def test_a_grid_that_is_too_rough_gives_no_value_without_rules_either():
     time = np.r_[np.full(40, 0.1), np.full(20, 0.2), np.full(20, 200)]
     (curve,) = Trial(time, time == 0.2, way="plain", times=(120,)).estimate_curves()
     assert curve.times == (0,)
-    assert "List more `times`" in curve.note
+    assert "many earlier times as `times`" in curve.note
 
 
 @pytest.mark.parametrize(

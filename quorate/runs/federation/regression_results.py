@@ -18,6 +18,7 @@ from quorate.runs.report.cohort_files import write_cohort_files
 from quorate.runs.report.table_file import csv_text
 from quorate.statistics._checks.findings import word_findings
 from quorate.statistics._details import NOT_CHECKED, Details
+from quorate.statistics._omissions import list_omissions
 from quorate.statistics.evaluation.alignment import align_with_cohort
 from quorate.statistics.regression._proportional_hazards import warn_of_trends
 from quorate.statistics.regression.labels import Labels, list_names
@@ -81,7 +82,9 @@ def record_regression(run: OpenRun, found: FittedStudy, names: Mapping[int, str]
         notes=tuple(notes),
         **({} if found.description is None else found.description._asdict()),
     )
-    write_study(run.where, align_with_cohort(study))
+    aligned = align_with_cohort(study)
+    notes += list_omissions(aligned, schema, recipe.study, design.recoding)
+    write_study(run.where, aligned.model_copy(update={"notes": tuple(notes)}))
     if study.cohort is not None:
         write_cohort_files(run.where, study)
     _write_tables(run.where, study, regression)
@@ -114,7 +117,7 @@ def _word_checks(recipe: Recipe, found: FittedStudy, sites: Mapping[int, str]) -
         return [], [NOT_CHECKED]
     if found.details is None or found.details.findings is None:
         return [NOT_CHECKED], []
-    return word_findings(found.details.findings, sites)
+    return word_findings(found.details.findings, sites, found.fit.model.problem.design.schema)
 
 
 def _list_unused(recipe: Recipe, schema: Schema) -> list[str]:

@@ -69,6 +69,7 @@ async def conduct_study(
     from quorate.runs.validation.federation import FederatedFolds
     from quorate.statistics import cohort
     from quorate.statistics._disclosure.screening.scope import Scope
+    from quorate.statistics._omissions import list_omissions
     from quorate.statistics._screening.procedure import screen_and_describe
 
     schema, notes, found = clients.schema, list[str](), dict[str, Any]()
@@ -92,17 +93,21 @@ async def conduct_study(
             notes.append(f"{what} has failed: {error.problem if isinstance(error, QuorateError) else repr(error)}")
             return None
 
+    recoding = None
     if _describes_cohort(recipe, clients):
         try:
             can_screen = await rounds.can_screen()
         except StatisticsUnavailable as error:
             notes.append(f"the cohort is not described: {error.problem}; {error.hint}")
         else:
-            if can_screen:
-                describing = screen_and_describe(Scope(schema, clients.size), recipe.study)
-            else:
-                describing = cohort.describe(schema, recipe.study, clients.size)
-            description = await attempt("the cohort's description", describing)
+            what = "the cohort's description"
+            description = None
+            if not can_screen:
+                description = await attempt(what, cohort.describe(schema, recipe.study, clients.size))
+            elif screened := await attempt(what, screen_and_describe(Scope(schema, clients.size), recipe.study)):
+                screening, description = screened
+                recoding = screening.recoding
+                notes += screening.list_warnings(recipe.study)
             found |= {} if description is None else description._asdict()
     folds = FederatedFolds(recipe, where, names)  # first, since the first query decides which sites take part
     of_folds = [await attempt("the validation", each) for each in folds.list_evaluations(schema, parameters)]
@@ -133,6 +138,9 @@ async def conduct_study(
         notes=(*rounds.notes, *folds.notes, *notes),
         **found,
     )
+    if study.cohort is not None:
+        omissions = list_omissions(study, schema, recipe.study, recoding)
+        study = study.model_copy(update={"notes": (*study.notes, *omissions)})
     return add_task_warnings(study, recipe)
 
 

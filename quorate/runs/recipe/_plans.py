@@ -25,7 +25,7 @@ _FREE_TABLES = ("cluster", "simulator", "processes", "record", "federation", "av
 """Tables that say how a run is carried out, and not what it computes."""
 _FREE_KEYS = {
     "task": ("threshold", "features"),  # a server settles `features` anyway; sites compare what follows from them
-    "program": ("family", "reference", "ridge", "ties", "max_rounds", "cohort", "gathering", "patience"),
+    "program": ("family", "reference", "ridge", "ties", "max_rounds", "robust", "cohort", "gathering", "patience"),
     "study": ("units",),
     "privacy": ("secure_aggregation", "min_clients", "members"),
 }

@@ -90,7 +90,7 @@ def require_allowed(clients: Client, number: int, shard: Tensor, rules: Rules) -
         if has_few_rows(clients, number, shard, rules.people_per_term):
             raise RuleBroken(
                 f"`people_per_term`: the server could derive this site's own sums, and the site has fewer than"
-                f" {rules.people_per_term} complete rows for each term: choose fewer `predictors`"
+                f" {rules.people_per_term} complete rows for each term: choose fewer terms"
             )
 
 

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics import Arrays, Procedure, Query
+from quorate.statistics._advice import name_event, name_person
 from quorate.statistics._checks.query import Profiles
 from quorate.statistics._disclosure.answers.data_checks import LEAST_GROUP, ROW_FLAGS, Checked, list_checked
 from quorate.statistics._disclosure.answers.profiles import LEAST_PEOPLE, Profile
@@ -49,14 +50,14 @@ _TEXTS = {
     "blank groups": "The `group` is blank in some rows {where}. Each of them counts as a person of its own.",
     "repeated ids": (
         "A column that seems to identify people repeats {where}. If people have several rows, intervals are too narrow:"
-        ' write group = "..." in [task].'
+        " name that column as {person}."
     ),
     "duplicates": "Many rows equal another one {where}. If they were exported twice, intervals are too narrow.",
     "overlaps": "Periods of one `group` overlap {where}. If it is one person, that time at risk counts twice.",
 }
 _OF_ALL_SITES = {
     "unmatched": "`rows` lists `{column}`, which no or very few rows have {where}. Check its spelling, or its label.",
-    "coded": "`{column}` has few values {where}, and counts as a number. If they are codes, name the `event`.",
+    "coded": "`{column}` has few values {where}, and counts as a number. If they are codes, name one as {event}.",
 }
 
 
@@ -146,7 +147,7 @@ def _compare(column: Checked, own: _Described, other: _Described, size: int) -> 
     return "range" if not is_of_site and (mine.low > theirs.high or theirs.low > mine.high) else ""
 
 
-def word_findings(findings: Sequence[Finding], names: Mapping[int, str]) -> tuple[list[str], list[str]]:
+def word_findings(findings: Sequence[Finding], names: Mapping[int, str], schema: Schema) -> tuple[list[str], list[str]]:
     """Return a warning for each column and kind of finding, and a note on the sites that were not checked."""
     sites = dict[tuple[str, str], list[str]]()
     for each in findings:
@@ -158,5 +159,6 @@ def word_findings(findings: Sequence[Finding], names: Mapping[int, str]) -> tupl
         if kind == "unchecked":
             notes.append(f"The data were not checked {where}: that needs {LEAST_PEOPLE} people, and `compare_data`.")
         else:
-            warnings.append((_TEXTS | _OF_ALL_SITES)[kind].format(column=column, where=where))
+            settings = {"person": name_person(schema), "event": name_event(schema)}
+            warnings.append((_TEXTS | _OF_ALL_SITES)[kind].format(column=column, where=where, **settings))
     return warnings, notes

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from quorate.core.settings import StudySettings
 from quorate.statistics import cohort, survival
+from quorate.statistics._advice import locate_min_cell, name_screened_terms, name_setting
 from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.results import Cohort, CohortRow
@@ -33,7 +34,7 @@ def list_changes(schema: Schema, recoding: Recoding, causes: Mapping[int, Sequen
         variable = schema.predictors[index]
         because = ", and ".join(reasons)
         if recoding.is_dropped(index):
-            hint = _suggest_keeping(variable, schema._section)
+            hint = _suggest_keeping(variable, schema)
             yield f"`{variable.name}` is left out, because {because}. No result is adjusted for it. {hint}"
             continue
         names = (*variable.categories, cohort.OTHER)
@@ -55,13 +56,17 @@ def list_lost_groups(schema: Schema, settings: StudySettings, recoding: Recoding
             yield f"There {result} by `{name}` (`{setting}`), because that column is left out."
 
 
-def _suggest_keeping(variable: Variable, section: str) -> str:
+def _suggest_keeping(variable: Variable, schema: Schema) -> str:
+    section = schema._section
     if len(variable.categories) > 2:
         return (
             f"To keep it, select categories with `rows = {{{toml_key(variable.name)} = [...]}}` in [{section}], or let"
             " the sites join some with `values` in site.toml."
         )
-    return "Remove it or a column that is named with it, select other `rows`, or lower the limit that is named."
+    return (
+        f"To keep it, remove a column that is named with it, if any, from {name_screened_terms(schema)}, or lower the"
+        " limit that is named."
+    )
 
 
 def _suggest_merging(variable: Variable, section: str) -> str:
@@ -74,12 +79,13 @@ def _suggest_merging(variable: Variable, section: str) -> str:
     )
 
 
-def list_notes(schema: Schema, recoding: Recoding) -> Iterator[str]:
+def list_notes(schema: Schema, recoding: Recoding, folds: int) -> Iterator[str]:
     """Yield sentences on what sites with rules do without telling whether it has changed anything, and on folds."""
     if not recoding.has_folds:
+        remedy = f"Choose fewer {name_setting(schema, 'folds')}." if folds > 2 else "Include more people."
         yield (
-            "There is no cross-validation, because a fold's sums would rest on a few people or sites. Choose fewer"
-            " `folds` in [study]; the sites' rules `min_pair`, `min_sites` and `max_leverage` decide this."
+            "There is no cross-validation, because a fold's sums would rest on a few people or sites (the sites' rules"
+            f" `min_pair`, `min_sites` and `max_leverage`). {remedy}"
         )
     if not recoding.has_rules:
         return
@@ -117,7 +123,7 @@ def relabel_description(
     if table.by_group is not None:
         table = table.model_copy(update={"by_group": _relabel_groups(table.by_group, schema, recoding)})
     if not recoding.has_outcome_columns:
-        table = _remove_outcomes(table, schema)
+        table = _remove_outcomes(table, schema, recoding.has_rules)
 
     curves = list(found.survival[:1])
     group = survival.find_group(schema, settings)
@@ -158,7 +164,7 @@ def _name_merged(schema: Schema, recoding: Recoding, predictor: int, category: s
     return " or ".join(recoding.list_members(schema, predictor, level))
 
 
-def _remove_outcomes(table: Cohort, schema: Schema) -> Cohort:
+def _remove_outcomes(table: Cohort, schema: Schema, has_rules: bool) -> Cohort:
     """Return the table without the rows and columns of the outcome, which the sites have not sent."""
     kept = [place for place, column in enumerate(table.columns) if column.outcome is None]
     rows = [
@@ -168,7 +174,7 @@ def _remove_outcomes(table: Cohort, schema: Schema) -> Cohort:
     ]
     note = (
         f"`{schema.target.name}` is not described, because one of its values has fewer than {table.min_cell} people,"
-        " overall or in a category (`min_cell` in [study] and in the sites' rules)."
+        f" overall or in a category (`min_cell` in {locate_min_cell(schema, has_rules)})."
     )
     columns = tuple(table.columns[place] for place in kept)
     return table.model_copy(update={"columns": columns, "rows": tuple(rows), "notes": (*table.notes, note)})

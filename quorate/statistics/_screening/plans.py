@@ -58,7 +58,7 @@ def require_intact_subgroup(scope: Scope, recoding: Recoding | None) -> None:
     if recoding.is_dropped(predictor) or recoding.is_merged(predictor, level) or listed.count(level) > 1:
         raise DataError(
             f"there is no subgroup {_name_subgroup(scope.study.subgroup)}: to protect a few people, the plan's studies"
-            " merge it with others, or leave out its column",
+            " merge it with others or drop its column",
             "the warnings of a study without `subgroup` say why",
         )
 
@@ -88,14 +88,14 @@ def _refuse_outcomes() -> DataError:
     return DataError(
         "the plan's outcomes together single out a few people, by extreme values or because two of them hardly differ"
         " (the sites' rules `min_pair` and `max_leverage`)",
-        "remove one from `outcomes` in [plan], or exclude extreme values with `rows`",
+        "remove one from `outcomes` in [plan], or exclude extreme values with `rows` in [plan]",
     )
 
 
 def _refuse_subgroup(scope: PlanScope, failed: Mapping[str, Mask]) -> DataError:
     assert scope.study.subgroup is not None
     label = scope.study.subgroup.division.label
-    instead = f"fit an interaction with `{label}` to all people"
+    instead = f"fit an interaction with `{label}` to all people, after adding it to `terms` in [plan]"
     start = f"a model in a subgroup also reveals the sums of the other people, and with one value of `{label}`,"
     if np.any(failed.get(f"{SUBGROUP}objections_{CELLS}", False)):
         return DataError(f"{start} a site has fewer than `min_cell` people", instead)
@@ -114,11 +114,11 @@ def _refuse_subgroup(scope: PlanScope, failed: Mapping[str, Mask]) -> DataError:
         return DataError(
             f"{start} the plan's terms single out a few people at a site (`max_leverage`), usually by an extreme value"
             f" of one of {list_names(numbers)}. Terms outside `formula` count, since other studies may fit them",
-            f"limit skewed columns with `rows` in [plan], remove them from `terms`, or {instead}",
+            f"limit skewed columns with `rows` in [plan], or remove them from `terms`, or {instead}",
         )
     return DataError(
         f"{start} the plan's terms, outcomes or other subgroups single out a few people (`max_leverage`, `min_pair`)",
-        f"{instead}, or write a smaller plan",
+        f"{instead}, or remove other terms, outcomes and subgroups from [plan]",
     )
 
 

@@ -13,6 +13,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
 from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
+from quorate.statistics._advice import name_screened_terms
 from quorate.statistics._base import add_prefix
 from quorate.statistics._disclosure.screening import queries
 from quorate.statistics._disclosure.screening.recoding import Recoding
@@ -59,6 +60,13 @@ class Screening:
             return settings
         return settings.model_copy(update={"min_cell": self.recoding.min_cell})
 
+    def list_warnings(self, settings: StudySettings) -> list[str]:
+        """Return the warnings on changed predictors, and on the results that are lost or approximate."""
+        found = [*self.warnings, *notes.list_lost_groups(self.scope.schema, settings, self.recoding)]
+        if settings.medians and self.has_old_sites and self.tighten(settings).min_cell > 1:
+            found.append(notes.GROUPED_MEDIANS)
+        return found
+
     def describe_cohort(
         self, settings: StudySettings, test: str = "", is_fine: bool = False
     ) -> Procedure[cohort.Description]:
@@ -66,9 +74,6 @@ class Screening:
         schema = self.scope.schema
         if self.recoding is None:
             return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
-        warnings = self.warnings
-        if settings.medians and self.has_old_sites and self.recoding.min_cell > 1:
-            warnings += (notes.GROUPED_MEDIANS,)
         describing = cohort.describe(
             schema,
             self.tighten(settings),
@@ -78,7 +83,7 @@ class Screening:
             _is_fine=is_fine,
         )
         found = yield from self.run(describing)
-        return notes.relabel_description(found, schema, settings, self.recoding, warnings)
+        return notes.relabel_description(found, schema, settings, self.recoding, self.list_warnings(settings))
 
 
 class _Verdicts(NamedTuple):
@@ -139,14 +144,15 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
         remedies.apply(stage, failed)
     raise DataError(
         f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
-        "choose fewer `predictors` in [task], or lower `min_cell` or the sites' rule `min_pair`",
+        f"choose fewer columns with {name_screened_terms(scope.schema)}",
     )
 
 
-def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[cohort.Description]:
+def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[tuple[Screening, cohort.Description]]:
     """Describe the cohort of a study that has no regression."""
     screening = yield from screen(scope, settings.min_cell)
-    return (yield from screening.describe_cohort(settings, is_fine=True))
+    description = yield from screening.describe_cohort(settings, is_fine=True)
+    return screening, description
 
 
 def _find_strictest_limits(first: Answers, min_cell: int) -> Disclosure:
@@ -162,7 +168,7 @@ def _share_key(scope: Scope, first: Answers) -> Procedure[Floats]:
         raise RecipeError(
             f"testing all pairs of categories takes {numbers:,} numbers from each of {scope.sites} sites, but at most"
             f" {MAX_NUMBERS:,} are possible",
-            "choose fewer `predictors` in [task]",
+            f"choose fewer columns with {name_screened_terms(scope.schema)}",
         )
     offers = np.zeros((scope.sites, queries.OFFER_BYTES))
     for site, own in first.by_site.items():
@@ -212,7 +218,7 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
     if scope.design is not None and warnings and recoding.count_terms() == 1:
         raise DataError(
             f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
-            "include more rows or other `predictors`, or lower the limit that is named",
+            "include more people, or lower the limit that is named",
         )
     matrix = None if scope.design is None else scope.design._matrix
     if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):

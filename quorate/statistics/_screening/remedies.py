@@ -10,11 +10,13 @@ from typing import TypeAlias
 import numpy as np
 
 from quorate.core.errors import DataError
+from quorate.statistics._advice import locate_min_cell, name_screened_terms
 from quorate.statistics._disclosure.screening.recoding import DECIMALS, Recoding
 from quorate.statistics._disclosure.screening.scope import CELLS, Scope
 from quorate.statistics._screening.merging import Merges
 from quorate.statistics.regression.labels import list_names
 from quorate.statistics.suppression import Mask
+from quorate.tasks.columns.settings import toml_key
 
 LARGE = 10
 """A category is large, and is never merged into another, if it has this multiple of `min_cell` people."""
@@ -43,9 +45,8 @@ class Remedies:
         """Whether each cell is large before any merge; see `needs_sizes`."""
         predictors = enumerate(scope.schema.predictors)
         self._merges = {index: Merges(variable) for index, variable in predictors if variable.categories}
-        where = "in [study] and in the sites' rules" if recoding.has_rules else "in [study]"
         self._few = f"fewer than {recoding.min_cell} people"
-        self._rule = f"`min_cell` {where}"
+        self._rule = f"`min_cell` in {locate_min_cell(scope.schema, recoding.has_rules)}"
 
     def needs_sizes(self, stage: int, failed: Mapping[str, Mask]) -> bool:
         """Return whether `is_large` must be set before `apply`, because a category that is not rare has failed."""
@@ -86,10 +87,12 @@ class Remedies:
 
     def _refuse_terms(self, test: str, has_failed: Mask) -> None:
         assert self._scope.terms is not None
-        hint = "leave out the term, merge categories, move knots inwards, or lower the limit that is named"
+        hint = f"remove the term from {name_screened_terms(self._scope.schema)}, or lower the limit that is named"
         if test == "term_leverage":
-            if not self.recoding.has_true_values:
-                hint += "; if extreme values are the cause, a new analysis plan lets operators approve them"
+            hint = (
+                f"remove the term from {name_screened_terms(self._scope.schema)}, or exclude extreme values with `rows`"
+                f" in [{self._scope.schema._section}]"
+            )
             raise DataError(
                 "the functions or interactions of `formula` single out a few people at a site (its rules `max_leverage`"
                 " and `min_pair`)",
@@ -100,7 +103,8 @@ class Remedies:
             raise DataError(
                 f"`{self._scope.terms.ranges[test].names[first[0]]}` in `formula` has too few people between two knots"
                 " or thresholds, or beyond an outer knot (the sites' rules `min_cell` and `min_pair`)",
-                "use fewer knots, move the outer knots inwards, or put a threshold on a knot or further from it",
+                f"in {name_screened_terms(self._scope.schema)}, use fewer knots, or move the outer knots inwards, or"
+                " put a threshold on a knot",
             )
         names = [
             *self._scope.terms.names,
@@ -119,7 +123,7 @@ class Remedies:
             raise DataError(
                 f"the results would reveal a small count: among the complete rows, {self._few} have the rarer values"
                 f" of `{self._scope.schema.target.name}` ({self._rule})",
-                "include more rows, choose another `target`, or lower `min_cell`",
+                "include more people, or choose another outcome, or lower the limit that is named",
             )
         if failed["left_out"].any():
             self.recoding = replace(self.recoding, describes_all_rows=False)
@@ -206,8 +210,8 @@ class Remedies:
                 raise DataError(
                     f"sums of `{variable.name}` would reveal a few people with extreme values (the sites' rule"
                     " `max_leverage`)",
-                    f"limit them with rows = {{{variable.name} = {{max = ...}}}} in [{schema._section}], or ask"
-                    " the sites for max_leverage = 1",
+                    f"limit them with rows = {{{toml_key(variable.name)} = {{max = ...}}}} in [{schema._section}],"
+                    " or ask the sites for max_leverage = 1",
                 )
         cause = (
             "it singles out a few people at a site, by extreme values or together with other columns (that site's rule"

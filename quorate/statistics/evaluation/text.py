@@ -80,7 +80,7 @@ def describe(validation: Validation, sites: Mapping[int, str] | None = None) -> 
     if at_threshold:
         lines.append(f"  at the threshold {validation.threshold:g}: {_format_metrics(pooled, at_threshold)}")
     if pooled.note:
-        lines.append(f"  {pooled.note} (`min_cell` in [study])" if "withheld" in pooled.note else f"  {pooled.note}")
+        lines.append(f"  {pooled.note} (`min_cell`)" if "withheld" in pooled.note else f"  {pooled.note}")
     if sites is not None and len(validation.by_site) <= MAX_SITES:
         for site, performance in validation.by_site.items():
             shown = [name for name in main[:1] if name in performance.measures]
@@ -96,12 +96,12 @@ def _describe_briefly(validation: Validation) -> list[str]:
     pooled = validation.pooled
     main = [name for name in pooled.measures if name not in (*_AT_THRESHOLD, *_CALIBRATION)]
     metrics = _format_metrics(pooled, main or list(pooled.measures))
-    intervals = ", with 95 % intervals" if metrics else ""
-    return [
-        f"{_DESIGNS[validation.design]}{intervals}: {metrics or pooled.note}",
-        *_count_verdicts(validation),
-        *(f"warning: {each}" for each in validation.warnings),
-    ]
+    design = _DESIGNS[validation.design]
+    lines = [f"{design}, with 95 % intervals: {metrics}"] if metrics else []
+    lines += _count_verdicts(validation)
+    if pooled.note:  # as a warning, since other lines are cut to fit the screen
+        lines.append(f"warning: {design}: {pooled.note}")
+    return lines + [f"warning: {each}" for each in validation.warnings]
 
 
 def _count_verdicts(validation: Validation) -> list[str]:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import numpy as np
 
 from quorate.statistics import Answers, Arrays, Contribution, Procedure, Query, Shapes
+from quorate.statistics._advice import name_setting
 from quorate.statistics._base import SingleQuery
 from quorate.statistics._curve_bounds import TOLERANCE, Bounds, Z
 from quorate.statistics._disclosure.answers.exits import Grid
@@ -178,13 +179,14 @@ def estimate_risks(fit: Fit, times: tuple[float, ...], min_cell: int) -> Procedu
     answers = yield Query(BaselineHazards.name, {"coefficients": fit.model.coefficients})
     total = answers.total
     table = _RiskTable(fit, times, answers)
+    change = f"Change {name_setting(fit.model.problem.design.schema, 'risk_at')}."
     counted = 0
     for index in range(len(times)):
         events = round(total["events"][index])
         if total["ended"][index] > 0.5:
-            table.withhold(index, "it is outside a site's follow-up. Change `risk_at`.")
+            table.withhold(index, f"it is outside a site's follow-up. {change}")
         elif not events or 0 < events - counted < min_cell:
-            table.withhold(index, f"fewer than {min_cell} further events have occurred by then. Change `risk_at`.")
+            table.withhold(index, f"fewer than {min_cell} further events have occurred by then. {change}")
         else:
             counted = events
             table.baseline[index] = total["hazard"][index] / fit.model.problem.rows
@@ -198,11 +200,12 @@ def bound_risks(fit: Fit, times: tuple[float, ...], min_cell: int, grid: Grid) -
     answers = yield Query(BaselineBounds.name, {"coefficients": fit.model.coefficients, **proof})
     total = answers.total
     table = _RiskTable(fit, times, answers)
+    setting = name_setting(grid.schema, "risk_at")
     for index, time in enumerate(times):
         if total["ended"][index] > 0.5:
-            table.withhold(index, "a site has too few people at risk by then, or too few events. Change `risk_at`.")
+            table.withhold(index, f"a site has too few people at risk by then, or too few events. Change {setting}.")
             continue
-        share, remedy = _locate_time(search, time)
+        share, remedy = _locate_time(search, time, setting)
         hazards = total["hazard"][:, index] / fit.model.problem.rows
         lower, upper = hazards
         bounds = Bounds(*-np.expm1(-hazards * table.factor))
@@ -226,7 +229,7 @@ def bound_risks(fit: Fit, times: tuple[float, ...], min_cell: int, grid: Grid) -
     return table.finish()
 
 
-def _locate_time(search: GridSearch | None, time: float) -> tuple[float, str]:
+def _locate_time(search: GridSearch | None, time: float, setting: str) -> tuple[float, str]:
     """Return the share of the way between two cuts at which a time lies, and how to get an exact risk."""
     if search is None:
         return 0.5, "Set `secure_aggregation = true` in [privacy], with which sites count together."
@@ -236,7 +239,7 @@ def _locate_time(search: GridSearch | None, time: float) -> tuple[float, str]:
     low, high = np.concatenate([[0.0], grid.repeat(2), [math.inf]])[enclosing]
     share = (time - low) / (high - low) if low < high < math.inf else 0.5
     exact = " or ".join(f"{each:g}" for each in (low, high) if 0 < each < math.inf)
-    return share, f"Try {exact} in `risk_at`." if exact else "Select more rows."
+    return share, f"Try {exact} as {setting}." if exact else "Include more people."
 
 
 def _convert(hazard: float, error: float | None) -> Estimate:

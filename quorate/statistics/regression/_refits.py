@@ -1,4 +1,4 @@
-"""Further fits to a regression's rows: with the people of the sites' rules as clusters, and of each predictor alone."""
+"""Further fits to a regression's rows: for robust standard errors, and of each predictor alone."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from quorate.statistics import Procedure, Query, Statistic
 from quorate.statistics._base import Renamed, add_prefix
 from quorate.statistics.regression.design import Design, build_design
 from quorate.statistics.regression.fit import Fit, FittedModel, build_statistics, fit_regression
+from quorate.statistics.regression.inference import infer, is_overdispersed
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import NewtonSums
 
@@ -17,7 +18,7 @@ _CLUSTERED = "clustered."
 
 
 def build_refit_statistics(design: Design, is_unadjusted: bool) -> list[Statistic]:
-    """Return the statistics of `cluster_by_person`, and if wanted of `fit_unadjusted`."""
+    """Return the statistics of `add_robust_sums`, and if wanted of `fit_unadjusted`."""
     found: list[Statistic] = [Renamed(_GroupScores(_with_groups(design), Models()), _CLUSTERED)]
     for prefix, alone in _list_unadjusted(design).items() if is_unadjusted else ():
         own = [*build_statistics(alone, Models()), *build_refit_statistics(alone, False)]
@@ -35,14 +36,29 @@ def _with_groups(design: Design) -> Design:
     return replace(design, schema=replace(design.schema, has_groups=True))
 
 
-def cluster_by_person(fit: Fit) -> Procedure[Fit]:
-    """Return the fit with the sums for robust errors, if people have several rows by the sites' rule `person`."""
+def needs_robust_errors(fit: Fit) -> bool:
+    """Return whether a fit gets robust standard errors even if everybody has one row.
+
+    Within a plan, overdispersed counts get them by default. Such a study can't name a `group`, and sites before
+    version 0.8 refuse the setting `robust`.
+    """
+    design = fit.model.problem.design
+    if design.settings.robust is not None:
+        return design.settings.robust
+    if design.schema._planned is None or fit.model.state.status != "converged":
+        return False
+    return is_overdispersed(design, infer(fit))
+
+
+def add_robust_sums(fit: Fit, is_wanted: bool) -> Procedure[Fit]:
+    """Return the fit with the sums for robust errors, if they are wanted or people have several rows."""
     problem, state = fit.model.problem, fit.model.state
-    if problem.design.schema._planned is not None and fit.count("people") >= problem.rows:
-        # Like that rule, a plan's `person` changes no interval if everybody has one row.
+    is_needed = is_wanted or fit.count("people") < problem.rows
+    if problem.design.schema._planned is not None and not is_needed:
+        # Like the sites' rule `person`, that of a plan changes no interval by itself if everybody has one row.
         design = replace(problem.design, schema=replace(problem.design.schema, has_groups=False))
         return replace(fit, model=FittedModel(replace(problem, design=design), state))
-    if problem.design.schema.has_groups or fit.count("people") >= problem.rows or state.accepted is None:
+    if problem.design.schema.has_groups or not is_needed or state.accepted is None:
         return fit
     arguments = {"coefficients": problem.expand(state.accepted)[None], "is_wanted": np.ones(1)}
     total = (yield Query(_CLUSTERED + NewtonSums.name, arguments)).total
@@ -64,11 +80,11 @@ def _list_unadjusted(design: Design) -> dict[str, Design]:
     return found
 
 
-def fit_unadjusted(design: Design, min_cell: int) -> Procedure[list[Fit]]:
+def fit_unadjusted(design: Design, min_cell: int, is_robust: bool) -> Procedure[list[Fit]]:
     """Fit each predictor alone, to the complete rows of the whole model, with its offsets and site effects."""
     fits = []
     for prefix, alone in _list_unadjusted(design).items():
         if not alone._is_term_dropped(alone.width - 1):
             fit = yield from add_prefix(fit_regression(alone, Models(), min_cell), prefix)
-            fits.append((yield from add_prefix(cluster_by_person(fit), prefix)))
+            fits.append((yield from add_prefix(add_robust_sums(fit, is_robust), prefix)))
     return fits

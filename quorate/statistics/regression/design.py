@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -14,6 +15,7 @@ import torch
 from numpy.typing import NDArray
 
 from quorate.core.errors import RecipeError, suggestion
+from quorate.statistics._advice import name_event, name_model_terms
 from quorate.statistics._disclosure.screening.recoding import Recoding
 from quorate.statistics.regression._formula_scales import estimate_product_scale, estimate_scale
 from quorate.tasks._formula.matrix import Matrix, Part
@@ -28,6 +30,7 @@ MAX_TERMS = 200
 MAX_ROUNDS = 200
 OTHER = "(other)"
 """The name of all categories that the schema does not list."""
+_NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", re.ASCII)  # `float` also takes codes such as `1_2`
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,7 @@ class RegressionSettings:
     ridge: float = 0.0
     ties: Ties = "efron"
     max_rounds: int = 50
+    robust: bool | None = None
 
     def __post_init__(self) -> None:
         """Raise `RecipeError` if `ridge` or `max_rounds` is out of range."""
@@ -333,12 +337,15 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
     """
     target, time = schema.target, schema.time
     classes = len(target.categories)
+    families = '"linear" or "poisson"' if time is None else '"poisson"'
     if wanted == "auto" and classes <= 2:
         wanted = (("linear", "poisson"), ("logistic", "cox"))[classes > 0][time is not None]
     if classes > 2 and (wanted not in ("linear", "poisson") or read_numbers(target) is None):
         listed = ", ".join(f"`{each}`" for each in target.categories[:6]) + ", ..." * (classes > 6)
-        merge = f"name the `event` in [task], or write values = {{...}} below [columns.{target.name}] in site.toml"
-        families = '"linear" or "poisson"' if time is None else '"poisson"'
+        merge = (
+            f"name one class as {name_event(schema)}, or write values = {{...}} below [columns.{target.name}] in"
+            " site.toml"
+        )
         as_numbers = f"family = {families} in [program] takes them as numbers; "
         raise RecipeError(
             f"`{target.name}` has {classes} classes ({listed}), but logistic and Cox regression need two",
@@ -348,14 +355,17 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
     if wanted in ("logistic", "cox") and not classes:
         raise RecipeError(
             f'family = "{wanted}" needs a target with two classes, but `{target.name}` holds numbers',
-            'family = "linear" or "poisson", or another `target`',
+            f"family = {families}, or another outcome",
         )
     if wanted == "cox" and time is None:
-        raise RecipeError("Cox regression needs the time until the event or censoring", 'time = "days" in [task]')
+        hint = 'time = "days" in [task]'
+        if schema._planned is not None:
+            hint = f"write Surv(days, {target.name}) in `formula`, and among the `outcomes` in [plan]"
+        raise RecipeError("Cox regression needs the time until the event or censoring", hint)
     if wanted in ("linear", "logistic") and time is not None:
         raise RecipeError(
             f'family = "{wanted}" has no use for the task\'s `time`, `{time.name}`',
-            'leave out `time`, or write family = "cox" or "poisson"',
+            'leave out the time, or write family = "cox" or "poisson"' if classes == 2 else 'family = "poisson"',
         )
     if time is not None and time.is_date:
         raise RecipeError(f"`{time.name}` holds dates, but `time` is a duration", "name a column of days or years")
@@ -364,10 +374,9 @@ def choose_family(schema: Schema, wanted: Family | Literal["auto"]) -> Family:
 
 def read_numbers(target: Variable) -> Floats | None:
     """Parse a target's class names as numbers; None if any of them is not a finite number."""
-    try:
-        numbers = [float(each) for each in target.categories]
-    except ValueError:
+    if not all(map(_NUMBER.fullmatch, target.categories)):
         return None
+    numbers = [float(each) for each in target.categories]
     return np.array(numbers) if all(map(math.isfinite, numbers)) else None
 
 
@@ -420,5 +429,5 @@ def _require_few_terms(design: Design) -> None:
         named = ", ".join(f"`{name}` has {sizes[name]}" for name in largest if sizes[name] > 1)
         raise RecipeError(
             f"the regression has {total:,} terms, but at most {MAX_TERMS} are possible{'; ' * bool(named)}{named}",
-            'choose fewer columns with predictors = ["...", "..."] in [task]',
+            f"choose fewer columns with {name_model_terms(design.schema)}",
         )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import numpy as np
-from scipy.special import chdtrc
 
+from quorate.statistics._advice import name_model_terms, name_person
 from quorate.statistics.regression._withholding import list_withheld_terms
-from quorate.statistics.regression.design import Design
+from quorate.statistics.regression.design import MAX_ROUNDS, Design
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
-from quorate.statistics.regression.inference import Inference
+from quorate.statistics.regression.inference import Inference, is_overdispersed
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.columns.encoding import MOST_CATEGORIES
@@ -48,16 +48,17 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels, min_cell: int
     problem, status = fit.model.problem, fit.model.state.status
     withheld = list_withheld_terms(problem, min_cell)
     infinite = [column for column in problem.columns[inference.is_infinite] if column not in withheld]
+    terms = name_model_terms(problem.design.schema)
     if withheld:
         yield (
             f"The intercept and the site effects are withheld: they would reveal a count below `min_cell = {min_cell}`,"
             " or the outcomes of a small site. The other estimates are adjusted for the sites."
         )
     if status == "running":
-        yield (
-            f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. Raise `max_rounds` in"
-            " [program]; if that does not help, look for extreme values, or set `ridge = 1.0`."
-        )
+        remedy = "Raise `max_rounds` in [program]."
+        if problem.design.settings.max_rounds >= MAX_ROUNDS:
+            remedy = "Extreme values can be the cause. Raise `ridge` in [program], which shrinks the estimates."
+        yield f"The fit has not converged in {fit.rounds} rounds, so no estimates are given. {remedy}"
     elif status == "separated":
         sums = problem.products[0, problem.columns]
         spread = np.sqrt(np.maximum(np.diag(problem.products)[problem.columns] - sums**2 / problem.rows, 0.0))
@@ -65,14 +66,17 @@ def _check_maximum(fit: Fit, inference: Inference, labels: Labels, min_cell: int
         main = [problem.columns[place] for place in np.argsort(-sizes) if sizes[place] >= sizes.max() / 4]
         yield (
             f"Complete separation: the predictors, mainly {labels.list_terms(main)}, determine the outcome of every"
-            " row. The likelihood has no maximum, so no estimates are given, and predictions are overconfident. Leave"
-            " out a predictor that gives the outcome away, or set `ridge = 1.0` in [program]."
+            " row. The likelihood has no maximum, so no estimates are given, and predictions are overconfident."
+            f" Remove a predictor that gives the outcome away from {terms}, or set `ridge = 1.0` in [program]."
         )
     elif infinite:
         causes = "".join(f" {each}" for each in list(_describe_one_sided_levels(fit, labels, min_cell))[:5])
-        remedy = "Merge categories, leave out a predictor, or set `ridge = 1.0` in [program]."
+        remedy = (
+            f"Let the sites join categories with `values` in site.toml, or remove the predictor from {terms}, or set"
+            " `ridge = 1.0` in [program]."
+        )
         if all(problem.design.terms[column].predictor < 0 for column in infinite):  # which `ridge` does not shrink
-            remedy = "Without `site_effects`, all rows would count."
+            remedy = "Leave `site_effects` out of [program], so that all rows count."
         yield (
             "Quasi-complete separation: the likelihood has no maximum at finite coefficients of"
             f" {labels.list_terms(infinite)}, so no estimates of them are given.{causes}"
@@ -97,15 +101,19 @@ def _check_repeated_people(fit: Fit) -> Iterator[str]:
     problem = fit.model.problem
     if fit.count("people") >= problem.rows:
         return
-    if problem.design.family == "cox" and problem.design.schema.entry is None:
+    schema = problem.design.schema
+    if problem.design.family == "cox" and schema.entry is None:
+        remedy = 'name their start as entry = "..." in [task]'
+        if schema._planned is not None:
+            remedy = "write Surv(start, stop, event) in `formula`, and among the `outcomes` in [plan]"
         yield (
             "Some people have several rows, and each row is at risk from time 0. If the rows are successive periods"
-            ' of one follow-up, the hazard ratios are wrong: name their start as entry = "..." in [task].'
+            f" of one follow-up, the hazard ratios are wrong: {remedy}."
         )
-    if not problem.design.schema.has_groups:
+    if not schema.has_groups:  # the server has asked for the sums, so naming the column would not help
         yield (
-            "By the sites' rule `person`, some people have several rows. The rows are treated as independent, so"
-            ' intervals may be too narrow. For cluster-robust ones, write group = "..." with that column in [task].'
+            "By the sites' rule `person`, some people have several rows. A site has not sent the sums for robust"
+            " standard errors, so the rows are treated as independent, and intervals may be too narrow."
         )
 
 
@@ -199,7 +207,10 @@ def _check_uncertainty(fit: Fit, inference: Inference, min_cell: int) -> Iterato
     if fit.model.state.status != "converged":
         return
     if inference.std_errors is None:
-        yield "No standard errors are given: the model fits all rows exactly, or all rows are of one group."
+        cause = "the model fits all rows exactly. Choose fewer terms."
+        if design.schema.has_groups and fit.count("people") < 2:
+            cause = f"all rows are of one group. Choose another column as {name_person(design.schema)}."
+        yield f"No standard errors are given: {cause}"
     events = count_events(fit)
     if design.family != "linear" and events < _ROWS_PER_TERM * terms and not design.settings.ridge:
         what = "rows with the rarer outcome" if design.family == "logistic" else "events"
@@ -218,10 +229,12 @@ def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
     dispersion = inference.dispersion
     if dispersion is None:
         return
-    remedy = "with a `group` in [task], such as the column of the rows' keys, they are robust"
-    if design.schema._planned is not None:
-        remedy = "with a `person` in [plan], they are robust"
-    if dispersion > 1.1 and chdtrc(inference.residual_df, dispersion * inference.residual_df) < 0.01:
+    is_too_large = is_overdispersed(design, inference)
+    is_default = design.settings.robust is None and design.schema._planned is not None and is_too_large
+    remedy = "for robust ones, set `robust = true` in [program]"
+    if design.settings.robust or is_default:
+        remedy = "a site has not sent the sums for robust ones"
+    if is_too_large:
         times = f"{dispersion:.2f}"
         factor = f"about {dispersion**0.5:.2f}"
         if design._limits_residuals:

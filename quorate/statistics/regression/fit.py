@@ -9,12 +9,14 @@ import numpy as np
 
 from quorate.core.errors import DataError, RecipeError, RunError
 from quorate.statistics import Answers, Arrays, Procedure, Query, Statistic
+from quorate.statistics._advice import name_model_terms, name_screened_terms, name_setting
 from quorate.statistics.regression import newton
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.likelihoods import Derivatives
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.problem import Problem, count_levels, find_obstacle, pose_problem
 from quorate.statistics.regression.site_sums import COUNTS, Moments, NewtonSums, count_triangle, unpack
+from quorate.tasks.columns.settings import toml_key
 from quorate.tasks.records import Floats
 
 MAX_NUMBERS = 500_000
@@ -90,10 +92,15 @@ def build_statistics(design: Design, models: Models) -> list[Statistic]:
         RecipeError: If a site's answers would be too large.
     """
     if (numbers := len(models) * count_triangle(design.width)) > MAX_NUMBERS:
+        remedies = [f"choose fewer columns with {name_model_terms(design.schema)}"]
+        if models.folds > 2:
+            remedies.append(f"lower {name_setting(design.schema, 'folds')}")
+        if models.left_out_sites:
+            remedies.append("remove `leave_one_site_out` from [study]")
         raise RecipeError(
             f"{len(models):,} models of {design.width} terms have {numbers:,} sums in each round, but at most"
             f" {MAX_NUMBERS:,} are possible",
-            "choose fewer `predictors` in [task]; or in [study], fewer `folds`, or no `leave_one_site_out`",
+            ", or ".join(remedies),
         )
     return [Moments(design, models), NewtonSums(design, models)]
 
@@ -191,9 +198,10 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
             f"correct them, or list them as missing = [...] below [columns.{schema.time.name}] in site.toml",
         )
     if _read_count(moments, "negative_counts"):
-        raise DataError(
-            f"`{schema.target.name}` has negative values, but Poisson regression needs counts", 'family = "linear"'
-        )
+        hint = f"select the counts with rows = {{{toml_key(schema.target.name)} = {{min = 0}}}} in [{schema._section}]"
+        if schema.time is None:
+            hint += ', or write family = "linear"'
+        raise DataError(f"`{schema.target.name}` has negative values, but Poisson regression needs counts", hint)
     problems = dict[int, Problem]()
     for model in range(len(models)):
         products = _unpack_products(moments["products"][model], width)
@@ -205,9 +213,9 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
             missing = describe_missing(design, moments, min_cell)
             raise DataError(
                 f"no regression can be fitted: {obstacle}" + f"; missing values: {missing} rows" * bool(missing),
-                "leave out columns with many missing values: predictors = [...] in [task]"
+                f"remove columns with many missing values from {name_screened_terms(schema)}"
                 if missing
-                else f"check `target`, `event` and `rows` in [{design.schema._section}]",
+                else f"check the outcome, and `rows` in [{schema._section}]",
             )
     return problems
 

@@ -13,8 +13,9 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from scipy.special import ndtr, ndtri, stdtr, stdtrit
+from scipy.special import chdtrc, ndtr, ndtri, stdtr, stdtrit
 
+from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.fit import Fit
 from quorate.statistics.regression.newton import invert_information
 from quorate.statistics.regression.problem import Problem
@@ -99,6 +100,14 @@ def infer(fit: Fit) -> Inference:
     return Inference(
         estimates, std_errors, is_infinite, residual_df, uses_t, objective, dispersion, covariance if is_known else None
     )
+
+
+def is_overdispersed(design: Design, inference: Inference) -> bool:
+    """Return whether counts vary clearly more than a Poisson model assumes."""
+    dispersion = inference.dispersion
+    if dispersion is None or design.schema.event is not None:  # with an event, it reflects the short times alone
+        return False
+    return dispersion > 1.1 and bool(chdtrc(inference.residual_df, dispersion * inference.residual_df) < 0.01)
 
 
 def _convert_units(problem: Problem) -> Floats:

@@ -40,7 +40,7 @@ def list_models(study: StudySettings, sites: int) -> Models:
         RecipeError: If there are too few sites.
     """
     if study.leave_one_site_out and sites < 2:
-        raise RecipeError("`leave_one_site_out` needs at least 2 sites", "folds = 5 in [study] instead")
+        raise RecipeError("`leave_one_site_out` needs at least 2 sites", "leave out `leave_one_site_out`")
     return Models(study.folds, sites * study.leave_one_site_out)
 
 

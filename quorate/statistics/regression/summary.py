@@ -47,7 +47,7 @@ def summarize_fit(fit: Fit, sites: Mapping[int, str], min_cell: int = 5) -> Regr
         dispersion_is_lower_bound=problem.design._limits_residuals,
         iterations=fit.rounds,
         converged=fit.model.state.status == "converged",
-        method=_describe_method(problem.design, inference),
+        method=_describe_method(problem.design, inference, fit.count("people") < problem.rows),
         warnings=tuple(collect_warnings(fit, inference, labels, min_cell)),
         tests=tuple(list_joint_tests(fit, inference)),
     )
@@ -148,7 +148,7 @@ def _describe_changes(design: Design) -> Iterator[str]:
         yield "Categories that are too rare to be named, if any, were counted with another one."
 
 
-def _describe_method(design: Design, inference: Inference) -> str:
+def _describe_method(design: Design, inference: Inference, has_clusters: bool) -> str:
     """Return sentences on the model, the fitting and the intervals, for a paper's methods section."""
     settings, model = design.settings, describe_model(design)
     sentences = [f"{model[0].upper()}{model[1:]}, on complete cases."]
@@ -182,7 +182,8 @@ def _describe_method(design: Design, inference: Inference) -> str:
         )
     if design.schema.has_groups:
         around = "describe the variability of the shrunken estimates" if settings.ridge else "are 95 % Wald intervals"
-        sentences.append(f"Standard errors are cluster-robust by group, and the intervals {around}.")
+        kind = "cluster-robust by group" if has_clusters else "robust (sandwich estimator)"
+        sentences.append(f"Standard errors are {kind}, and the intervals {around}.")
     elif settings.ridge:
         sentences.append("They are 95 % credible intervals under the normal prior that corresponds to the penalty.")
     elif inference.uses_t:

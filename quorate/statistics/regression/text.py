@@ -31,7 +31,8 @@ def _format_table(regression: Regression, max_terms: int) -> list[str]:
         lines.append(f"  {term.ljust(widths[0])}  {'  '.join(cells)}  {note}".rstrip())
     if any(each.lower is not None and each.p_value is None for each in terms):
         lines.append(
-            "warning: with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals"
+            "warning: with `ridge`, estimates are shrunk towards no effect, and these are not confidence intervals."
+            " For p-values and tests, leave `ridge` out of [program]."
         )
     return lines
 

@@ -38,7 +38,8 @@ def warn_of_event(schema: Schema, is_named: bool) -> list[str]:
         return [f"`{name}` has more than two classes: `{other}` counts as no event{effect}."]
     if is_named or event[:1].isdigit() or _event_name_score(event.casefold()) != _event_name_score(other.casefold()):
         return []
+    setting = "the `event` in [task]" if schema._planned is None else "it with `events` in [plan]"
     return [
         f"The event is taken to be `{name}` = `{event}`, by alphabetical order. If it is `{other}`, the estimates are"
-        " wrong. Name the `event` in [task]."
+        f" wrong. Name {setting}."
     ]

@@ -33,7 +33,7 @@ def require_defined(formula: Formula, columns: ByName[Column]) -> None:
                 )
             numbers[name] = torch.tensor(columns[name].values.to_numpy())
         condition = f"rows = {{{toml_key(atom.expression.columns[-1])} = {{above = 0}}}}"
-        hint = f"change the term, as to log(x + 1); or leave them out in [task]: {condition}"
+        hint = f"change the term, as to log(x + 1); or leave them out with {condition}"
         if atom.spline is not None and atom.spline.is_cut:
             hint = "begin the breaks with -Inf and end them with Inf; or leave out the other values with `rows`"
         require_finite([atom], numbers, hint)

@@ -100,7 +100,8 @@ def warn_of_repeated_ids(rows: Selection, tested: Selection | None, roles: Roles
         name = column.name
         cells = pl.DataFrame({"owner": rows.owner, "id": column.values}).drop_nulls()
         distinct = cells.n_unique() if rows.owner.min() < rows.owner.max() else cells["id"].n_unique()
-        advice = f"if it identifies people, write group = {json.dumps(name, ensure_ascii=False)} in [task]"
+        setting = "group = {} in [task]" if roles._planned is None else "person = {} in [plan]"
+        advice = f"if it identifies people, write {setting.format(json.dumps(name, ensure_ascii=False))}"
         if len(cells) - distinct >= least:
             text = (
                 f"`{name}` repeats: {len(cells):,} rows have {distinct:,} different values. With one person's rows in"

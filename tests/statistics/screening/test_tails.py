@@ -140,15 +140,15 @@ def test_person_with_twice_the_rows_of_anybody_needs_approval(rows):
     assert wards.screen().recoding.has_true_values == (rows == 4)
 
 
-def test_table_without_a_regression_withholds_the_column_and_medians():
+def test_table_without_a_regression_withholds_the_column():
     wards = make_wards(97)
-    wards.screen(medians=True)
+    wards.screen()
     scope = Scope(wards.scope.schema, 3)
     statistics = add_screening(scope, [], cohort.build_statistics(scope.schema, wards.study, 3))
     wards.statistics = {each.name: each for each in statistics}
-    table = wards.run(screen_and_describe(scope, wards.study)).cohort
+    table = wards.run(screen_and_describe(scope, wards.study))[1].cohort
     assert [(row.variable, row.cells[0].quartiles) for row in table.rows if row.kind == "mean"] == [("dose", None)]
-    assert sum("program `regression`" in each for each in table.notes) == 2
+    assert sum("program `regression`" in each for each in table.notes) == 1
 
 
 def test_sites_of_0_6_take_part_unless_true_values_are_needed(monkeypatch):
@@ -156,6 +156,18 @@ def test_sites_of_0_6_take_part_unless_true_values_are_needed(monkeypatch):
     assert not make_wards().screen().warnings
     with pytest.raises(DataError, match="upgrade all sites"):
         make_wards(97).screen()
+
+
+def test_sites_of_0_6_are_not_asked_for_true_values_because_of_medians(monkeypatch):
+    monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
+    screening = make_wards().screen(medians=True)
+    assert screening.has_old_sites
+    assert not screening.recoding.has_true_values
+
+
+def test_approved_sites_pass_their_extreme_values_although_the_server_cannot_ask_for_them(monkeypatch):
+    monkeypatch.setattr(queries, "HAS_APPROVED", queries.RULES_OF_0_6)
+    assert not make_wards(97).screen(replace(RULES, _has_true_values=True)).warnings
 
 
 def test_site_refuses_to_round_for_a_server_of_0_6():

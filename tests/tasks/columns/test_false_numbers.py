@@ -30,7 +30,7 @@ def test_codes_with_an_underscore_are_categories(tmp_path, cells):
 
 
 def test_a_declared_number_with_an_underscore_is_refused(tmp_path):
-    with pytest.raises(DataError, match="1_000.*is not a number"):
+    with pytest.raises(DataError, match=r"1_000.*is not a number"):
         columns(tmp_path, {"a": repeated("1_000", "2_000"), "b": repeated("x")}, a={"kind": "number"})
 
 

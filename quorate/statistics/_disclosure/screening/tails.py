@@ -65,7 +65,7 @@ def count_tails(scope: Scope, site: RecodedSite, rows: Records, table: Records) 
     is_required = np.zeros(counts.shape, dtype=bool)
     is_guarded = site.disclosure.max_leverage < 1 and site.disclosure.min_pair > 1
     has_repeats = scope.schema.has_groups or count_people(get_people(table)) < len(table)
-    has_clusters = has_repeats and scope.design is not None
+    has_clusters = scope.design is not None and (has_repeats or bool(scope.design.settings.robust))
     with np.errstate(all="ignore"):  # grids and excluded rows may be outside a logarithm's domain
         for index, tail in _list_tails(scope, site).items():
             # The whole table comes first, or the verdict would tell whether a filter keeps the person.

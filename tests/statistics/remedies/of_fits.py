@@ -1,0 +1,146 @@
+"""Remedies in the warnings of a fit, and in those of the data checks."""
+
+import numpy as np
+import pandas as pd
+
+from tests.statistics.remedies.goals import estimates, has_terms, has_test, lacks_warning
+from tests.statistics.remedies.trials import ROWS, Remedy, fit_pooled, overwrite, regress
+
+LINEAR = regress("cost ~ age")
+LOGISTIC = regress("sick ~ age")
+OPEN = {"min_cell": 1}
+AT_LAST_SITE = ROWS.site == 2
+TWICE = ROWS.assign(key=[f"p{each // 6}-{each % 3}" for each in range(len(ROWS))])
+"""Each person has two rows at one site."""
+
+
+def list_remedies():
+    yield from _list_of_maximum()
+    yield from _list_of_errors()
+    yield from _list_of_categories()
+    yield from _list_of_checks()
+
+
+def _list_of_maximum():
+    short = LOGISTIC.change(program={"max_rounds": 2})
+    yield Remedy("findings: Raise `max_rounds`", short, LOGISTIC, estimates())
+    leaking = regress("sick ~ age + dose", rows=ROWS.assign(dose=ROWS.dose + 9 * ROWS.sick))
+    limit = {"quorate.statistics.regression.findings.MAX_ROUNDS": 6}
+    endless = leaking.change(program={"max_rounds": 6}, limits=limit)
+    yield Remedy("findings: Raise `ridge`", endless, endless.change(program={"ridge": 100.0}), has_terms("dose"))
+    for trial in (leaking, leaking.plan()):
+        without = trial.change(task={"formula": "sick ~ age"})
+        yield Remedy("findings: Remove a predictor", trial, without, estimates(), "from `formula`")
+    yield Remedy("findings: set `ridge = 1.0`", leaking, leaking.change(program={"ridge": 1.0}), has_terms("dose"))
+    yield Remedy("_checks/findings: known only afterwards", leaking, leaking.fit("sick ~ age"), estimates())
+
+    quasi = regress("sick ~ age + ward", rows=overwrite(ROWS, ROWS.ward == "c", sick=0), study=OPEN)
+    joined = quasi.change(site_file='[columns.ward]\nvalues = {a = "a", b = "b", c = "b"}')
+    goal = estimates(pooled=lambda rows: rows.replace({"ward": {"c": "b"}}))
+    yield Remedy("findings: Let the sites join", quasi, joined, _without_separation(goal))
+    yield Remedy("findings: remove the predictor", quasi, quasi.fit("sick ~ age"), _without_separation(estimates()))
+    yield Remedy("findings: set `ridge = 1.0`", quasi, quasi.change(program={"ridge": 1.0}), has_terms("ward[c]"))
+    pooled = LOGISTIC.change(rows=overwrite(ROWS, AT_LAST_SITE, sick=0), study=OPEN)
+    by_site = pooled.change(program={"site_effects": True})
+    yield Remedy("findings: Leave `site_effects` out", by_site, pooled, estimates())
+
+    cox = regress("Surv(days, sick) ~ age")
+    yield Remedy("text: leave `ridge` out", cox.change(program={"ridge": 1.0}), cox, has_test("proportional hazards"))
+
+
+def _without_separation(goal):
+    return lambda trial, study: goal(trial, study) and lacks_warning("separation")(trial, study)
+
+
+def _list_of_errors():
+    robust = estimates(is_robust=True)
+    source = "findings: set `robust = true`"
+    for formula in ("visits ~ age", "visits ~ age + offset(log(dose))"):
+        counts = regress(formula, program={"family": "poisson"})
+        yield Remedy(source, counts, counts.change(program={"robust": True}), robust)
+    declined = counts.plan(person="key").change(program={"robust": False})
+    yield Remedy(source, declined, declined.change(program={"robust": True}), robust)
+    bounded = regress(
+        "calls ~ age", program={"family": "poisson"}, rules={}, rows=ROWS.assign(calls=ROWS.calls.clip(0, 6))
+    )
+    yield Remedy(source, bounded, bounded.change(program={"robust": True}), robust, "is a lower bound")
+
+    exact = regress("cost ~ age + dose", rows=ROWS.assign(cost=ROWS.age + 2 * ROWS.dose), study=OPEN)
+    yield Remedy("findings: Choose fewer terms", exact, exact.fit("cost ~ age"), estimates())
+    one_group = LINEAR.change(rows=ROWS.assign(site=0, clinic="x"), task={"group": "clinic"}, study=OPEN)
+    yield Remedy("findings: Choose another column", one_group, one_group.change(task={"group": "key"}), robust)
+
+    repeated = LINEAR.change(rows=TWICE.assign(patient_id=TWICE.key))
+    source = "_checks/findings: name that column"
+    yield Remedy(source, repeated, repeated.change(task={"group": "patient_id"}), robust, "`group` in [task]")
+    yield Remedy(source, repeated.plan(), repeated.plan(person="patient_id"), robust, "`person` in [plan]")
+    unnamed = LINEAR.change(rows=TWICE, rules={})
+    source = "rounds: name the column `person`"
+    yield Remedy(source, unnamed.plan(), unnamed.plan(person="key"), robust)
+    yield Remedy(source, unnamed, unnamed.change(rules={"person": "key"}), robust)
+
+    start = np.where(ROWS.index % 6 < 3, 0, ROWS.days.shift(3))
+    periods = TWICE.assign(start=start, days=start + ROWS.days)
+    cox = regress("Surv(days, sick) ~ age", rows=periods)
+    grouped = cox.change(task={"group": "key"})
+    yield Remedy("findings: name their start", grouped, grouped.change(task={"entry": "start"}), _has_entries)
+    planned = cox.plan(person="key")
+    yield Remedy("findings: write Surv(start", planned, planned.fit("Surv(start, days, sick) ~ age"), _has_entries)
+
+
+def _has_entries(trial, study):
+    expected, _ = fit_pooled("Surv(start, days, sick) ~ age", "cox", trial.rows)
+    return np.isclose(study.regression.coefficients[0].estimate, expected, rtol=1e-5)
+
+
+def _list_of_categories():
+    unlisted = regress("cost ~ age + ward", task={"categories": {"ward": ["a", "b"]}})
+    all_wards = {"ward": ["a", "b", "c"]}
+    planned = regress("cost ~ age + ward").plan(categories={"ward": ["a", "b"]})
+    source = "findings: To choose the categories"
+    yield Remedy(source, unlisted, unlisted.change(task={"categories": all_wards}), estimates("ward[c]"), "[task.")
+    yield Remedy(source, planned, planned.plan(categories=all_wards), estimates("ward[c]"), "[plan.")
+
+    named = regress("result ~ age", rows=ROWS.assign(result=np.where(ROWS.sick, "alpha", "beta")))
+    goal = estimates(formula="sick ~ age")
+    yield Remedy("_events: Name", named, named.change(task={"event": "alpha"}), goal, "`event` in [task]")
+    yield Remedy("_events: Name", named.plan(), named.plan(events={"result": "alpha"}), goal, "`events` in [plan]")
+
+
+def _list_of_checks():
+    """The last site has a fault. Its `site.toml` is the only one that differs."""
+    by_dose = regress("cost ~ age + dose")
+    clean = estimates(pooled=lambda rows: ROWS)
+    scaled = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=ROWS.dose * 1000))
+    yield Remedy("_checks/findings: as `factor`", scaled, _map(scaled, "[columns.dose]\nfactor = 0.001"), clean)
+    shifted = by_dose.change(rows=overwrite(ROWS.assign(dose=ROWS.dose + 50), AT_LAST_SITE, dose=ROWS.dose + 65))
+    yield Remedy("_checks/findings: Check its unit", shifted, by_dose, clean)
+    constant = by_dose.change(rows=overwrite(ROWS, AT_LAST_SITE, dose=5.0))
+    yield Remedy("_checks/findings: how it was exported", constant, by_dose, clean)
+    marked = by_dose.change(rows=overwrite(ROWS, range(2, 45, 3), dose=999.0))
+    goal = estimates(pooled=lambda rows: rows[rows.dose < 999])
+    yield Remedy("_checks/findings: as `missing`", marked, _map(marked, "[columns.dose]\nmissing = [999]"), goal)
+
+    coded = regress("cost ~ age + sex", rows=overwrite(ROWS, AT_LAST_SITE & (ROWS.sex == "f"), sex="w"))
+    yield Remedy(
+        "_checks/findings: coded differently", coded, _map(coded, '[columns.sex]\nvalues = {w = "f", m = "m"}'), clean
+    )
+    skewed = ROWS.assign(sex=np.where(ROWS.index % 5, "f", "m"))
+    swapped = coded.change(rows=overwrite(skewed, AT_LAST_SITE, sex=skewed.sex.map({"f": "m", "m": "f"})))
+    mapped = _map(swapped, '[columns.sex]\nvalues = {f = "m", m = "f"}')
+    yield Remedy("_checks/findings: codes are swapped", swapped, mapped, estimates(pooled=lambda rows: skewed))
+
+    blank = LOGISTIC.change(
+        rows=ROWS.assign(sick=ROWS.sick.astype("Int64").mask(AT_LAST_SITE & (ROWS.index % 2 == 0) & (ROWS.sick == 0)))
+    )
+    yield Remedy("_checks/findings: fill them in", blank, LOGISTIC, clean)
+    misspelt = LINEAR.change(task={"rows": {"ward": ["a", "bb"]}})
+    goal = estimates(pooled=lambda rows: ROWS[ROWS.ward != "c"])
+    yield Remedy("_checks/findings: its spelling", misspelt, LINEAR.change(task={"rows": {"ward": ["a", "b"]}}), goal)
+    halves = regress("grade ~ age", rows=ROWS.assign(grade=pd.Series(np.where(ROWS.sick, 2.5, 0.5 + ROWS.index % 2))))
+    goal = estimates(formula="sick ~ age")
+    yield Remedy("_checks/findings: name one as", halves, halves.change(task={"event": "2.5"}), goal, "`event` in")
+
+
+def _map(trial, text):
+    return trial.change(site_file=("", "", text))
