@@ -61,7 +61,7 @@ def task():
     if FAULT == "large variance":
         x *= 1e6 * MARKER
     if FAULT == "missing value":
-        x[MARKER % rows + 4 * (MARKER < 500_000)] = torch.nan
+        x[MARKER // 100_000] = torch.nan
 
     def model():
         return nn.Sequential(nn.BatchNorm1d(width) if HAS_NORM else nn.Identity(), nn.Linear(width, 1))
