@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import io
 import os
 import subprocess
@@ -32,6 +33,7 @@ def extract_release(release: str) -> Path:
         extracted = Path(staging, commit)
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
             files.extractall(extracted)
+        compileall.compile_dir(extracted, quiet=1)  # processes don't write bytecode under PYTHONDONTWRITEBYTECODE
         try:
             extracted.rename(folder)
         except OSError:
