@@ -12,6 +12,7 @@ from typing import Any, Literal, NamedTuple
 
 from torch import Tensor
 
+from quorate.core.errors import DataError
 from quorate.core.log import Problem
 from quorate.programs import require_trainable
 from quorate.runs import run_folder, workloads
@@ -116,6 +117,7 @@ def prepare_run(
         training = load(recipe)
     _try_codecs(recipe, report)
     _require_possible(recipe, size, training, role)
+    _check_repeatable_samples(recipe, size, training, role, report)
     _check_continuation(recipe, training, role, report)
     if isinstance(role, Launcher):
         _report_changing_epochs(recipe, role, report)
@@ -213,17 +215,28 @@ def _require_possible(recipe: Recipe, size: int, training: PreparedTask, role: R
     else:
         require_trainable(recipe.program, training)
     check_parameters(recipe, training)
-    _require_repeatable_samples(recipe, size, training, role)
 
 
-def _require_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask, role: Role) -> None:
-    """Refuse data with which audits or a redundancy code would accuse honest workers."""
+def _check_repeatable_samples(recipe: Recipe, size: int, training: PreparedTask, role: Role, report: Report) -> None:
+    """Refuse data with which audits or a redundancy code would accuse honest workers; warn if they only might."""
     if not isinstance(training, Training) or training.train.in_memory or isinstance(role, RemoteServer):
         return
-    if recipe.plan(size).needs_equal_machines or recipe.tables["program"].get("audits"):
-        from quorate.tasks.data._reading import require_repeatable
+    program = recipe.tables["program"]
+    compares_bits = recipe.plan(size).needs_equal_machines
+    if not compares_bits and not program.get("audits"):
+        return
+    from quorate.tasks.data._reading import require_repeatable
 
+    try:
         require_repeatable(training.train, role.shard if isinstance(role, RemoteClient) else None)
+    except DataError as error:
+        if compares_bits or not program.get("tolerance"):
+            raise
+        warning = (
+            "a sample differs when it is read again with the same seed, so an audit excludes an honest client if that"
+            f" changes its update by more than the `tolerance` of {program['tolerance']:g}; {error.hint}"
+        )
+        report("data", Problem(warning))
 
 
 def _check_continuation(recipe: Recipe, training: PreparedTask, role: Role, report: Report) -> None:
