@@ -10,7 +10,7 @@ from quorate.statistics import Procedure, Query, Statistic
 from quorate.statistics._base import Renamed, add_prefix
 from quorate.statistics.regression.design import Design, build_design
 from quorate.statistics.regression.fit import Fit, FittedModel, build_statistics, fit_regression
-from quorate.statistics.regression.inference import infer, is_overdispersed
+from quorate.statistics.regression.inference import _is_overdispersed, infer
 from quorate.statistics.regression.models import Models
 from quorate.statistics.regression.site_sums import NewtonSums
 
@@ -47,7 +47,7 @@ def needs_robust_errors(fit: Fit) -> bool:
         return design.settings.robust
     if design.schema._planned is None or fit.model.state.status != "converged":
         return False
-    return is_overdispersed(design, infer(fit))
+    return _is_overdispersed(design, infer(fit))
 
 
 def add_robust_sums(fit: Fit, is_wanted: bool) -> Procedure[Fit]:

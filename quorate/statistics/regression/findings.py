@@ -10,7 +10,7 @@ from quorate.statistics._advice import name_model_terms, name_person
 from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.design import MAX_ROUNDS, Design
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
-from quorate.statistics.regression.inference import Inference, is_overdispersed
+from quorate.statistics.regression.inference import Inference, _is_overdispersed
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.columns.encoding import MOST_CATEGORIES
@@ -229,7 +229,7 @@ def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
     dispersion = inference.dispersion
     if dispersion is None:
         return
-    is_too_large = is_overdispersed(design, inference)
+    is_too_large = _is_overdispersed(design, inference)
     is_default = design.settings.robust is None and design.schema._planned is not None and is_too_large
     remedy = "for robust ones, set `robust = true` in [program]"
     if design.settings.robust or is_default:

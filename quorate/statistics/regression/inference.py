@@ -102,7 +102,7 @@ def infer(fit: Fit) -> Inference:
     )
 
 
-def is_overdispersed(design: Design, inference: Inference) -> bool:
+def _is_overdispersed(design: Design, inference: Inference) -> bool:
     """Return whether counts vary clearly more than a Poisson model assumes."""
     dispersion = inference.dispersion
     if dispersion is None or design.schema.event is not None:  # with an event, it reflects the short times alone
