@@ -32,9 +32,9 @@ def _list_rows(study: Study) -> Iterator[tuple[object, ...]]:
         for site, found in named:
             for name in names:
                 value = found.measures.get(name)
-                numbers = (None, None, None) if value is None else (value.value, value.lower, value.upper)
+                bounded = (None, None, None) if value is None else (value.value, value.lower, value.upper)
                 has_note = value is None or found.note.startswith(_APPROXIMATE)
-                yield validation.design, site, found.rows, found.events, name, *numbers, found.note if has_note else ""
+                yield validation.design, site, found.rows, found.events, name, *bounded, found.note if has_note else ""
         for number, gain in sorted(validation.gains.items()):
             value, note = gain.difference, f"{gain.verdict}: {gain.note}" if gain.note else gain.verdict
             numbers = (None, None, None, note) if value is None else (value.value, value.lower, value.upper, note)
