@@ -142,6 +142,9 @@ def _tables_to_compare(recipe: Recipe) -> dict[str, Any]:
         classes = task["features"][-1].get("categories", ()) if task.get("features") else ()
         if "unchecked" in map(str.lower, classes):  # earlier versions guess that this class is the event
             task.setdefault("event", "checked")
+    if recipe._fits_regression and tables["program"].get("robust") is None:
+        # Versions before 0.8 lack this setting, and must be refused only if it is set.
+        tables["program"] = {key: value for key, value in tables["program"].items() if key != "robust"}
     study = recipe.study.model_dump(mode="json", exclude_defaults=True)
     return tables | {"task": task} | ({"study": study} if study else {})
 
@@ -228,7 +231,9 @@ def make_data_comparison(task: Task, rows: Tensor, recipe: Recipe) -> tuple[dict
     if own is not None and recipe.tables["task"].get("classes") and CLASSES in column_fingerprints(task):
         # The recipe numbers the classes by their names, and a site may have any of them.
         own = own.model_copy(update={"columns": tuple(each for each in own.columns if each.name != "y")})
-    return NOT_COMPARED if own is None else ({COMPARES: 1.0}, partial(differences, own))
+    if own is None:
+        return NOT_COMPARED
+    return {COMPARES: 1.0}, partial(differences, own, tells_counts=not recipe.privacy._hides_data)
 
 
 def buffer_protection_facts(clients: Client) -> dict[str, float]:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import NamedTuple, TypeVar
 
 import numpy as np
@@ -13,6 +13,7 @@ from quorate.core.errors import DataError, RecipeError
 from quorate.core.settings import StudySettings
 from quorate.privacy._threshold_tests import decode_verdicts, join_proofs
 from quorate.statistics import Answers, Disclosure, Procedure, Query, cohort
+from quorate.statistics._advice import name_screened_terms
 from quorate.statistics._base import add_prefix
 from quorate.statistics._disclosure.screening import queries
 from quorate.statistics._disclosure.screening.recoding import Recoding
@@ -37,30 +38,14 @@ class Screening:
     Args:
         recoding: The recoding that has passed; None if the study is not screened.
         warnings: Sentences on the predictors that were changed, and on results that are left out.
-        causes: Why each changed predictor was changed.
+        has_old_sites: Whether a site has rules of version 0.6, or had them when the study began.
     """
 
     scope: Scope
     recoding: Recoding | None = None
     proof: tuple[float, ...] = ()
     warnings: tuple[str, ...] = ()
-    causes: Mapping[int, Sequence[str]] = field(default_factory=dict)
-
-    def require_named_predictors(self) -> None:
-        """Withhold a model that has lost a column which its recipe names, since its other estimates would change.
-
-        Raises:
-            DataError: With the cause and the remedy for each lost column.
-        """
-        schema = self.scope.schema
-        if self.recoding is None or self.scope.design is None or not schema._has_named_predictors:
-            return
-        matrix = self.scope.design._matrix
-        # Within a plan, the schema also has columns that the formula does not use.
-        used = range(len(schema.predictors)) if matrix is None else matrix.indices.values()
-        lost = {index: self.causes[index] for index in used if self.recoding.is_dropped(index)}
-        if lost:
-            raise notes.refuse_model(schema, lost)
+    has_old_sites: bool = False
 
     def run(self, procedure: Procedure[T]) -> Procedure[T]:
         """Run a procedure on the recoded rows."""
@@ -75,6 +60,13 @@ class Screening:
             return settings
         return settings.model_copy(update={"min_cell": self.recoding.min_cell})
 
+    def list_warnings(self, settings: StudySettings) -> list[str]:
+        """Return the warnings on changed predictors, and on the results that are lost or approximate."""
+        found = [*self.warnings, *notes.list_lost_groups(self.scope.schema, settings, self.recoding)]
+        if settings.medians and self.has_old_sites and self.tighten(settings).min_cell > 1:
+            found.append(notes.GROUPED_MEDIANS)
+        return found
+
     def describe_cohort(
         self, settings: StudySettings, test: str = "", is_fine: bool = False
     ) -> Procedure[cohort.Description]:
@@ -82,11 +74,6 @@ class Screening:
         schema = self.scope.schema
         if self.recoding is None:
             return (yield from cohort.describe(schema, settings, self.scope.sites, _test=test, _is_fine=is_fine))
-        warnings = self.warnings
-        is_guarded = self.recoding.has_rules and self.recoding.min_cell > 1
-        if settings.medians and is_guarded and not self.recoding.has_true_values:
-            settings = settings.model_copy(update={"medians": False})
-            warnings += (notes.NO_MEDIANS,)
         describing = cohort.describe(
             schema,
             self.tighten(settings),
@@ -96,7 +83,7 @@ class Screening:
             _is_fine=is_fine,
         )
         found = yield from self.run(describing)
-        return notes.relabel_description(found, schema, settings, self.recoding, warnings)
+        return notes.relabel_description(found, schema, settings, self.recoding, self.list_warnings(settings))
 
 
 class _Verdicts(NamedTuple):
@@ -137,37 +124,35 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
         envelopes = yield from _share_key(scope, first)
 
     stances = {float(each["limits"][0]) for each in first.by_site.values()} - {0.0}
+    has_old_sites = queries.RULES_OF_0_6 in stances
     recoding = Recoding.begin(scope.schema, limits)
-    if scope.design is not None and limits.has_rules and (has_medians or stances == {queries.HAS_APPROVED}):
+    may_ask = scope.design is not None and limits.has_rules and not has_old_sites
+    if may_ask and (has_medians or stances == {queries.HAS_APPROVED}):
         recoding = replace(recoding, has_true_values=True)
-    remedies = Remedies(scope, recoding)
+    remedies = Remedies(scope, recoding, has_old_sites)
     for _ in range(queries.MAX_ATTEMPTS - 1):  # one is left for the sizes
-        if remedies.recoding.has_true_values and queries.RULES_OF_0_6 in stances:
-            raise DataError(
-                "exact results need true extreme values, but a site has version 0.6, or had it when the study began",
-                "upgrade all sites, and run the study again",
-            )
         stage = CELLS
         verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, np.zeros(queries.PROOF_SHAPE))
         if verdicts.has_passed and limits.has_rules:
             stage = COMBINATIONS
             verdicts = yield from _test(scope, remedies.recoding, stage, envelopes, verdicts.proof)
         if verdicts.has_passed:
-            return _conclude(scope, remedies, verdicts)
+            return replace(_conclude(scope, remedies, verdicts), has_old_sites=has_old_sites)
         failed = translate_verdicts(scope, verdicts.failed)
         if remedies.needs_sizes(stage, failed):
             remedies.is_large = yield from _find_large_cells(scope, limits, envelopes)
         remedies.apply(stage, failed)
     raise DataError(
         f"after {queries.MAX_ATTEMPTS} attempts to merge rare categories, sums would still rest on a few people",
-        "choose fewer `predictors` in [task], or lower `min_cell` or the sites' rule `min_pair`",
+        f"choose fewer columns with {name_screened_terms(scope.schema)}",
     )
 
 
-def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[cohort.Description]:
+def screen_and_describe(scope: Scope, settings: StudySettings) -> Procedure[tuple[Screening, cohort.Description]]:
     """Describe the cohort of a study that has no regression."""
     screening = yield from screen(scope, settings.min_cell)
-    return (yield from screening.describe_cohort(settings, is_fine=True))
+    description = yield from screening.describe_cohort(settings, is_fine=True)
+    return screening, description
 
 
 def _find_strictest_limits(first: Answers, min_cell: int) -> Disclosure:
@@ -183,7 +168,7 @@ def _share_key(scope: Scope, first: Answers) -> Procedure[Floats]:
         raise RecipeError(
             f"testing all pairs of categories takes {numbers:,} numbers from each of {scope.sites} sites, but at most"
             f" {MAX_NUMBERS:,} are possible",
-            "choose fewer `predictors` in [task]",
+            f"choose fewer columns with {name_screened_terms(scope.schema)}",
         )
     offers = np.zeros((scope.sites, queries.OFFER_BYTES))
     for site, own in first.by_site.items():
@@ -233,6 +218,10 @@ def _conclude(scope: Scope, remedies: Remedies, verdicts: _Verdicts) -> Screenin
     if scope.design is not None and warnings and recoding.count_terms() == 1:
         raise DataError(
             f"each predictor would reveal a small count. {' '.join(warnings[:3])}".removesuffix("."),
-            "include more rows or other `predictors`, or lower the limit that is named",
+            "include more people, or lower the limit that is named",
         )
-    return Screening(scope, recoding, tuple(verdicts.proof), warnings, remedies.causes)
+    matrix = None if scope.design is None else scope.design._matrix
+    if matrix is not None and any(map(recoding.is_dropped, matrix.list_predictors(matrix.formula.offsets))):
+        problem = f"the offset of `formula` would reveal a small count. {' '.join(warnings[:3])}"
+        raise DataError(problem.removesuffix("."), "leave it out, or lower the limit that is named")
+    return Screening(scope, recoding, tuple(verdicts.proof), warnings)
