@@ -153,6 +153,14 @@ def rebuild_loader(iterator: Any) -> torch.utils.data.DataLoader[Any]:
     )
 
 
+def restart_loading(iterator: Any) -> None:
+    """Let an iterator with processes of its own begin its pass again, with new seeds from the global generator."""
+    if iterator._num_workers and not iterator._persistent_workers:
+        loader = rebuild_loader(iterator)
+        iterator._shutdown_workers()
+        iterator.__init__(loader)
+
+
 def stop_loading(iterator: Any, loader: Any) -> None:
     """End the processes of a `DataLoader`'s iterator, even persistent ones."""
     if iterator._num_workers:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._work.own_averages import CopyWatch, describe_copy
+from quorate.loops._work.own_averages import CopyWatch, describe_copy, rank_names
 from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
 from quorate.loops._work.source import find_loop
 from quorate.loops._work.stops import find_weighted_names, make_evaluator
@@ -27,6 +27,7 @@ from quorate.training._script import NOT_YET_KNOWN
 
 _STEPS = 4  # in which numbers are compared
 _STEPS_OF_COPIES = 32  # libraries update their averages as rarely as in every tenth
+_SAID = "__quorate_warnings__"
 _LARGEST = 16  # entries of a tensor that may hold sums
 
 
@@ -82,6 +83,13 @@ class BodyWatch:
         if self._steps <= _STEPS or (self._steps <= _STEPS_OF_COPIES and self._copies.has_copies):
             self._compare_copies(self._list_frames(), is_ordinary)
 
+    def _warn(self, text: str, frame: FrameType) -> None:
+        """Warn once for a script, which may run its loop in many contexts; its module remembers that, as for Python."""
+        said = frame.f_globals.setdefault(_SAID, set())
+        if text not in said:
+            said.add(text)
+            self.warnings.append(text)
+
     def _list_frames(self) -> list[FrameType]:
         # Kept frames would keep the pass alive after a `break`.
         return [each for each in list_consumers(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
@@ -106,7 +114,8 @@ class BodyWatch:
         if self._steps < _STEPS:
             return
         findings = [each for depth, frame in enumerate(frames) for each in self._explain(depth, frame)]
-        self.warnings += [each.text for each in findings]
+        for each in findings:
+            self._warn(each.text, frames[-1])
         deciding = [each.text.partition(" runs ")[0] for each in findings if each.decides]
         self.obstacle = f"{deciding[0]} does not follow the clock" if deciding else ""
 
@@ -131,8 +140,8 @@ class BodyWatch:
         if not frames or self._clock.was_gain_read:  # a script may raise its decay to that power
             return
         variables = [each for frame in frames for each in list_variables(frame)]
-        for variable in self._copies.look(variables, is_ordinary):
-            code = find_loop(frames[-1])
+        code = find_loop(frames[-1])
+        for variable in self._copies.look(sorted(variables, key=rank_names(code)), is_ordinary):
             names = () if code is None else find_weighted_names(code.scope)
             if text := describe_copy(variable, code, names, self._weight.was_read):
-                self.warnings.append(text)
+                self._warn(text, frames[-1])

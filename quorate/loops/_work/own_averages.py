@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -62,12 +62,12 @@ class CopyWatch:
         """Return the variables that have just proved to follow the weights.
 
         Args:
+            variables: A copy that several of them lead to belongs to the first.
             counts: False after an iteration that may have saved a copy, since it has met a condition.
         """
         found = []
         seen: set[int] = set()
-        # An attribute, such as `self.ema`, names a copy more exactly than the object that has it.
-        for variable, value in sorted(variables, key=lambda each: each[0].root == "self" == each[0].text):
+        for variable, value in variables:
             copies = [each for each in _list_tensors(value) if each.data_ptr() not in seen and self._is_copy(each)]
             seen.update(each.data_ptr() for each in copies)
             if not copies:
@@ -87,6 +87,13 @@ class CopyWatch:
         if tensor.is_meta or not tensor.is_floating_point():
             return False
         return bool((tensor.to(parameter) - parameter).norm() < _NEAR * parameter.norm())
+
+
+def rank_names(code: LoopCode | None) -> Callable[[tuple[Variable, Any]], int]:
+    """Return a key that sorts first the variables that a loop names, and of these `self.ema` before `self`."""
+    nodes = () if code is None else ast.walk(code.node)
+    named = {ast.unparse(each) for each in nodes if isinstance(each, ast.Name | ast.Attribute)}
+    return lambda pair: -len(pair[0].text) * (pair[0].text in named)
 
 
 def describe_copy(variable: Variable, code: LoopCode | None, weighted_names: Collection[str], asked: bool) -> str:

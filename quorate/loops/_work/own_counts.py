@@ -14,7 +14,7 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._work.source import LoopCode, describe_node, find_function
+from quorate.loops._work.source import LoopCode, describe_node, find_function, has_own_variable
 from quorate.loops._work.stops import find_weighted_names, has_weight
 from quorate.loops._work.variables import Variable
 
@@ -70,16 +70,8 @@ def _walk(scope: ast.AST, text: str, parents: tuple[ast.AST, ...] = ()) -> Itera
     for node in ast.iter_child_nodes(scope):
         if _is(node, text):
             yield node, (scope, *parents)
-        elif not (isinstance(node, ast.FunctionDef) and _has_own_variable(node, text)):
+        elif not (isinstance(node, ast.FunctionDef) and has_own_variable(node, text)):
             yield from _walk(node, text, (scope, *parents))
-
-
-def _has_own_variable(function: ast.FunctionDef, name: str) -> bool:
-    nodes = list(ast.walk(function))
-    if any(isinstance(each, ast.Global | ast.Nonlocal) and name in each.names for each in nodes):
-        return False
-    stored = {each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
-    return name in stored or any(isinstance(each, ast.arg) and each.arg == name for each in nodes)
 
 
 def _find_statement(parents: Sequence[ast.AST]) -> ast.stmt:

@@ -32,7 +32,7 @@ def describe_node(node: ast.expr | ast.stmt, file: str) -> str:
     return f"`{ast.unparse(node)}` at {os.path.basename(file)}:{node.lineno}"
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=64)
 def _parse(text: str) -> ast.Module:
     try:
         return ast.parse(text)
@@ -79,6 +79,21 @@ def _runs(code: CodeType, text: str, node: ast.For | Function) -> bool:
 
 def _read(code: CodeType) -> str:
     return "".join(linecache.getlines(code.co_filename))
+
+
+def read_module(file: str, word: str) -> ast.Module:
+    """Return the source of a file if it contains a word, and otherwise an empty module."""
+    text = "".join(linecache.getlines(file))
+    return _parse(text if word in text else "")
+
+
+def has_own_variable(function: ast.FunctionDef, name: str) -> bool:
+    """Return whether a name stands for a local variable within a function."""
+    nodes = list(ast.walk(function))
+    if any(isinstance(each, ast.Global | ast.Nonlocal) and name in each.names for each in nodes):
+        return False
+    stored = {each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store)}
+    return name in stored or any(isinstance(each, ast.arg) and each.arg == name for each in nodes)
 
 
 def has_source(code: CodeType) -> bool:

@@ -15,6 +15,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
+from quorate.loops._work.count_readers import list_count_readers
 from quorate.loops._work.source import LoopCode, describe_node, find_function
 from quorate.loops._work.variables import read_names
 from quorate.loops._work.weights import iteration_weight
@@ -353,8 +354,9 @@ def read_loop(frame: FrameType, code: LoopCode, start: int | None, loop: object,
     target = node.target
     if "enumerate" in wrappers and isinstance(target, ast.Tuple):
         target = target.elts[-1]
+    index = target.elts[0] if isinstance(target, ast.Tuple) else target
     if start is not None:
-        variables[ast.unparse(target.elts[0] if isinstance(target, ast.Tuple) else target)] = _Count(INDEX)
+        variables[ast.unparse(index)] = _Count(INDEX)
     # Such a counter may count steps or, with accumulation, iterations.
     by_steps = {name: _Count(STEPS, value - counted, may_lag=True) for name, value in counters.items()}
     by_items = {name: _Count(INDEX, value + 1 - (start or 0), may_lag=True) for name, value in counters.items()}
@@ -366,8 +368,29 @@ def read_loop(frame: FrameType, code: LoopCode, start: int | None, loop: object,
             readers[-1].visit(statement)
     stops = readers[0].stops
     stops += [each._replace(line="") for each in readers[-1].stops if each not in stops]
+    for name in [*([ast.unparse(index)] if start is not None else []), *counters]:
+        # A function may run before or after the loop's body has changed its count.
+        values = [(variables | by_steps)[name], readers[0]._variables[name]]
+        for value in dict.fromkeys(each for each in values if isinstance(each, _Count)):
+            stops += _read_elsewhere(frame, code, ast.parse(name, mode="eval").body, value, evaluate, loop)
     limit = describe_node(node.iter, code.file) if {"islice", "zip"} & wrappers else ""
     return LoopSource(stops, limit, tuple(readers[0].unknown), is_read=True)
+
+
+def _read_elsewhere(
+    frame: FrameType, code: LoopCode, count: ast.expr, value: _Count, evaluate: Callable[[ast.expr], Any], loop: object
+) -> list[Stop]:
+    """Return the stops of the functions that read a count by its name. They may never run, so no line is named."""
+    stops = []
+    for each in list_count_readers(code, frame.f_globals, count):
+        variables = {**frame.f_builtins, **each.namespace, ast.unparse(each.count): value}
+        if isinstance(count, ast.Attribute) and isinstance(each.count, ast.Attribute):
+            variables[ast.unparse(each.count.value)] = evaluate(count.value)
+        reader = _Reader(each.file, variables, loop)
+        with reader._turn_off(True):
+            reader.visit(each.function)
+        stops += reader.stops
+    return stops
 
 
 def _list_weighted_counters(code: LoopCode) -> Iterable[str]:

@@ -23,7 +23,7 @@ from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
 from quorate.loops._work.variables import list_consumers, list_variables
 from quorate.loops._work.weights import CURRENT, Weight
-from quorate.loops._work.wrappers import find_first_count
+from quorate.loops._work.wrappers import find_first_count, shuffle_again
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
 from quorate.loops.script._schedulers import ends_after
@@ -210,6 +210,7 @@ class Work:
         passes.calls.start_recording(Recorder(self._script.clock, self._script.optimizers, self._stack))
         if is_counting:
             self._script.same_batch_remedy = _OWN_BATCHES
+            shuffle_again(value for each in list_consumers(sys._getframe()) for _, value in list_variables(each))
         if self._knows_torchrun:
             self.loop._transport.log(_OWN_GROUP)
 

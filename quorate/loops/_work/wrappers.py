@@ -6,7 +6,7 @@ import ctypes
 import inspect
 import itertools
 import sys
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from math import ceil
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ from quorate.core._torch_internals import (
     count_loaded_batches,
     get_index_sampler,
     rebuild_loader,
+    restart_loading,
     stop_loading,
 )
 from quorate.loops._work.loaders import keeps_position
@@ -106,6 +107,16 @@ def unwrap(iterable: Any) -> Unwrapped:
                 begun = iterator
         else:
             return Unwrapped(iterable, start, bars, begun)
+
+
+def shuffle_again(values: Iterable[Any]) -> None:
+    """Restart the unused iterators among some values whose loaders have drawn their order in advance.
+
+    They have done so before the processes got different random numbers, so all would get the same batches.
+    """
+    for each in values:
+        if issubclass(type(each), LoaderIterator) and _is_unused_loader(each):
+            restart_loading(each)
 
 
 def _is_unused_loader(value: Any) -> bool:

@@ -27,6 +27,7 @@ from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._loads import LoadAdoption
 from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
 from quorate.loops.group._uneven_inputs import Event, UnevenInputs
+from quorate.loops.group._whole_saves import save_whole_files
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop, Program, get_program_name
@@ -209,6 +210,7 @@ class GroupTransport:
                 "`quorate.split_work` can't measure the gain of a sharded model", "use a `DistributedSampler` instead"
             )
         self._streams.enter_context(separate_streams(self._node))
+        save_whole_files()
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
         for loop in self.loops:
             loop.training.has_clock = True

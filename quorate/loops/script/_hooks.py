@@ -15,7 +15,8 @@ The end of the loop undoes these changes, except those that are said to stay:
 - transformers' `Trainer`: its methods that train, evaluate, save and load, and Accelerate's `prepare_model`, which
   stay.
 - with `split_work`: the public methods of other libraries' scheduler classes; `AveragedModel.update_parameters`; the
-  momentum of normalisation layers until each step's update; the seeds of a stream's own generators, which stay.
+  momentum of normalisation layers until each step's update; the seeds of a stream's own generators, and
+  `torch.save`, which stay.
 - in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,
   `__next__` of loaders.
 """

@@ -9,6 +9,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
+import torch
+
 from quorate.core._shared_models import mark_shared
 from quorate.core._torch_internals import get_backward_pass_id
 from quorate.core.errors import QuorateError

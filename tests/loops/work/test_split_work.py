@@ -465,3 +465,19 @@ def test_a_pass_keeps_no_variable_of_the_script_alive():
             worker.step()
             held = None
             assert reference() is None
+
+
+@pytest.mark.processes
+def test_an_iterator_that_has_shuffled_before_a_loop_over_steps_shuffles_again():
+    def take_batches(rank):
+        torch.manual_seed(0)
+        batches = iter(DataLoader(range(50), batch_size=None, shuffle=True, num_workers=1))
+        torch.manual_seed(rank)
+        with Worker().open():
+            for _ in quorate.split_work(range(1)):
+                taken = list(batches)
+        return taken
+
+    first, second = map(take_batches, (1, 2))
+    assert first != second
+    assert sorted(first) == sorted(second) == list(range(50))

@@ -322,3 +322,31 @@ def test_the_running_loop_is_read_with_its_local_variables_and_its_own_function(
 
 def test_a_source_that_is_no_python_is_unknown():
     assert read_script("for i in split_work(): pass", source="%time") is None
+
+
+def test_a_count_in_a_global_variable_is_followed_into_the_functions_that_read_it():
+    source = read_script("""
+        def log():
+            return step % args.every == 0
+        def other(step):
+            return step % 5 == 0
+        for step in split_work():
+            log()
+    """)
+    assert list_stops(source) == [(INDEX, 0, 12)]
+
+
+def test_a_count_in_an_attribute_is_followed_into_callbacks():
+    source = read_script("""
+        class Trainer:
+            every = 7
+            def run(self, callbacks):
+                for self.count in split_work():
+                    self.count += 1
+                    if self.count % (2 * self.every) == 0: pass
+                    for each in callbacks: each(self)
+        def save(trainer):
+            if trainer.count % trainer.every == 0: pass
+        Trainer().run([save])
+    """)
+    assert list_stops(source) == [(INDEX, -1, 14), (INDEX, 0, 7), (INDEX, -1, 7)]
