@@ -163,7 +163,7 @@ def compare_events(case: Case, record: Record, plain: Sequence[Record], scale: i
             if len(own) != len(expected[0]) and not case.stops_early:
                 are_numbers_equal = False
                 yield f"{name}: {len(own)} times for {len(expected[0])}"
-            elif moved:
+            elif moved and not (case.stops_early and len(own) == 1):  # a final test comes where the run has stopped
                 yield f"{name}: at count {moved[0][0]} for {moved[0][1]}"
         if name in printed:
             values = [each.value for each in own]

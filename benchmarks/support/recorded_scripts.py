@@ -178,7 +178,9 @@ class _Recorder:
 
     def _note_path(self, target: Any) -> None:
         if isinstance(target, str | os.PathLike):
-            self.note("save", os.path.relpath(target, self._work))
+            path = Path(os.path.relpath(target, self._work))
+            if not path.parent.name.startswith("."):  # a temporary file counts when it gets its name
+                self.note("save", str(path))
 
     def _note_warning(self, message: Any, category: type[Warning], *more: Any) -> None:
         if any(each.__name__ == "QuorateWarning" for each in category.__mro__):

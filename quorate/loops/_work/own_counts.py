@@ -154,8 +154,16 @@ def _list_uses(count: _Count, loop: ast.For) -> Iterator[tuple[_View, ast.expr, 
         for node, parents in found:
             statement = _find_statement(parents)
             is_read = isinstance(node.ctx, ast.Load) or isinstance(statement, ast.AugAssign)
-            if is_read and first <= node.lineno <= last and _find_term(statement, view.text) is None:
+            is_read &= first <= node.lineno <= last and not _runs_only_before(node, parents, loop)
+            if is_read and _find_term(statement, view.text) is None:
                 yield view, node, parents
+
+
+def _runs_only_before(node: ast.expr, parents: Sequence[ast.AST], loop: ast.For) -> bool:
+    """Return whether a node is above a loop, in the same function and in no outer loop."""
+    around = next((each for each in parents if isinstance(each, ast.FunctionDef | ast.For | ast.While)), parents[-1])
+    is_beside = not isinstance(around, ast.For | ast.While) and any(each is loop for each in ast.walk(around))
+    return is_beside and node.lineno < loop.lineno
 
 
 def _resets(node: ast.Name, parents: Sequence[ast.AST]) -> bool:

@@ -35,9 +35,9 @@ UNSPLIT: list[str] = []
 """Where `split_work` has last returned its argument."""
 _NOTES = {
     Verdict.SPLIT: (
-        "each process has its own part of the data, so `split_work` leaves its passes and rates as they are; for one"
-        " machine's result in less time, give all the same loader, which no `DistributedSampler` or Accelerate has"
-        " split, and seed whatever generates or splits the data"
+        "each process has its own part of the data, so `split_work` leaves its passes and rates as they are. As with"
+        " DDP, fewer steps with more samples may end worse than one machine. For its result, give all the same loader,"
+        " without a `DistributedSampler` or `accelerator.prepare`, and seed whatever generates or splits the data"
     ),
     Verdict.OTHER_ORDER: (
         "the processes read the same data in different orders, so they can't divide them exactly: in a pass, some"
@@ -53,6 +53,24 @@ _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
     " from the global generators within the loop"
 )
+
+
+def _describe_wrong_length(scheduler: Any, workers: int) -> str:
+    """Return a warning if a schedule that has run is too long or too short by the number of processes."""
+    calls = getattr(scheduler, "last_epoch", 0)
+    if ends_after(scheduler, calls * workers):
+        return (
+            f"the learning rate's schedule has had only {calls} of its {calls * workers} calls. If its length is"
+            " multiplied by the number of processes, as in `* accelerator.num_processes`, leave that out, or pass the"
+            " scheduler to `accelerator.prepare`"
+        )
+    if ends_after(scheduler, calls // workers):
+        return (
+            f"the learning rate's schedule has ended after {calls // workers} of {calls} calls. Accelerate calls a"
+            " prepared scheduler once for each process, so multiply its length by `accelerator.num_processes`; or"
+            " don't divide it by that number"
+        )
+    return ""
 
 
 class Work:
@@ -136,14 +154,10 @@ class Work:
     def _finish(self, own_seconds: float, workers: int) -> None:
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers)
-        for scheduler in self.passes.calls.schedulers if self._knows_torchrun and workers > 1 else ():
-            calls = getattr(scheduler, "last_epoch", 0)
-            if self.passes.calls.follows_scheduler and ends_after(scheduler, calls * workers):
-                self.passes.warn(
-                    f"the learning rate's schedule has ended after {calls} of its {calls * workers} calls. If its"
-                    " length is multiplied by the number of processes, as in `* accelerator.num_processes`, leave that"
-                    " out, or pass the scheduler to `accelerator.prepare`"
-                )
+        if self._knows_torchrun and workers > 1 and self.passes.calls.follows_scheduler:
+            for scheduler in self.passes.calls.schedulers:
+                if problem := _describe_wrong_length(scheduler, workers):
+                    self.passes.warn(problem)
 
     def _is_in_training_mode(self) -> bool:
         return any(each.training for each in self._script.model.modules() if each._parameters)

@@ -410,12 +410,14 @@ def test_a_pass_tells_the_loop_how_it_has_ended():
 
 
 @pytest.mark.parametrize(
-    ("length", "knows_torchrun", "warns"), [(160, True, True), (160, False, False), (40, True, False)]
+    ("length", "knows_torchrun", "warns"), [(160, True, True), (160, False, False), (40, True, False), (10, True, True)]
 )
 @pytest.mark.parametrize(
     "make", [CosineAnnealingLR, lambda each, length: LambdaLR(each, lambda n: max(0, 1 - n / length))]
 )
-def test_a_schedule_that_is_longer_by_the_number_of_processes_is_warned_of(make, length, knows_torchrun, warns):
+def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_is_warned_of(
+    make, length, knows_torchrun, warns
+):
     worker = Worker()
     scheduler = make(worker.optimizer, length)
     with worker.open([scheduler], knows_torchrun=knows_torchrun):
@@ -424,7 +426,7 @@ def test_a_schedule_that_is_longer_by_the_number_of_processes_is_warned_of(make,
             scheduler.step()
     before = scheduler.state_dict()
     worker._on_finish(worker.link.own_seconds, 4)
-    assert ["after 40 of its 160 calls" in each for each in worker.link.warnings] == [True] * warns
+    assert [f" {min(40, length)} of " in each for each in worker.link.warnings] == [True] * warns
     assert scheduler.state_dict() == before
 
 
