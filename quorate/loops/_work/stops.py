@@ -203,6 +203,9 @@ class _Reader(ast.NodeVisitor):
                 return any(map(self._is_turned_off, values))
             case ast.Compare(setting, [ast.IsNot() | ast.Gt()], [ast.Constant(None | 0)]):
                 return self._is_turned_off(setting)
+            case ast.Call(ast.Name("isinstance"), [setting, kind]) if isinstance(self.evaluate(kind), type):
+                value = self.evaluate(setting)
+                return type(value) in (str, float, bool) and not isinstance(value, self.evaluate(kind))
             case ast.Name() | ast.Attribute():
                 with suppress(Exception):  # of a variable that the loop has yet to set
                     value = self._evaluate(test)

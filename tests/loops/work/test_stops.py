@@ -184,7 +184,10 @@ def test_a_counter_that_adds_the_weight_follows_the_clock(update):
     assert list_stops(read_script("n = 3\nfor i in split_work():\n    n += 1\n    if n % 10: pass")) == []
 
 
-@pytest.mark.parametrize("setting", ["args.none", "args.zero > 0", "args.none is not None", "args.one and args.zero"])
+@pytest.mark.parametrize(
+    "setting",
+    ["args.none", "args.zero > 0", "args.none is not None", "args.one and args.zero", "isinstance('epoch', int)"],
+)
 def test_a_branch_that_is_turned_off_has_stops_but_no_line_to_warn_of(setting):
     source = read_body(f"if {setting}:", "    if i % 2 or i & 7: pass", f"if {setting} and i % 3: pass")
     assert [(each.period, each.line) for each in source.stops] == [(2, ""), (3, "")]
