@@ -27,7 +27,7 @@ def _list_of_tables():
     ruled = cells.change(rules={})
     yield Remedy(source, ruled, ruled.change(study=OPEN, rules=OPEN), goal, "in [study] and in the sites' rules")
     trained = cells.change(task={"formula": None, "target": "cost", "predictors": ["age", "ward"]}, **TRAINING)
-    trained = trained.change(study={"describe": True})
+    trained = trained.change(study={"describe": True}, partition={"name": "natural"})
     yield Remedy(source, trained, trained.change(study=OPEN), goal, "counts in the cohort's table")
 
     few = regress("cost ~ age", rows=ROWS[:18].assign(site=0), study={"medians": True})
