@@ -13,12 +13,22 @@ from torch import Tensor
 
 from quorate.core.errors import DataError, QuorateError, RunError
 from quorate.core.node import Node
+from quorate.privacy._public_errors import describe_publicly
+from quorate.training._task_errors import describe_exception
 
 SCHEMA = 9  # the tag
 MAX_SCHEMA_BYTES = 1 << 24
 
 Encoder = Callable[[bytes | None], Tensor]
 """A function that returns the client's inputs (n, ...) for the owner's schema, or for None if it shares none."""
+
+
+class _EncoderFailed(RunError):
+    """The user's encoder has raised an exception that is no error of Quorate."""
+
+    def __init__(self, cause: Exception) -> None:
+        super().__init__(f"the encoder of the inputs has failed: {describe_exception(cause)}")
+        self.__cause__ = cause
 
 
 class RefusedInputs(DataError):
@@ -31,7 +41,10 @@ class RefusedInputs(DataError):
     """
 
     def __init__(self, reason: QuorateError) -> None:
-        super().__init__("the client has no inputs that private prediction with this model can take")
+        problem = "the client has no inputs that private prediction with this model can take"
+        if isinstance(reason, _EncoderFailed):
+            problem += f": {describe_publicly(reason)}"
+        super().__init__(problem)
         self.reason = reason
 
 
@@ -66,3 +79,5 @@ async def prepare_inputs(node: Node, owner: int, announced: Tensor, given: Tenso
         return (given if isinstance(given, Tensor) else given(schema)).detach().cpu()
     except QuorateError as error:
         raise RefusedInputs(error) from None
+    except Exception as error:
+        raise RefusedInputs(_EncoderFailed(error)) from None

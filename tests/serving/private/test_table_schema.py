@@ -74,6 +74,16 @@ def test_nothing_is_shared_without_the_flag_and_only_the_client_gets_details(pro
     assert not any("new.csv" in str(each) for each in (*others, *log))
 
 
+@pytest.mark.parametrize("protocol", PredictionProtocol)
+def test_only_the_client_gets_the_text_of_its_encoder_s_exception(protocol, folder, identities):
+    offer = _load_offer(folder / "run", None, share_columns=True)
+    given = {0: lambda schema: float("patient 54321"), protocol.ranks - 1: offer}
+    (client, *others), log = run(lambda: predicted(identities, given, protocol))
+    assert "patient 54321" in str(client)
+    assert "ValueError" in str(others[-1])
+    assert not any("patient" in str(each) for each in (*others, *log))
+
+
 def test_an_invalid_schema_is_refused(folder):
     valid, table = describe_table(final_model.load(folder / "run").task), folder / "client/new.csv"
     number, *_, target = json.loads(valid)["features"]
