@@ -56,6 +56,7 @@ class ReleaseRules:
 RULES_OF_0_3 = ReleaseRules(old_reading=True, old_splits=True, before_0_5=True, before_0_6=True, before_0_8=True)
 RULES_OF_0_4 = ReleaseRules(before_0_5=True, before_0_6=True, before_0_8=True)
 RULES_OF_0_5 = ReleaseRules(before_0_6=True, before_0_8=True)
+RULES_OF_0_7 = ReleaseRules(before_0_8=True)
 
 
 def began_before(facts: Mapping[str, Any], minor: int) -> bool:

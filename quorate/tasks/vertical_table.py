@@ -25,6 +25,7 @@ from quorate.tasks.columns.encoding import as_text
 from quorate.tasks.columns.kinds import Column
 from quorate.tasks.columns.settings import Kind, setting_hint
 from quorate.tasks.columns.tables import SITE, find_files, find_mapping, read_columns, read_rows
+from quorate.tasks.data.split_options import get_split_options, use_split_options
 from quorate.tasks.data_gate import get_gate
 from quorate.tasks.readers import LIMIT, find, require_folder
 from quorate.tasks.readers.keys import normalize_keys
@@ -93,6 +94,7 @@ def vertical_table(
     notes = list[str]()  # which reading extends
 
     @use_old_reading(is_old_reading())
+    @use_split_options(get_split_options())  # a table is read at its first use, after the task is loaded
     def read_party_table(party: str) -> PartyTable:
         """Read a party's file, fit the encodings of its columns, and return its `PartyTable`."""
         (path,) = _find_party_file(data, file, party)

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._program_traits import get_traits
-from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, began_before
+from quorate.core._release_rules import RULES_OF_0_4, RULES_OF_0_5, RULES_OF_0_7, began_before
 from quorate.core.digests import digest_of_json
 from quorate.core.errors import DataError, RecipeError
 from quorate.core.prng import Rand
@@ -204,20 +204,32 @@ class RecipeProcedure:
         return old
 
     def choose_splits(self, job: Job) -> RecipeProcedure:
-        """Return this procedure, or a variant with the old unstratified table split.
+        """Return this procedure, or a variant that reads or splits tables as an earlier version did.
 
-        The variant is chosen if it alone matches the job's data.
+        The latest rules that give the job's data are chosen.
         """
-        if not self._recipe.task_properties.reads_table or data_root(self.data).hex() == job.data:
+        if not self._recipe.task_properties.reads_table or self._has_data_of(job):
             return self
-        old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_5), self._size, self._data)
-        old.rules = "those of version 0.5 for reading tables"
-        with suppress(DataError):  # that version refused some tables
-            if data_root(old.data).hex() == job.data:
+        earlier = {
+            "those of versions 0.6 and 0.7 for reading tables": replace(self._recipe, run_rules=RULES_OF_0_7),
+            "those of version 0.5 for reading tables": replace(self._recipe, run_rules=RULES_OF_0_5),
+            "those of earlier versions for splitting tables": replace(
+                self._recipe, run_rules=RULES_OF_0_4, old_splits=True
+            ),
+        }
+        for rules, recipe in earlier.items():
+            old = RecipeProcedure(recipe, self._size, self._data)
+            old.rules = rules
+            if old._has_data_of(job):
                 return old
-        old = RecipeProcedure(replace(self._recipe, run_rules=RULES_OF_0_4, old_splits=True), self._size, self._data)
-        old.rules = "those of earlier versions for splitting tables"
-        return old if data_root(old.data).hex() == job.data else self
+        return self
+
+    def _has_data_of(self, job: Job) -> bool:
+        """Return whether the training data are the job's. Each version refuses some tables that others read."""
+        try:
+            return data_root(self.data).hex() == job.data
+        except DataError:
+            return False
 
     def choose_reading(self, job: Job) -> RecipeProcedure:
         """Return this procedure, or a variant that reads files as versions up to 0.3 did.

@@ -27,6 +27,7 @@ from quorate.tasks.readers.old_reading import use_old_reading
 from quorate.tasks.tabular.prediction import TableReader, encode_new_rows
 
 SHARE_FLAG = "--share-columns"
+_SINCE_0_8 = b"\n"  # ends the JSON of a run that began with 0.8 or later; earlier clients would refuse another key
 
 
 class TableSchema(BaseModel):
@@ -81,7 +82,10 @@ def describe_table(task: Task) -> bytes:
         old_reading=source.old_reading,
         since_0_6=not source._before_0_6,
     )
-    return schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
+    description = schema.model_dump_json(by_alias=True, exclude_defaults=True).encode()
+    if not source._before_0_8:
+        description += _SINCE_0_8
+    return description
 
 
 def read_table(path: Path, description: bytes | None) -> NewRows:
@@ -115,7 +119,8 @@ def read_table(path: Path, description: bytes | None) -> NewRows:
         files = pl.zeros(len(next(iter(columns.values())).values), pl.Int64, eager=True)
         return Rows(columns, files, [f"{path.name}: {note}" for note in table.notes])
 
-    with use_old_reading(schema.old_reading), use_split_options(SplitOptions(before_0_6=not schema.since_0_6)):
+    options = SplitOptions(before_0_6=not schema.since_0_6, before_0_8=not description.endswith(_SINCE_0_8))
+    with use_old_reading(schema.old_reading), use_split_options(options):
         return encode_new_rows(read, schema.features)
 
 

@@ -1,17 +1,22 @@
 """Codes with an underscore and a spreadsheet's serial dates are not taken for numbers."""
 
+import json
 from datetime import date
 
 import polars as pl
 import pytest
+import torch
 import xlsxwriter
 
 from quorate.core._release_rules import ReleaseRules
 from quorate.core.errors import DataError
 from quorate.engines.grpc.questions import Answer
+from quorate.proofs.procedure import make_job
 from quorate.runs import run_folder
 from quorate.runs.federation._run_rules import format_rules, parse_rules
+from quorate.runs.proofs.recipe_procedure import RecipeProcedure
 from quorate.runs.recipe.recipe import resolve
+from quorate.serving.private.table_schema import describe_table, read_table
 from quorate.statistics.regression.design import read_numbers
 from quorate.tasks.columns.shared import SharedColumn, merge_schemas
 from quorate.tasks.columns.tables import read_rows
@@ -47,6 +52,48 @@ def test_a_stored_run_keeps_its_reading(tmp_path, version, categories):
     recipe = resolve({"workers": 1, "task": task, "program": {"name": "regression"}}, "doses", tmp_path)
     stored = run_folder.with_original_loading(recipe, tmp_path, {"quorate": version, "splits": "stratified"})
     assert stored.task(tmp_path).records.schema.predictors[0].categories == categories
+
+
+def store_doses(folder, version, **tables):
+    """Write a table of doses such as `2_IU`, and return its recipe as a run of a version has stored it."""
+    doses = [2, 4, 6, 8] * 10
+    cells = [f"{each}_IU" if version < "0.8" else str(each) for each in doses]
+    pl.DataFrame({"dose": cells, "age": range(40), "y": ["a", "b"] * 20}).write_csv(folder / "t.csv")
+    task = {"name": "table", "file": "t.csv", "target": "y"}
+    program = {"name": "synchronous_sgd", "steps": 2, "batch": 4}
+    usual = {"workers": 1, "task": task, "program": program, "optimizer": {"name": "sgd", "lr": 0.1}}
+    recipe = resolve(usual | tables, "doses", folder)
+    return recipe, run_folder.with_original_loading(recipe, folder, {"quorate": version, "splits": "stratified"})
+
+
+def test_a_private_prediction_reads_as_its_model_s_run(tmp_path):
+    _, stored = store_doses(tmp_path, "0.7.0")
+    task = stored.task(tmp_path)
+    assert torch.equal(read_table(tmp_path / "t.csv", describe_table(task)).x, task.read_rows(tmp_path / "t.csv").x)
+
+    (tmp_path / "new").mkdir()
+    _, stored = store_doses(tmp_path / "new", "0.8.0")
+    description = describe_table(stored.task(tmp_path / "new"))
+    assert json.loads(description).keys() == {"features", "since_0_6"}  # clients of 0.7 refuse other keys
+    with pytest.raises(DataError, match=r"2_IU.*is not a number"):
+        read_table(tmp_path / "t.csv", description)
+
+
+def test_a_stored_vertical_run_keeps_its_reading(tmp_path):
+    task = {"name": "vertical_table", "file": "t.csv", "columns": {"bank": ["age"], "shop": ["dose"]}, "label": "y"}
+    program = {"name": "vertical_split_learning", "steps": 2, "batch": 4, "secret_layers": False}
+    _, stored = store_doses(tmp_path, "0.7.0", workers=2, task=task, program=program)
+    reader = stored.task(tmp_path).read_rows
+    found = reader(tmp_path / "t.csv").x
+    (tmp_path / "plain.csv").write_text((tmp_path / "t.csv").read_text().replace("_IU", ""))
+    assert torch.equal(found, reader(tmp_path / "plain.csv").x)
+    assert len(found[:, reader.bins :].unique(dim=0)) == 4
+
+
+def test_a_proof_of_0_7_is_verified_with_its_reading(tmp_path):
+    recipe, stored = store_doses(tmp_path, "0.7.0")
+    job = make_job(RecipeProcedure(stored, 1, tmp_path), "0" * 32, 1)
+    assert RecipeProcedure(recipe, 1, tmp_path).choose_splits(job).training(job.rand).task.rules == stored.rules
 
 
 def test_a_site_reads_as_its_server_does():
