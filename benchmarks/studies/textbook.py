@@ -228,7 +228,7 @@ def compare_with_r(folder: Path, analysis: Analysis, model: str, study: Study | 
     ours = sorted((each.estimate, each.std_error) for each in regression.coefficients if each.estimate is not None)
     theirs = np.array(sorted(expected["coefficients"]))
     if len(ours) != len(theirs):
-        return Comparison(quote_reason(study, "merged|counted with"), regression.rows)
+        return Comparison(quote_reason(study, "` is left out|merged|counted with"), regression.rows)
     coefficient_error = float((np.abs(np.array(ours) - theirs) / theirs[:, 1:]).max())
     shares = [point.value for each in curves.values() for point in each.survival]
     shares += [each.risk.value for each in risks]
