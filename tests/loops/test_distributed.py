@@ -213,17 +213,17 @@ def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_wor
     def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run):
         loop = nullcontext()
         loop._script = SimpleNamespace()
+        loop._has_server = False
         loop.settings = (chosen.steps, timeout, offload, audited, run)
         return loop
 
     monkeypatch.setattr(federated, "FederatedLoop", make_loop)
-    monkeypatch.setattr("quorate.loops.distributed.Work", lambda loop, objects, steps: (loop, steps))
     audited = SimpleNamespace(steps=7)
     common = {"federation": "none.json", "audited": audited}
     with distributed(None, None, "auto", offload=True, run="a", **common) as outer:
         with distributed(None, None, "auto", timeout=9, steps=5, **common) as inner:
-            assert OPEN.get() == ((outer, 7), (inner, 5))
-        assert OPEN.get() == ((outer, 7),)
+            assert [(each.loop, each._length) for each in OPEN.get()] == [(outer, 7), (inner, 5)]
+        assert [each.loop for each in OPEN.get()] == [outer]
     assert outer.settings == (7, 300, True, audited, "a")
     assert inner.settings == (5, 9, None, audited, None)
     assert outer._script.may_repeat_data

@@ -348,7 +348,8 @@ def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
 def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_is_not_timed():
     efforts = [Effort(), Effort(speed=0.5)]
     script = Script(has_clock=True, followers={1: 0.5}, sits_out=True)
-    node = run_chosen(script, {"roster": SimpleNamespace(list_efforts=lambda: efforts)}, load_balancing=True)
+    roster = SimpleNamespace(list_efforts=lambda: efforts, spacing=1)
+    node = run_chosen(script, {"roster": roster}, load_balancing=True)
     assert script.is_behind == node.averager.is_behind
     assert node.averager.control.efforts == efforts
     assert node.watched == [(1, 0, 1)]

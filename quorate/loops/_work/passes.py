@@ -113,6 +113,8 @@ class Passes:
                         self._require_latest(number)
                 except StopIteration:
                     self.is_regular &= position == first
+                    if position > first and clock.made == made:
+                        self._keep_weight()
                     self._check_end(position, items.length, clock.made - made_before)
                     return
                 finally:
@@ -152,6 +154,10 @@ class Passes:
         weight.value = 1 + skipped
         self._statistics.begin_step(weight.value)
         self.calls.begin_stride()
+
+    def _keep_weight(self) -> None:
+        """Leave the skipped steps to the next pass, since the script has made no step that stands for them."""
+        self._weight.pending += (self._weight.value - 1) * (self._usual.steps if self._usual else 1)
 
     def _find_unit(self, stride: Stride, source: LoopSource) -> Stride | None:
         """Return the stride of which some may be skipped after this one; None if that is not known."""

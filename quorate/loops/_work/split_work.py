@@ -89,6 +89,8 @@ def _read_source(work: Work, start: int | None, counts_at_end: bool) -> LoopSour
             own_start = start
         if _is_generator(frame) and (is_library_file(frame.f_code.co_filename) or not is_in_for_loop(frame)):
             continue
+        if frame.f_code.co_name == "<genexpr>":  # which has no statements to run at some counts
+            continue
         code = find_loop(frame)
         if code is None:
             if gets_items:

@@ -89,6 +89,11 @@ class CatchingUp:
             scaler.load_state_dict(state)
 
 
+def _describe_steps(steps: Sequence[int]) -> str:
+    """Return the steps of a process, or those of each of its optimizers if they differ."""
+    return " and ".join(map(str, steps if len(set(steps)) > 1 else steps[:1]))
+
+
 def describe_passed_steps(meeting: Meeting, passed_before: Sequence[int]) -> tuple[str, str]:
     """Return a note on the steps that were passed before the loop's end, and a warning about those at its end."""
     note = ""
@@ -99,10 +104,10 @@ def describe_passed_steps(meeting: Meeting, passed_before: Sequence[int]) -> tup
         )
     if meeting.is_even:
         return note, ""
-    steps = {rank: max(each.steps) for rank, each in sorted(meeting.arrivals.items())}
+    steps = {rank: _describe_steps(each.steps) for rank, each in sorted(meeting.arrivals.items())}
     last = steps[meeting.leader]
-    early = ", ".join(f"rank {rank} after {count}" for rank, count in steps.items() if count < last)
+    early = ", ".join(f"rank {rank} after {count}" for rank, count in steps.items() if count != last)
     return note, (
-        f"the processes have left the loop after different numbers of steps: {early or 'the others'}, but rank"
+        f"the processes have left the loop after different numbers of steps: {early}, but rank"
         f" {meeting.leader} after {last}. The run went on without those that had left, and all end with the same model"
     )

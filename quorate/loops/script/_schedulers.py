@@ -13,6 +13,8 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from quorate.loops.script._hooks import replace_attributes
 from quorate.programs._rounds.messages import LONGEST_NAME, MOST_NUMBERS
 
+_MARGIN = 0.03  # of a schedule's length, within which it counts as ended
+
 
 def _walk(name: str, scheduler: Any) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yield the attributes of a scheduler and of those within it, each with its name."""
@@ -65,7 +67,8 @@ def _compute_rate(scheduler: Any, position: int) -> float:
 
 def ends_after(scheduler: Any, calls: int) -> bool:
     """Return whether a scheduler's rate falls until about a number of calls, and no further."""
-    early, late, last, beyond = (_compute_rate(scheduler, round(each * calls)) for each in (0.9, 0.97, 1, 1.05))
+    margin = max(1, round(_MARGIN * calls))
+    early, late, last, beyond = (_compute_rate(scheduler, max(0, calls + each * margin)) for each in (-3, -1, 0, 2))
     return early > late > last and (last <= early / 20 or not beyond < last)
 
 

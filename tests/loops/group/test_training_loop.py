@@ -205,7 +205,7 @@ def test_changed_buffers_are_broadcast_without_a_call_of_the_model(method):
     assert run_workers(script) == [2, 2]
 
 
-def test_the_steps_of_each_optimizer_must_be_equal():
+def test_processes_end_with_one_model_if_only_one_optimizers_steps_differ():
     def script(worker):
         optimizers = worker.make_two_optimizers()
         with worker.open(make_program(), optimizers):
@@ -213,6 +213,8 @@ def test_the_steps_of_each_optimizer_must_be_equal():
                 worker.backward()
                 for each in optimizers[:stepping]:
                     each.step()
+        return [each.tolist() for each in worker.model.parameters()]
 
-    with pytest.raises(QuorateError, match="rank 0 made 3, rank 1 made 4"):
-        run_workers(script)
+    with pytest.warns(QuorateWarning, match="rank 0 after 2 and 1, but rank 1 after 2"):
+        first, second = run_workers(script)
+    assert first == second

@@ -231,7 +231,7 @@ def require_one_machines_results(habits, runs, gain, is_group):
     if habits.stops != "by rank":
         assert len(counts) == SAMPLES
         assert min(counts.values()) >= epochs
-        assert max(counts.values()) <= min(counts.values()) + 2 * epochs
+        assert max(counts.values()) <= min(counts.values()) + 2 * epochs, sorted(counts.values())
 
 
 __all__ = ["AveragedModel", "LambdaLR", "SubsetRandomSampler"]  # for the scripts

@@ -30,7 +30,11 @@ class Noise:
         self._generator = torch.Generator().manual_seed(rank)
         self._pause = pause
         self.events = []
-        self.made = 0
+        self._steps = []  # `split_work` would warn that a counter misses the skipped steps
+
+    @property
+    def made(self):
+        return len(self._steps)
 
     def backward(self, drift=0.0):
         noise = torch.randn(512, generator=self._generator) + drift
@@ -42,7 +46,7 @@ class Noise:
         self.optimizer.step()
         self.optimizer.zero_grad()
         self.scheduler.step()
-        self.made += 1
+        self._steps.append(drift)
 
     def note(self, *event):
         self.events.append((*event, self.scheduler.last_epoch))
