@@ -25,7 +25,8 @@ def check_statistics(exchange: Exchange | None, cohort: int) -> None:
         if getattr(settings, name):
             raise RecipeError(
                 f"[privacy] has `{name}`, but statistics are exact sums, without clipping or noise",
-                'leave out differential privacy, or train a model with name = "federated" in [program]',
+                'leave out differential privacy, or train a model with name = "federated" in [program], an [optimizer],'
+                " and `target` and `predictors` in place of `formula`",
             )
     if isinstance(privacy.protocol, EncryptedProofs):
         raise RecipeError("encrypted proofs check a training, and statistics have none", "secure_aggregation = true")

@@ -190,10 +190,11 @@ class StatisticsRounds:
                 if server.now() >= ready or not set(range(server.size)).difference(present, server.gone()):
                     break
             elif server.now() >= until:
-                raise NoClientsLeft(
-                    f"the study needs {self._least} sites, and has {len(able)} after {self._patience:g} seconds",
-                    "start the others, or lower `cohort` in [program]; `quorate resume` continues the run",
-                )
+                hint = "start the others, and `quorate resume` continues the run"
+                if len(able) >= max(self._sums.least, 1):  # a resumed run keeps its recipe
+                    hint += "; or lower `cohort` in [program], and begin a new run"
+                problem = f"the study needs {self._least} sites, and has {len(able)} after {self._patience:g} seconds"
+                raise NoClientsLeft(problem, hint)
             await server.arrivals(ready if ready is not None and len(able) >= self._least else until)
         self.sites, self._has_begun = able, True
         self._screens = all(read_version(server.facts(client)) >= WITH_SCREENING for client in able)
@@ -236,7 +237,8 @@ class StatisticsRounds:
                 raise StatisticsUnavailable(
                     f"not all sites of the study have answered a query for `{format.statistic.name}`:"
                     f" {_format_missing(missing)}",
-                    "the sites' logs have the details; once the cause is removed, `quorate resume` continues the run",
+                    "the sites' logs have the details; once the cause is removed there, `quorate resume` continues the"
+                    " run; a changed recipe needs a new run",
                 )
             if "refusal" in causes:  # a server that is restored from a backup repeats numbers that sites have used
                 self._attempts.skip(2**refusals)
@@ -245,7 +247,7 @@ class StatisticsRounds:
         self._failure = NoClientsLeft(
             f"the study has waited {self._patience:g} seconds for its sites, all of which must be in each sum:"
             f" {_format_missing(missing)}",
-            "start them again, or raise `patience`; `quorate resume` continues the run",
+            "start them again, and `quorate resume` continues the run; or raise `patience`, and begin a new run",
         )
         raise self._failure
 

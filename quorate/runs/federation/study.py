@@ -89,8 +89,11 @@ async def conduct_study(
             return await rounds.run_if_possible(procedure)
         except Stopped:
             raise
-        except (QuorateError, ArithmeticError, LookupError, ValueError, MemoryError) as error:  # such as of forged sums
-            notes.append(f"{what} has failed: {error.problem if isinstance(error, QuorateError) else repr(error)}")
+        except QuorateError as error:
+            notes.append(f"{what} has failed: {'; '.join(filter(None, [error.problem, error.hint]))}")
+            return None
+        except (ArithmeticError, LookupError, ValueError, MemoryError) as error:  # such as of forged sums
+            notes.append(f"{what} has failed: {error!r}")
             return None
 
     recoding = None

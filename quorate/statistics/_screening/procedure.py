@@ -118,7 +118,7 @@ def screen(scope: Scope, min_cell: int, has_medians: bool = False) -> Procedure[
     if not limits.has_rules and (scope.design is None or limits.min_cell == 1):  # a table withholds its own cells
         return Screening(scope)
     if np.isnan(first.total["sites"]):
-        raise DataError("too few sites take part for a sum", "start the others")
+        raise DataError("too few sites take part for a sum", "start the others, and begin a new run")
     envelopes = None
     if limits.has_rules and any(each["offer"].any() for each in first.by_site.values()):
         envelopes = yield from _share_key(scope, first)

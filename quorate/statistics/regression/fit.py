@@ -195,7 +195,7 @@ def _pose_problems(design: Design, models: Models, first: Answers, min_cell: int
     if schema.time is not None and _read_count(moments, "negative_times"):
         raise DataError(
             f"`{schema.time.name}` has negative values, but `time` is a duration",
-            f"correct them, or list them as missing = [...] below [columns.{schema.time.name}] in site.toml",
+            "correct them in the task's `records`",  # the task `table` refuses them itself
         )
     if _read_count(moments, "negative_counts"):
         hint = f"select the counts with rows = {{{toml_key(schema.target.name)} = {{min = 0}}}} in [{schema._section}]"

@@ -147,3 +147,6 @@ def _list_of_risks():
         yield Remedy("_absolute_risk: Try", _set_risks(trial, 24), _try_times, has_risks)
     unmasked = _set_risks(UNMASKED, 55)
     yield Remedy("_absolute_risk: `secure_aggregation = true`", unmasked, _mask(unmasked), has_risks)
+    few = _set_risks(COX.change(rules={}, rows=ROWS[:90].assign(sick=(ROWS.index[:90] % 11 == 0).astype(int))), 50)
+    few = few.change(task={"categories": {"sick": ["0", "1"]}})
+    yield Remedy("_absolute_risk: Include more people", few, few.change(rows=MANY_ROWS), has_risks)

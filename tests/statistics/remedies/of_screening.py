@@ -129,6 +129,20 @@ def _list_of_extremes():
     fitted = regress("", task=task, rules={}, rows=rows, study={"describe": True})
     yield Remedy("remedies: a study with the program", fitted.change(**TRAINING), fitted, _describes_dose)
 
+    # The outcome follows from the dose, but for two people near the boundary, who then carry their sites' Hessians.
+    doses = np.random.default_rng(0).uniform(1, 9, len(ROWS)).round(3)
+    rows = overwrite(ROWS.assign(dose=doses, sick=(doses > 5).astype(int)), [0], dose=5.004, sick=0)
+    steep = regress("sick ~ age + dose", rules={}, rows=overwrite(rows, [1], dose=4.996, sick=1))
+    for source in ("messages: set `ridge = 1.0`", "rounds: a changed recipe"):
+        yield Remedy(source, steep, steep.change(program={"ridge": 1.0}), has_terms("dose"))
+
+    # The product is small for all but one person, whose two factors are usual ones.
+    rows = ROWS.assign(dose=ROWS.dose.where(IS_WOMAN, ROWS.dose / 1000).round(4))
+    rows = rows.assign(days=ROWS.days.where(~IS_WOMAN, ROWS.days / 1000))
+    crossed = regress("cost ~ age + dose * days", rules={}, rows=overwrite(rows, [0], dose=9.5, days=90.0))
+    limited = crossed.change(task={"rows": {"dose": {"max": 9}}})
+    yield Remedy("remedies: exclude extreme values", crossed, limited, estimates(), "in [task]")
+
 
 def _describes_dose(trial, study):
     means = [row.cells[0].mean for row in study.cohort.rows if row.variable == "dose"]
@@ -143,6 +157,8 @@ def _list_of_outcomes():
     alike = regress("sick ~ age", rules={}, rows=ROWS.assign(ill=(ROWS.sick != (ROWS.index == 0)).astype(int)))
     alike = alike.plan(outcomes=["sick", "ill"], events={"sick": 1, "ill": 1})
     yield Remedy("plans: remove one from `outcomes`", alike, alike.plan(events=None), estimates())
+    far = regress("cost ~ age", rules={}, rows=overwrite(ROWS, [0], dose=1e7)).plan(outcomes=["cost", "dose"])
+    yield Remedy("plans: exclude extreme values", far, far.change(plan={"rows": {"dose": {"max": 9}}}), estimates())
 
 
 def _of_women(formula, rows, **changes):
@@ -160,6 +176,16 @@ def _list_of_subgroups():
     yield Remedy("plans: fit an interaction", by_ward, crossed, estimates())
     healthy = _of_women("sick ~ age", overwrite(ROWS, IS_WOMAN & (ROWS.index > 8), sick=0))
     yield Remedy("plans: a study without `subgroup`", healthy, healthy.change(task={"subgroup": None}), _blames_sex)
+    usual = _of_women("cost ~ age", overwrite(ROWS, IS_WOMAN & (ROWS.index > 3), cost=0.0))
+    other = _of_women("dose ~ age", usual.rows)
+    yield Remedy("plans: choose another outcome", usual, other, of_women)
+
+    # One woman's dose is extreme only among the women.
+    doses = ROWS.assign(dose=ROWS.dose.where(IS_WOMAN, (ROWS.dose * 1e6).round()))
+    skewed = _of_women("cost ~ age + dose", overwrite(doses, ROWS.index[IS_WOMAN][:1], dose=5e6), rules={})
+    limited = skewed.change(plan={"rows": {"dose": {"max": 4e6}}})
+    yield Remedy("plans: limit skewed columns", skewed, limited, of_women)
+    yield Remedy("plans: remove them from `terms`", skewed, _of_women("cost ~ age", skewed.rows, rules={}), of_women)
 
     twins = ROWS.assign(
         carer=np.where(

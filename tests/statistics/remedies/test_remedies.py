@@ -2,58 +2,24 @@
 
 import pytest
 
-from tests.statistics.remedies import of_fits, of_results, of_screening, of_settings
+from tests.statistics.remedies import of_fits, of_results, of_screening, of_settings, of_sites, of_trainings
 from tests.statistics.remedies.goals import estimates
 from tests.statistics.remedies.source import is_printed, list_remedies
 from tests.statistics.remedies.trials import regress
 
 CLAUSES = list_remedies()
-REMEDIES = [each for module in (of_settings, of_fits, of_results, of_screening) for each in module.list_remedies()]
-
-NEEDS_OLD_SITE = (
-    "rounds: upgrade all sites",
-    "statistics/site: upgrade the server",
-    "_details: Upgrade all sites",
-    "recoding: upgrade it",
-    "notes: Upgrade all sites",
-    "notes: upgrade all sites",
-    "remedies: upgrade all sites",
-    "remedies: exclude such values",
-    "_grouped_rows: upgrade these sites",
+MODULES = (of_settings, of_fits, of_results, of_screening, of_sites, of_trainings)
+REMEDIES = [each for module in MODULES for each in module.list_remedies()]
+OF_WHOLE_STUDIES = (
+    "_checks/",
+    "_grouped_rows:",
+    "_omissions: `min_cell",
+    "fit: lower",
+    "notes: Choose fewer",
+    "notes: Include more",
+    "study_rules:",
 )
-NEEDS_FAILING_SITE = (
-    "rounds: start the",
-    "rounds: lower `cohort`",
-    "rounds: `quorate resume`",
-    "rounds: the sites' logs",
-    "rounds: raise `patience`",
-    "procedure: start the others",
-    "fit: the same version",
-)
-OF_TRAININGS = (
-    "checks: train a model",
-    "records: leave out --tune",
-    "federation/study: `held_out = 0.2`",
-    "methods: Remove the copies",
-    "methods: leave out the test data",
-)
-NOT_PROVOKED = (
-    # The task refuses such times before the study begins.
-    "design: a column of days",
-    "fit: correct them",
-    "fit: list them as missing",
-    # The screening of all people has refused each such table that was tried.
-    "plans: choose another outcome",
-    # With their operators' approval, sites have answered for each table with extreme values that was tried.
-    "messages: set `ridge = 1.0`",
-    "remedies: exclude extreme values",
-    "plans: exclude extreme values",
-    "plans: limit skewed columns",
-    "plans: remove them from `terms`",
-    # This needs sites that have a risk set, but no cut in their grid.
-    "_absolute_risk: Include more people",
-)
-NOT_FOLLOWED = (*NEEDS_OLD_SITE, *NEEDS_FAILING_SITE, *OF_TRAININGS, *NOT_PROVOKED)
+"""The remedies that concern the checks of the data or a validation, which the other trials skip."""
 
 
 def find_clauses(source):
@@ -64,17 +30,20 @@ def find_clauses(source):
 
 def test_each_remedy_of_the_source_has_a_test():
     followed = {clause for remedy in REMEDIES for clause in find_clauses(remedy.source)}
-    excused = {clause for source in NOT_FOLLOWED for clause in find_clauses(source)}
-    assert [each for each in CLAUSES if each not in followed | excused] == []
-    assert [each for each in NOT_FOLLOWED if not set(find_clauses(each)) - followed] == []
+    assert [each for each in CLAUSES if each not in followed] == []
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("remedy", REMEDIES, ids=lambda each: each.source)
 def test_a_remedy_gives_the_withheld_result(tmp_path, remedy):
-    before = remedy.before.run(tmp_path / "before")
+    is_whole = remedy.source.startswith(OF_WHOLE_STUDIES)
+    before = remedy.before.run(tmp_path / "before", is_whole)
     printed = before.text
-    if before.study is not None and before.study.cohort is not None:  # the report has these below its tables
+    if before.study is not None:  # the report has these below its tables
+        printed += " ".join(
+            [*before.study.notes, *(text for each in before.study.validations for text in each.warnings)]
+        )
+    if before.study is not None and before.study.cohort is not None:
         printed += " ".join([*before.study.cohort.notes, *(each.note for each in before.study.survival)])
     clauses = find_clauses(remedy.source)
     assert clauses
@@ -83,7 +52,7 @@ def test_a_remedy_gives_the_withheld_result(tmp_path, remedy):
     assert before.study is None or not remedy.goal(remedy.before, before.study), "the result was not withheld"
 
     trial = remedy.after(remedy.before, before.text) if callable(remedy.after) else remedy.after
-    after = trial.run(tmp_path / "after")
+    after = trial.run(tmp_path / "after", is_whole)
     assert after.study is not None, after.text
     assert remedy.goal(trial, after.study), after.text
 
@@ -111,4 +80,4 @@ def test_other_families_get_robust_errors_only_on_request(tmp_path, formula):
 
 @pytest.mark.integration
 def test_a_study_that_withholds_nothing_has_no_warning(tmp_path):
-    assert regress("sick ~ age + ward").run(tmp_path).text == ""
+    assert regress("sick ~ age + ward").run(tmp_path, is_whole=True).text == ""

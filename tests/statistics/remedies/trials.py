@@ -1,5 +1,6 @@
 """Small studies of three sites in one process, their summaries, and the results of their pooled rows."""
 
+import functools
 import re
 import warnings
 from collections.abc import Callable
@@ -15,7 +16,9 @@ import tomli_w
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
 from quorate.runs import run_folder, workloads
+from quorate.runs.run import resume
 from quorate.statistics.results import Study, read_study
+from quorate.tasks.data_gate import gate
 from tests.conformance.studies.ways import list_tables, write_sites
 from tests.sites.disclosure import shortcuts
 from tests.sites.disclosure.federation import FILE, Federation
@@ -72,6 +75,9 @@ class Trial:
             asked.
         site_file: The text of all sites' `site.toml`, or that of each one in a simulation.
         limits: Constants of the package with smaller values, so that small tables reach them.
+        fault: A function that imitates old or failing sites, given a `pytest.MonkeyPatch`.
+        resumes: Whether a simulation that the fault has stopped is resumed without it.
+        test_rows: The rows of all sites' `test.csv` in a simulation.
     """
 
     recipe: dict
@@ -79,10 +85,13 @@ class Trial:
     rules: dict | None = None
     site_file: str | tuple = ""
     limits: dict = field(default_factory=dict)
+    fault: Callable | None = None
+    resumes: bool = False
+    test_rows: pd.DataFrame | None = None
 
     def change(self, **changes):
         """Return a trial with other fields, or with other keys in sections of its recipe; None removes a key."""
-        own = {name: changes.pop(name) for name in ("rows", "rules", "site_file", "limits") if name in changes}
+        own = {name: changes.pop(name) for name in vars(self) if name in changes}
         recipe = dict(self.recipe)
         for section, keys in changes.items():
             merged = recipe.get(section, {}) | keys
@@ -99,11 +108,16 @@ class Trial:
         changed = self.change(task={"formula": formula})
         return changed.plan() if "plan" in self.recipe else changed
 
-    def run(self, folder):
-        """Run the study in an empty folder, unless an equal one has been run."""
-        key = repr((self.recipe, self.rules, self.site_file, self.limits, self._select_columns().to_csv()))
+    def run(self, folder, is_whole=False):
+        """Run the study in an empty folder, unless an equal one has been run.
+
+        Args:
+            is_whole: Whether a regression also checks the data and validates its model, on which no other result rests.
+        """
+        tables = [each.to_csv() for each in (self._select_columns(), self.test_rows) if each is not None]
+        key = repr((self.recipe, self.rules, self.site_file, self.limits, self.fault, self.resumes, tables, is_whole))
         if key not in _RESULTS:
-            _RESULTS[key] = self._run(folder)
+            _RESULTS[key] = self._run(folder, is_whole)
         return _RESULTS[key]
 
     def _select_columns(self):
@@ -111,23 +125,33 @@ class Trial:
         words = {"site", "age", *re.findall(r"\w+", repr((self.recipe, self.rules, self.site_file)))}
         return self.rows[[name for name in self.rows if name in words or name not in ROWS]]
 
-    def _run(self, folder):
+    def _run(self, folder, is_whole):
         with pytest.MonkeyPatch.context() as patch, warnings.catch_warnings():
             warnings.simplefilter("ignore", QuorateWarning)
             patch.setattr("quorate.runs.run_folder.write_report", lambda *paths: None)
+            patch.setattr(gate, "resolve_path", functools.cache(gate.resolve_path))  # there are no links
+            if not is_whole:
+                patch.setattr("quorate.statistics._details.check_data", _find_nothing)
+                patch.setattr("quorate.programs.regression.list_schemes", lambda *arguments, **named: [])
             for name, value in self.limits.items():
                 patch.setattr(name, value)
             if self.rules is None:
                 shortcuts.skip_slow_work(patch)
                 shortcuts.cache_parsing(patch, _PARSED)
-                where, refusal = self._simulate(folder)
-            else:
-                where, refusal = self._offer(folder)
+            with pytest.MonkeyPatch.context() as faulty:
+                if self.fault is not None:
+                    self.fault(faulty)
+                where, refusal = self._simulate(folder) if self.rules is None else self._offer(folder)
+            if self.resumes:
+                assert refusal
+                where, refusal = folder / "run", ""
+                resume(where, data=folder)
         if refusal:
             return Result(refusal, None)
         facts = run_folder.read(where)
         lines = workloads.workload_for_run(facts)._summarize(where, facts, 5)
-        return Result("\n".join(each for each in lines if each.startswith("warning: ")), read_study(where))
+        study = read_study(where) or Study(sites={}, target="")  # a training with noise has none
+        return Result("\n".join(each for each in lines if each.startswith("warning: ")), study)
 
     def _complete(self, file):
         recipe = self.change(**{"plan" if "plan" in self.recipe else "task": {"file": file}}).recipe
@@ -139,6 +163,8 @@ class Trial:
             text = self.site_file if isinstance(self.site_file, str) else self.site_file[number]
             if text:
                 (site / "site.toml").write_text(text)
+            if self.test_rows is not None:
+                (site / "test.csv").write_text(list_tables(self.test_rows[self._select_columns().columns])[number])
         try:
             quorate.run(self._complete(f"site-*/{FILE}"), data=folder, out=folder / "run")
         except QuorateError as error:
@@ -157,6 +183,11 @@ class Trial:
                     place.site.decide(outcome.id, False, who="operator")
             outcome = federation.run(text)
         return outcome.folder, "" if outcome.state == "finished" else outcome.why or outcome.state
+
+
+def _find_nothing(schema, min_cell):
+    yield from ()
+    return []
 
 
 def regress(formula, **changes):
