@@ -76,8 +76,10 @@ def _list_results(study: Study, settings: StudySettings, recoding: Recoding | No
     if study.regression is not None:
         yield from _list_results_of_model(study.regression, len(study.sites))
     for validation in study.validations:
-        if any("withheld" in each.note for each in (validation.pooled, *validation.by_site.values())):
-            yield "metrics"
+        if "withheld" in validation.pooled.note:
+            yield "some pooled metrics in `performance.csv`"
+        if any("withheld" in each.note for each in validation.by_site.values()):
+            yield "some metrics of single sites in `performance.csv`"
 
 
 def _list_results_of_model(regression: Regression, sites: int) -> Iterator[str]:

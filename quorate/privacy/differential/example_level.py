@@ -301,7 +301,8 @@ class PrivateGradient:
         except Exception as error:
             raise TaskError(
                 f"the gradient of each example by itself can't be computed: {describe_exception(error)}",
-                "let the model and its loss take a batch of one example, and return one number",
+                "check that example's inputs and label; the model and its loss must also take a batch of one example,"
+                " and return one number",
             ) from error
         is_written = any(count_writes(each) != version for each, version in versions)
         if is_written or not all(torch.equal(*pair) for pair in buffers):

@@ -10,7 +10,7 @@ from quorate.statistics._advice import name_model_terms, name_person
 from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.design import MAX_ROUNDS, Design
 from quorate.statistics.regression.fit import Fit, describe_missing, format_count, is_one_sided
-from quorate.statistics.regression.inference import Inference, _is_overdispersed
+from quorate.statistics.regression.inference import Inference, _format_lower_bound, _is_overdispersed
 from quorate.statistics.regression.labels import Labels, list_names
 from quorate.statistics.regression.problem import count_levels
 from quorate.tasks.columns.encoding import MOST_CATEGORIES
@@ -238,7 +238,7 @@ def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
         times = f"{dispersion:.2f}"
         factor = f"about {dispersion**0.5:.2f}"
         if design._limits_residuals:
-            times = f"at least {times}"
+            times = f"at least {_format_lower_bound(dispersion)}"
             factor += " or more"
         effect = f"Standard errors are too small, by a factor of {factor}; {remedy}."
         if design.schema.has_groups:
@@ -246,6 +246,7 @@ def _check_dispersion(design: Design, inference: Inference) -> Iterator[str]:
         yield f"Overdispersion: the counts vary {times} times as much as the Poisson model assumes. {effect}"
     elif design._limits_residuals and not design.schema.has_groups:
         yield (
-            f"The dispersion of {dispersion:.2f} is a lower bound, as always at sites with rules: it can miss events"
-            f" of a few people with tiny expected counts. Standard errors assume a dispersion of 1; {remedy}."
+            f"The dispersion of {_format_lower_bound(dispersion)} is a lower bound, as always at sites with rules: it"
+            " can miss events of a few people with tiny expected counts. Standard errors assume a dispersion of 1;"
+            f" {remedy}."
         )

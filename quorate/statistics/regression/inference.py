@@ -117,3 +117,8 @@ def _convert_units(problem: Problem) -> Floats:
     if problem.design.family != "cox":
         units[0] -= [term.center / term.scale for term in terms]
     return units * problem.design.target_scale
+
+
+def _format_lower_bound(value: float) -> str:
+    """Return a number with two decimals, rounded down so that it stays a lower bound."""
+    return f"{np.floor(100 * value) / 100:.2f}"

@@ -9,7 +9,7 @@ from quorate.statistics.regression._withholding import list_withheld_terms
 from quorate.statistics.regression.design import Design
 from quorate.statistics.regression.findings import collect_warnings, count_events
 from quorate.statistics.regression.fit import Fit
-from quorate.statistics.regression.inference import Inference, infer
+from quorate.statistics.regression.inference import Inference, _format_lower_bound, infer
 from quorate.statistics.regression.labels import Labels
 from quorate.statistics.results import Coefficient, Regression
 
@@ -192,9 +192,9 @@ def _describe_method(design: Design, inference: Inference, has_clusters: bool) -
         sentences.append("The 95 % confidence intervals and p-values are Wald's.")
     if inference.dispersion is not None and design._limits_residuals:
         sentences.append(
-            f"Pearson's chi-squared per degree of freedom is at least {inference.dispersion:.2f}. This is a lower"
-            " bound, since sites with rules limit the residuals of the few people with the smallest expected counts."
-            " Estimates and standard errors don't depend on it."
+            f"Pearson's chi-squared per degree of freedom is at least {_format_lower_bound(inference.dispersion)}."
+            " This is a lower bound, since sites with rules limit the residuals of the few people with the smallest"
+            " expected counts. Estimates and standard errors don't depend on it."
         )
     elif inference.dispersion is not None:
         sentences.append(f"Pearson's chi-squared per degree of freedom is {inference.dispersion:.2f}.")
