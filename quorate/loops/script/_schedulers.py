@@ -69,7 +69,7 @@ def ends_after(scheduler: Any, calls: int) -> bool:
     """Return whether a scheduler's rate falls until about a number of calls, and no further."""
     margin = max(1, round(_MARGIN * calls))
     early, late, last, beyond = (_compute_rate(scheduler, max(0, calls + each * margin)) for each in (-3, -1, 0, 2))
-    return early > late > last and (last <= early / 20 or not beyond < last)
+    return early > late > last >= 0 and (last <= early / 20 or not beyond < last)
 
 
 class Schedulers:

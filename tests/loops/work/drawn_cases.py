@@ -43,7 +43,8 @@ def case_scripts_give_one_machines_results(folder):
                 warnings.filterwarnings("ignore", "the processes have left the loop after different")
             runs = gather(run_script(habits, rank, partial(quorate.distributed, **settings)))
             if rank == 0:
-                require_one_machines_results(habits, runs, gain if settings else 1, is_group=True)
+                follows_speeds = settings.get("program") == "auto"
+                require_one_machines_results(habits, runs, gain if settings else 1, True, follows_speeds)
 
 
 if __name__ == "__main__":

@@ -203,8 +203,11 @@ def run_script(habits, rank=0, distribute=None, pause=lambda: None):
     return SimpleNamespace(weights=run.model.weight.tolist(), **{name: getattr(run, name) for name in kept})
 
 
-def require_one_machines_results(habits, runs, gain, is_group):
-    """Compare the workers' runs of a script with its run in one process."""
+def require_one_machines_results(habits, runs, gain, is_group, follows_speeds=False):
+    """Compare the workers' runs of a script with its run in one process.
+
+    `follows_speeds`: a process that the machine happens to slow down may leave a part of its batches to the others.
+    """
     plain = run_script(habits._replace(stops="never", skips=False))
     first = runs[0]
     epochs = len(first.validations)
@@ -230,6 +233,7 @@ def require_one_machines_results(habits, runs, gain, is_group):
     assert epochs == EPOCHS or habits.stops == "by validation"
     if habits.stops != "by rank":
         assert len(counts) == SAMPLES
+    if habits.stops != "by rank" and not follows_speeds:
         assert min(counts.values()) >= epochs
         assert max(counts.values()) <= min(counts.values()) + 2 * epochs, sorted(counts.values())
 

@@ -26,7 +26,7 @@ class Noise:
     def __init__(self, rank, steps, pause=lambda: None, kind=torch.optim.AdamW, **settings):
         self.model = nn.ParameterList([torch.zeros(512), torch.ones(1)])
         self.optimizer = kind(self.model.parameters(), 0.01, **{"weight_decay": 1.0} | settings)
-        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 - step / steps / 2)
+        self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda n: max(0.5, 1 - n / steps / 2))
         self._generator = torch.Generator().manual_seed(rank)
         self._pause = pause
         self.events = []

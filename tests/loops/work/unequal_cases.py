@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import time
+import warnings
 from contextlib import contextmanager, redirect_stderr
 from functools import partial
 
@@ -126,7 +127,8 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
     logger = Logger()
     with with_speeds([1, 1, 3]) as (pause, read_output):
         run = Noise(join(), 40, pause)
-        with distribute(run.model, run.optimizer):
+        with warnings.catch_warnings(), distribute(run.model, run.optimizer):
+            warnings.filterwarnings("ignore", "`self.calls [+]= 1`")
             for _ in quorate.split_work(range(40)):
                 run.step()
                 logger.add()
