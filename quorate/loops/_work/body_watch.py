@@ -46,13 +46,13 @@ def _read_number(value: Any) -> float | None:
 
 
 def _find_growth(changes: Sequence[tuple[float, float]], is_list: bool) -> Growth | None:
-    """Return how a variable grows, given its values before and after some steps; None if it does not."""
+    """Return how a variable grows, given its values before and after some steps; None if it falls."""
     increments = [after - before for before, after in changes]
     if len(set(increments)) == 1 and increments[0] >= 1 and increments[0] % 1 == 0:
         return Growth(int(increments[0]), is_list)
     rises = sum(abs(after) > abs(before) for before, after in changes)
     falls = sum(abs(after) < abs(before) for before, after in changes)  # as when a log resets a sum
-    return Growth(0, is_list) if 2 * rises >= len(changes) and falls <= 1 else None
+    return Growth(0, is_list, is_steady=2 * rises >= len(changes)) if falls <= 1 else None
 
 
 class BodyWatch:

@@ -22,7 +22,7 @@ class CountReader(NamedTuple):
     file: str
     namespace: Mapping[str, Any]
     function: ast.FunctionDef
-    count: ast.Name | ast.Attribute
+    expression: ast.Name | ast.Attribute
 
 
 def _list_script_modules() -> dict[str, Mapping[str, Any]]:

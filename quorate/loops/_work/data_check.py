@@ -59,8 +59,8 @@ def _refuse_overlap(what: str) -> QuorateError:
         f"the processes have different selections of the same samples in {what}, as after a random split without a"
         " seed, so some would train on the samples with which others validate",
         "write `import random, numpy, torch; random.seed(0); numpy.random.seed(0); torch.manual_seed(0)` at the top of"
-        " the script, and split the data before `quorate.distributed`; if each process is meant to have its own"
-        " selection, leave out `quorate.split_work`",
+        " the script, or as the first line within `quorate.distributed` if the samples are drawn there; if each process"
+        " is meant to have its own selection, leave out `quorate.split_work`",
     )
 
 

@@ -7,7 +7,7 @@ ratio of two such variables, as in `total / count`, is one machine's.
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from types import FunctionType
@@ -26,10 +26,12 @@ class Growth(NamedTuple):
 
     Args:
         increment: The whole number by which it always grows; 0 if there is none.
+        is_steady: Whether it has grown in most steps. A count of right answers may begin with zeros.
     """
 
     increment: int
     is_list: bool
+    is_steady: bool = True
 
 
 class Finding(NamedTuple):
@@ -105,18 +107,49 @@ def _list_views(variable: Variable, code: LoopCode, is_local: bool) -> list[_Vie
     return views
 
 
+def _list_earlier_statements(statement: ast.stmt, parents: Sequence[ast.AST]) -> Iterator[ast.stmt]:
+    """Yield the statements that run before one, in its block and in the blocks around it."""
+    for inner, outer in pairwise(parents[parents.index(statement) :]):
+        for block in (getattr(outer, "body", []), getattr(outer, "orelse", [])):
+            if inner in block:
+                yield from block[: block.index(inner)]
+
+
+def _assigns(statements: Iterable[ast.stmt], text: str) -> bool:
+    """Return whether some statements give a variable a new value, whichever branches they take."""
+    for statement in statements:
+        match statement:
+            case ast.Assign(targets) if any(_is(each, text) for target in targets for each in ast.walk(target)):
+                return True
+            case ast.With(body=body) | ast.Try(body=body) | ast.For(body=body) if _assigns(body, text):
+                return True
+            case ast.If(_, body, orelse) if _assigns(body, text) and _assigns(orelse, text):
+                return True
+    return False
+
+
+def _list_sure_sums(statements: Iterable[ast.stmt]) -> Iterator[str]:
+    """Yield the variables to which some statements add something, under no condition."""
+    for statement in statements:
+        match statement:
+            case ast.AugAssign(target) | ast.Assign([target]) if _find_term(statement, ast.unparse(target)):
+                yield ast.unparse(target)
+            case ast.With(body=body):
+                yield from _list_sure_sums(body)
+
+
 def _find_count(variable: Variable, growth: Growth, code: LoopCode, is_local: bool) -> _Count | None:
     """Return the count that a variable is; None if no line adds to it, or if each iteration begins it anew."""
     views = _list_views(variable, code, is_local)
-    for node, parents in _walk(code.node, variable.text):
+    for _, parents in _walk(code.node, variable.text):
         statement = _find_statement(parents)
         if statement is code.node:
             return _Count(growth, views, statement, code.file, False) if _counts_outside(code.node, variable) else None
         if _find_term(statement, variable.text) is not None:
-            return _make_count(growth, views, statement, views[0])
-        is_assigned = isinstance(statement, ast.Assign) and isinstance(node.ctx, ast.Store)
-        if is_assigned and not any(isinstance(each, ast.If) for each in parents):
-            return None
+            is_new = _assigns(_list_earlier_statements(statement, parents), variable.text)
+            return None if is_new else _make_count(growth, views, statement, views[0])
+    if _assigns(code.node.body, variable.text):
+        return None
     for view in views:
         for _, parents in _walk(view.scope, view.text):
             statement = _find_statement(parents)
@@ -197,6 +230,8 @@ class _Judge:
 
     def judge(self, count: _Count, file: str, node: ast.expr, parents: Sequence[ast.AST]) -> None:
         """Note one use of a count."""
+        if count.growth.is_list and isinstance(parents[0], ast.Subscript):  # single entries are one machine's
+            return
         statement = _find_statement(parents)
         path = [node, *parents[: parents.index(statement) + 1]]
         ratios: list[tuple[Any, ast.expr]] = []
@@ -242,10 +277,13 @@ def _suggest(count: _Count) -> str:
     return f"write `{text} = {text} {sign} {ast.unparse(weighted)}`"
 
 
-def _describe(count: _Count) -> str:
+def _describe(count: _Count, cause: _Count) -> str:
+    """Describe a count, which must follow the clock because of its own use, or because `cause` does."""
     update = count.update
     line = describe_node(update.iter if isinstance(update, ast.For) else update, count.file)
-    effect = f"so {count.misuse} differs from one machine's" if count.misuse else "unlike a count that it is used with"
+    effect = f"so {count.misuse} differs from one machine's"
+    if not count.misuse:
+        effect = f"but it is used together with `{cause.views[0].text}`, which must cover all"
     return f"{line} runs in fewer iterations, since `split_work` skips some, {effect}; {_suggest(count)}"
 
 
@@ -258,6 +296,8 @@ def explain_counts(
         local_names: The local variables of the loop's function.
         evaluate: Returns the value of an expression there, or None.
     """
+    sure = set(_list_sure_sums(code.node.body))
+    grown = {each: growth for each, growth in grown.items() if growth.is_steady or each.text in sure}
     found = (_find_count(each, growth, code, each.root in local_names) for each, growth in grown.items())
     counts = list({each.update: each for each in found if each is not None}.values())
     judge = _Judge(counts, evaluate)
@@ -266,7 +306,12 @@ def explain_counts(
             judge.judge(count, view.file, node, parents)
     # A ratio is right only if both its parts follow the clock, or neither does.
     following = [each for each in counts if each.misuse or each.is_weighted]
+    causes = dict(zip(following, following, strict=True))
     for count in following:
-        linked = [each for each in counts if each in count.partners or count in each.partners]
-        following += [each for each in linked if each not in following and not each.growth.is_list]
-    return [Finding(_describe(each), each.decides) for each in counts if each in following and not each.is_weighted]
+        for each in counts:
+            is_linked = each in count.partners or count in each.partners
+            if is_linked and each not in causes and not each.growth.is_list:
+                following.append(each)
+                causes[each] = count
+    wrong = [each for each in counts if each in causes and not each.is_weighted]
+    return [Finding(_describe(each, causes[each]), each.decides) for each in wrong]

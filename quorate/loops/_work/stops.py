@@ -386,9 +386,9 @@ def _read_elsewhere(
     """Return the stops of the functions that read a count by its name. They may never run, so no line is named."""
     stops = []
     for each in list_count_readers(code, frame.f_globals, count):
-        variables = {**frame.f_builtins, **each.namespace, ast.unparse(each.count): value}
-        if isinstance(count, ast.Attribute) and isinstance(each.count, ast.Attribute):
-            variables[ast.unparse(each.count.value)] = evaluate(count.value)
+        variables = {**frame.f_builtins, **each.namespace, ast.unparse(each.expression): value}
+        if isinstance(count, ast.Attribute) and isinstance(each.expression, ast.Attribute):
+            variables[ast.unparse(each.expression.value)] = evaluate(count.value)
         reader = _Reader(each.file, variables, loop)
         with reader._turn_off(True):
             reader.visit(each.function)

@@ -95,6 +95,7 @@ class Work:
         """Whether the passes have one length, and the same conditions, on all processes."""
         self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
         self._trains_in_eval_mode: bool | None = None
+        self._body_sets_mode = False
         self._begun = 0  # passes, also those over split data
         self._is_open = False
         if loop._has_server and UNSPLIT:
@@ -162,9 +163,14 @@ class Work:
     def _is_in_training_mode(self) -> bool:
         return any(each.training for each in self._script.model.modules() if each._parameters)
 
+    def _note_training_mode(self) -> None:
+        """Note a body that calls `train()` before its step; its later passes may begin in evaluation mode."""
+        self._body_sets_mode |= self._begun == 1 and not self._script.clock.made
+
     def is_validation(self) -> bool:
         """Return whether a pass that begins now is not for training, as in a loop that serves both."""
-        is_evaluating = self._trains_in_eval_mode is False and not self._is_in_training_mode()
+        mode_tells = self._trains_in_eval_mode is False and not self._body_sets_mode
+        is_evaluating = mode_tells and not self._is_in_training_mode()
         return is_evaluating or (not torch.is_grad_enabled() and not self._trains_in_eval_mode)
 
     def run_validation(self, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
@@ -185,6 +191,7 @@ class Work:
         """
         if self._trains_in_eval_mode is None:
             self._trains_in_eval_mode = not self._is_in_training_mode()
+            self._script.uses.on_training_mode = self._note_training_mode
         self._begun += 1
         number = self._begun
         self.loop._begin_pass()

@@ -40,6 +40,8 @@ class OwnModelUses:
         self._warn = warn
         self.before_use: Callable[[], None] = lambda: None
         """Called before each use; it may load the common model."""
+        self.on_training_mode: Callable[[], None] = lambda: None
+        """Called after each `train()`."""
         self._networks: list[nn.Module] = []
         self._has_warned = False
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
@@ -74,7 +76,9 @@ class OwnModelUses:
                 self._old.add(_VALIDATES)
             elif self._has_own_model():
                 self._evaluating.add(module)
-        elif module in self._evaluating:
+            return result
+        self.on_training_mode()
+        if module in self._evaluating:
             self._own.add(_VALIDATES)
             self._evaluating.remove(module)
         return result

@@ -15,6 +15,7 @@ import torch
 from quorate.loops._work.work import Work
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock, Place, Share
+from quorate.loops.script._own_model_uses import OwnModelUses
 from quorate.loops.script._transport import InStep, Transport
 
 
@@ -92,6 +93,7 @@ class Worker:
         self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
         self._script.has_own_model = self._script.note_condition = bool
         self._script.between_passes = BetweenPasses()
+        self._script.uses = OwnModelUses(bool, self.link.warn)
         self._script.has_same_data = False
         self.is_adapted = False
         self.ends = []

@@ -45,6 +45,13 @@ RIGHT = {
             losses.append(row)
         result = sum(losses) / len(losses)
     """,
+    "the last entry of a list": """
+        losses = []
+        for row in split(rows):
+            step()
+            losses.append(row)
+        result = losses[-1] / 8
+    """,
     "own index": """
         total = 0
         for index, row in enumerate(split(rows)):
@@ -66,6 +73,24 @@ RIGHT = {
             loss += 0.5
             step()
         result = loss
+    """,
+    "a loss of several terms in a branch": """
+        for number in split(range(60)):
+            if number >= 0:
+                loss = number
+                loss += 0.5
+            else:
+                loss = 0
+            step()
+        result = loss
+    """,
+    "a count of hits that begins with zeros": """
+        hits = seen = 0
+        for index, row in split(enumerate(rows)):
+            step()
+            hits += 0 * row
+            seen += 8 + index % 2
+        result = hits / seen
     """,
     "code that does not run": """
         total = 0
@@ -238,6 +263,18 @@ def test_the_replacements_of_the_warnings_give_one_machines_result(name, gain):
     for warning in warnings:
         text = follow(text, warning)
     assert run(text, gain) == (expected, [])
+
+
+def test_a_sum_whose_first_terms_are_zero_is_named():
+    text = """
+        hits = 0
+        for index, row in split(enumerate(rows)):
+            step()
+            hits += index > 30
+        result = hits / len(rows)
+    """
+    (warning,) = run(text, 3)[1]
+    assert warning.endswith("write `hits += (index > 30) * quorate.iteration_weight()`")
 
 
 def test_only_the_sum_with_a_foreign_divisor_is_named():

@@ -3,6 +3,7 @@ from __future__ import annotations
 import copy
 import itertools
 import weakref
+from contextlib import ExitStack
 
 import pytest
 import torch
@@ -396,6 +397,18 @@ def test_a_pass_in_evaluation_mode_has_all_items_unless_the_script_trains_in_tha
         assert train(worker, quorate.split_work(rows)) == rows
         assert len(train(worker, quorate.split_work(rows))) < 10
     assert worker.link.warnings == []
+
+
+def test_a_body_that_sets_the_training_mode_itself_may_begin_a_pass_in_evaluation_mode():
+    worker = Worker()
+    with worker.open(), ExitStack() as stack:
+        worker._script.uses.watch(worker.model, [], stack)
+        for _ in range(2):
+            for _ in quorate.split_work(range(20)):
+                worker.model.train()
+                worker.step()
+            worker.model.eval()
+    assert worker.clock.time == 40 > 2 * worker.clock.made
 
 
 def test_a_pass_tells_the_loop_how_it_has_ended():

@@ -99,23 +99,25 @@ def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_
                 dist.all_reduce(torch.ones(1))
         count = 0
         run = Noise(join(), 30, pause)
-        with distribute(run.model, run.optimizer):
+        with warnings.catch_warnings(), distribute(run.model, run.optimizer):
+            warnings.filterwarnings("ignore", "`count [+]= 1`")
             for _ in quorate.split_work(range(30)):
                 run.step()
                 count += 1
                 if count % 12 == 0:
                     dist.barrier()
     assert "steps of rank 2, since the script makes a collective call in each step" in read_output()
-    assert "since `count % 12 == 0`" in read_output()
+    assert "since `count += 1`" in read_output()
     assert "don't wait" not in read_output()
 
 
 class Logger:
-    calls = 0
+    def __init__(self):
+        self.values = []
 
     def add(self):
-        self.calls += 1
-        if self.calls % 9 == 0:
+        self.values.append(0.0)
+        if len(self.values) % 9 == 0:
             self.flush()
 
     @torch.no_grad()
@@ -127,17 +129,17 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
     logger = Logger()
     with with_speeds([1, 1, 3]) as (pause, read_output):
         run = Noise(join(), 40, pause)
-        with warnings.catch_warnings(), distribute(run.model, run.optimizer):
-            warnings.filterwarnings("ignore", "`self.calls [+]= 1`")
+        with distribute(run.model, run.optimizer):
             for _ in quorate.split_work(range(40)):
                 run.step()
                 logger.add()
     assert "since `Logger.add` runs in each step" in read_output(), read_output()
-    assert gather(logger.calls) == [logger.calls] * 3
+    assert gather(logger.values) == [logger.values] * 3
 
 
-def case_samplers_that_may_select_other_samples_wait_for_the_verdict(folder):
-    for sampler, says in ((None, "taken to be alike"), (range(join(), 60, 3), "until their steps have shown")):
+def case_data_that_are_not_known_to_be_the_same_wait_for_the_verdict(folder):
+    own_order = [(each + join()) % 60 for each in range(60)]
+    for sampler, says in ((None, "taken to be alike"), (own_order, "until their steps have shown")):
         with with_speeds([1, 1, 3], knows_data=False) as (pause, read_output):
             run = Noise(join(), 60, pause)
             with distribute(run.model, run.optimizer):

@@ -157,8 +157,8 @@ def case_a_checkpoint_has_the_clock(folder):
             assert 1.4 < loop.gain < 2
             return habits.save(run.optimizer.state_dict())
 
-    resumed = Noise(join(), 40)
-    resumed.optimizer.load_state_dict(train(Noise(join(), 40), 0, 20))
+    resumed = Noise(join(), 50)
+    resumed.optimizer.load_state_dict(train(Noise(join(), 50), 0, 20))
     train(resumed, 20, 40)
 
 
