@@ -12,7 +12,8 @@ from quorate.sites.site import _promise
     ("promise", "refuse", "shown"), [("text", False, ["text"]), ("text", True, []), ("", False, [])]
 )
 def test_only_an_approval_repeats_the_sites_promise(monkeypatch, capsys, tmp_path, promise, refuse, shown):
-    monkeypatch.setattr("quorate.sites.site.site.Site.decide", lambda *_: SimpleNamespace(name="study", plan=None))
+    decided = SimpleNamespace(name="study", plan=None, state="waiting")
+    monkeypatch.setattr("quorate.sites.site.site.Site.decide", lambda *_: decided)
     monkeypatch.setattr(_promise, "read_promise", lambda _: promise)
     approve(tmp_path, "study", refuse)
     assert capsys.readouterr().out.splitlines()[:-1] == shown

@@ -9,6 +9,7 @@ FROM_ELSEWHERE = {
     *("average_tokens_across_devices", "include_num_input_tokens_seen", "divide_by_initial_world_size"),
     *("gemma3_text", "gpt_neox", "hamming_loss", "checked_weight"),
     *("risk_365", "risk_730", "last_clients_METRIC", "clients_accuracy", "clients_loss"),
+    "quorate_steps_per_second",
 }
 """Names of other libraries, of made-up columns, and names that the code composes."""
 

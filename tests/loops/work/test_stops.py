@@ -339,7 +339,9 @@ def test_a_count_in_a_global_variable_is_followed_into_the_functions_that_read_i
     assert list_stops(source) == [(INDEX, 0, 12)]
 
 
-def test_a_count_in_an_attribute_is_followed_into_callbacks():
+def test_a_count_in_an_attribute_is_followed_into_callbacks(monkeypatch):
+    # The other tests' modules would count as the script's.
+    monkeypatch.setattr("quorate.loops._work.count_readers._list_script_modules", dict)
     source = read_script("""
         class Trainer:
             every = 7
