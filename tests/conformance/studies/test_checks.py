@@ -97,7 +97,7 @@ def test_a_fault_has_the_same_warning_however_the_study_runs(fault, tmp_path):
     tables = {"task": RECIPES[recipe] | {"rows": CRITERIA}, "study": {"describe": False}}
     found = list_findings(ways.simulate(tmp_path / "simulated", rows, tables))
     kind = "no outcome" if (column, kind) == ("y", "missing") else kind
-    assert _TEXTS[kind].format(column=column, where="at site `site-2`") in found
+    assert _TEXTS[kind].format(column=column, where="at site `site-2`", person="`group` in [task]") in found
     assert all("at site `site-2`" in each for each in found)
     if ALL_CASES or kind == "smaller":
         assert list_findings(ways.join(tmp_path / "joined", rows, tables)) == found
