@@ -56,15 +56,15 @@ def _as_tensor(data: bytes) -> Tensor:
     return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
-def _shuffle(rows: Tensor) -> Tensor:
+def shuffle(rows: Tensor) -> Tensor:
     return rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]
 
 
-def _cut(text: bytes, length: int = _LENGTH + 1, stride: int = _LENGTH + 1) -> Tensor:
-    return _shuffle(_as_tensor(text).unfold(0, length, stride).long() % 128)
+def cut(text: bytes, length: int = _LENGTH + 1, stride: int = _LENGTH + 1) -> Tensor:
+    return shuffle(_as_tensor(text).unfold(0, length, stride).long() % 128)
 
 
-def _read_mnist(name: str, header: int) -> Tensor:
+def read_mnist(name: str, header: int) -> Tensor:
     return _as_tensor(gzip.decompress((data_folder() / name).read_bytes())[header:])
 
 
@@ -131,7 +131,7 @@ class Vae(Workload):
     batch, epochs, rows = 128, 2, 56_000
 
     def __init__(self) -> None:
-        self.images = _read_mnist(DIGITS, 16).view(-1, 784)
+        self.images = read_mnist(DIGITS, 16).view(-1, 784)
         self.model = nn.ModuleList([_make_mlp(784, 128, 32), _make_mlp(16, 128, 784)])
         self.optimizer = torch.optim.Adam(self.model.parameters(), 4e-3)
 
@@ -183,7 +183,7 @@ class Pretraining(Workload):
     rate, clip, held_out = 8e-3, 1.0, 1000
 
     def __init__(self, model: nn.Module | None = None) -> None:
-        self.text = _cut((data_folder() / TEXT).read_bytes())
+        self.text = cut((data_folder() / TEXT).read_bytes())
         self.model = model or _Gpt()
         self.optimizer = torch.optim.AdamW(self.model.parameters(), self.rate, betas=(0.9, 0.95))
 
@@ -212,7 +212,7 @@ class Finetuning(Pretraining):
         self.model.load_state_dict(torch.load(file, weights_only=True))
 
     def _pretrain(self) -> None:
-        code = _cut(b"".join(each.read_bytes() for each in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))))
+        code = cut(b"".join(each.read_bytes() for each in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))))
         optimizer = torch.optim.AdamW(self.model.parameters(), 6e-3, betas=(0.9, 0.95))
         schedule = self.make_schedule(optimizer, 1500)
         for batch in code[:48_000].split(32):
@@ -248,7 +248,7 @@ class Characters(Workload):
     batch, epochs, rows = 16, 1, 192_000
 
     def __init__(self) -> None:
-        self.text = _cut((data_folder() / TEXT).read_bytes(), 7, 5)
+        self.text = cut((data_folder() / TEXT).read_bytes(), 7, 5)
         self.model = nn.Sequential(nn.Embedding(128, 16), nn.Flatten(), _make_mlp(96, 128, 128))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), 4e-3, fused=True)
 
@@ -262,8 +262,8 @@ class Digits(Workload):
     batch, epochs, rows = 8, 2, 56_000
 
     def __init__(self) -> None:
-        self.images = _read_mnist(DIGITS, 16).view(-1, 28, 28)[:, ::2, ::2].flatten(1)
-        self.labels = _read_mnist(LABELS, 8).long()
+        self.images = read_mnist(DIGITS, 16).view(-1, 28, 28)[:, ::2, ::2].flatten(1)
+        self.labels = read_mnist(LABELS, 8).long()
         self.model = _make_mlp(196, 128, 10)
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.04, momentum=0.9)
 
