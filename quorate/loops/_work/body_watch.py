@@ -67,6 +67,8 @@ class BodyWatch:
         self._changes: dict[tuple[int, Variable], list[tuple[float, float]]] = defaultdict(list)
         self._steps = 0
         self.warnings: list[str] = []
+        self.has_advised_weight = False
+        """Whether the script is told to add `iteration_weight` to one of its variables."""
         self.obstacle = NOT_YET_KNOWN
         """Why a slow process must run all iterations; "" if it need not."""
 
@@ -115,8 +117,9 @@ class BodyWatch:
             return
         findings = [each for depth, frame in enumerate(frames) for each in self._explain(depth, frame)]
         for each in findings:
-            self._warn(each.text, frames[-1])
-        deciding = [each.text.partition(" runs ")[0] for each in findings if each.decides]
+            self._warn(f"{each.subject} {each.problem}", frames[-1])
+        self.has_advised_weight = any(each.needs_weight for each in findings)
+        deciding = [each.subject for each in findings if each.decides]
         self.obstacle = f"{deciding[0]} does not follow the clock" if deciding else ""
 
     def _explain(self, depth: int, frame: FrameType) -> list[Finding]:
@@ -132,9 +135,10 @@ class BodyWatch:
             return explain_counts(code, grown, local_names, make_evaluator(frame))
         if self._weight.was_read:
             return []
-        text = "runs through fewer values, since `split_work` skips iterations; multiply what it adds by"
+        problem = f"runs through fewer values, since `split_work` skips iterations; multiply what it adds by `{WEIGHT}`"
         counters = [each for each, growth in grown.items() if growth.increment and not growth.is_list]
-        return [Finding(f"`{each.text}` {text} `{WEIGHT}`", True) for each in counters if each.text == each.root]
+        names = [each.text for each in counters if each.text == each.root]
+        return [Finding(f"`{each}`", problem, decides=True, needs_weight=True) for each in names]
 
     def _compare_copies(self, frames: Sequence[FrameType], is_ordinary: bool) -> None:
         if not frames or self._clock.was_gain_read:  # a script may raise its decay to that power

@@ -35,10 +35,18 @@ class Growth(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """A warning about a variable; `decides`: a condition depends on it."""
+    """A warning about a variable.
 
-    text: str
+    Args:
+        subject: The line that raises it, or else its name.
+        decides: Whether a condition depends on it.
+        needs_weight: Whether its remedy is `iteration_weight`.
+    """
+
+    subject: str
+    problem: str
     decides: bool
+    needs_weight: bool
 
 
 class _View(NamedTuple):
@@ -277,14 +285,16 @@ def _suggest(count: _Count) -> str:
     return f"write `{text} = {text} {sign} {ast.unparse(weighted)}`"
 
 
-def _describe(count: _Count, cause: _Count) -> str:
+def _describe(count: _Count, cause: _Count) -> Finding:
     """Describe a count, which must follow the clock because of its own use, or because `cause` does."""
     update = count.update
     line = describe_node(update.iter if isinstance(update, ast.For) else update, count.file)
     effect = f"so {count.misuse} differs from one machine's"
     if not count.misuse:
         effect = f"but it is used together with `{cause.views[0].text}`, which must cover all"
-    return f"{line} runs in fewer iterations, since `split_work` skips some, {effect}; {_suggest(count)}"
+    problem = f"runs in fewer iterations, since `split_work` skips some, {effect}; {_suggest(count)}"
+    needs_weight = not (isinstance(update, ast.For) or count.growth.is_list)
+    return Finding(line, problem, count.decides, needs_weight)
 
 
 def explain_counts(
@@ -314,4 +324,4 @@ def explain_counts(
                 following.append(each)
                 causes[each] = count
     wrong = [each for each in counts if each in causes and not each.is_weighted]
-    return [Finding(_describe(each, causes[each]), each.decides) for each in wrong]
+    return [_describe(each, causes[each]) for each in wrong]

@@ -64,6 +64,7 @@ class Passes:
         self._has_skipped = False
         self._findings: list[str] = []  # which matter only once something is skipped
         self._warned: set[str] = set()
+        self._has_advised_weight = False  # to a counter, which may be the one that sets the rate
         self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()
@@ -270,12 +271,13 @@ class Passes:
         if watch is not None:
             self._findings += watch.warnings
             watch.warnings = []
+            self._has_advised_weight |= watch.has_advised_weight
         while self._findings and self._has_skipped:
             self.warn(self._findings.pop(0))
 
     def _check_rates(self, has_count: bool) -> None:
         self._rates.append(read_rates(self._script.optimizers))
-        if len(self._rates) < _WATCHED or self._weight.was_read or any(WEIGHT in each for each in self._said):
+        if len(self._rates) < _WATCHED or self._weight.was_read or self._has_advised_weight:
             return
         stepping = [] if self.calls.recorder is None else list(self.calls.recorder.stepping.values())
         may_follow = self.calls.follows_scheduler or self._clock.was_read or has_count
@@ -286,10 +288,6 @@ class Passes:
                 f" skips, so the schedule will not finish; add `{WEIGHT}` to that counter, or pass a scheduler with a"
                 " method `step()` as `scheduler=`"
             )
-
-    @property
-    def _said(self) -> list[str]:
-        return [*self._warned, *self._findings]
 
     def _check_source(self, stride: Stride, source: LoopSource) -> None:
         for stop in source.stops:
