@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from quorate.core.errors import QuorateError
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
+from quorate.loops._work.own_bars import OwnBars
 from quorate.loops._work.own_counts import WEIGHT
 from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.report import TimeReport
@@ -53,6 +54,7 @@ class Passes:
         self._length = length
         self._weight = weight
         self.calls = RepeatedCalls(schedulers)
+        self.bars = OwnBars()
         self._statistics = RunningStatistics(script.model)
         self._sitting_out = SittingOut(transport) if isinstance(transport, InStep) else None
         self._stride: Stride | None = None  # the last one
@@ -133,6 +135,7 @@ class Passes:
                 self._skip(count, unit)
                 if has_run:
                     self.calls.end_stride(count, is_ordinary)
+                    self.bars.end_stride(self._weight.value)
                 else:
                     self.calls.repeat(count)
                 self.catch_up()
@@ -155,6 +158,7 @@ class Passes:
         weight.value = 1 + skipped
         self._statistics.begin_step(weight.value)
         self.calls.begin_stride()
+        self.bars.begin_stride(weight.value)
 
     def _keep_weight(self) -> None:
         """Leave the skipped steps to the next pass, since the script has made no step that stands for them."""

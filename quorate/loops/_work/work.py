@@ -21,9 +21,9 @@ from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
 from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
-from quorate.loops._work.variables import list_consumers, list_variables
+from quorate.loops._work.variables import list_consumers, list_variables, read_names
 from quorate.loops._work.weights import CURRENT, Weight
-from quorate.loops._work.wrappers import find_first_count, shuffle_again
+from quorate.loops._work.wrappers import find_first_count, is_bar, shuffle_again
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
 from quorate.loops.script._schedulers import ends_after
@@ -277,12 +277,15 @@ class Work:
         self._script.clock.cursor = cursor
 
     def _look_at_script(self, passes: Passes) -> BodyWatch | None:
-        """Follow the schedulers among the script's variables, and return the watch of its `for` statement."""
+        """Follow the schedulers and bars among the script's variables, and return the watch of its `for` statement."""
         frames = list_consumers(sys._getframe())
         if not frames:
             return None
+        values = [value for each in frames for _, value in list_variables(each)]
+        # A bar around the pass counts its items, and `show_progress` shrinks its total.
+        around = {id(read_names(each).get("self")) for each in frames[:-1]}
+        passes.bars.follow(each for each in values if is_bar(each) and id(each) not in around)
         if not self._objects.has_schedulers:
-            values = [value for each in frames for _, value in list_variables(each)]
             passes.calls.add(each for each in values if is_scheduler(each, self._script.optimizers))
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:

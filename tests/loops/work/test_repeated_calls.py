@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import warnings
 from contextlib import contextmanager
 
@@ -10,6 +11,7 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR, LambdaLR, LRScheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from tqdm import tqdm
 
 import quorate
 from tests.loops.work.stand_ins import Worker
@@ -177,3 +179,43 @@ def test_running_statistics_forget_by_the_clock_and_the_script_sees_its_own_mome
         return worker.model.running_mean.item()
 
     assert train(quorate.split_work) == pytest.approx(train(iter), rel=0.03)
+
+
+@pytest.mark.parametrize("gain", [1.5, 4])
+@pytest.mark.parametrize(
+    "find_amount",
+    [
+        lambda index, bar: 1,
+        lambda index, bar: 8 if index < 29 else 3,
+        lambda index, bar: quorate.iteration_weight(),
+        lambda index, bar: (index + 1 - bar.n) % 30,
+        lambda index, bar: 30 * (index == 29),
+    ],
+    ids=["one", "samples", "weighted", "to the count", "once"],
+)
+def test_a_bar_that_the_body_moves_ends_where_it_does_on_one_machine(find_amount, gain):
+    def train(split):
+        worker = Worker(gain)
+        whole = tqdm(file=io.StringIO())
+        ends = []
+        with worker.open():
+            for _ in range(3):
+                with tqdm(file=io.StringIO()) as bar:
+                    for index in split(range(30)):
+                        worker.step()
+                        whole.update(find_amount(index, whole))
+                        bar.update(find_amount(index, bar))
+                ends.append((whole.n, bar.n))
+        assert worker.link.warnings == []
+        return ends
+
+    assert train(quorate.split_work) == train(iter)
+
+
+def test_a_bar_around_the_pass_is_not_moved_twice():
+    worker = Worker()
+    with worker.open():
+        bar = tqdm(quorate.split_work(range(30)), file=io.StringIO(), mininterval=0, miniters=1)
+        for _ in bar:
+            assert bar.n == worker.clock.made
+            worker.step()
