@@ -15,6 +15,7 @@ from quorate.loops._work.report import TimeReport
 from quorate.loops._work.running_statistics import RunningStatistics
 from quorate.loops._work.sitting_out import SittingOut
 from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource
+from quorate.loops._work.validation_draws import ValidationDraws
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import InStep, Transport
@@ -70,6 +71,7 @@ class Passes:
         self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()
+        self.draws = ValidationDraws(script, self.place.seed)
         self.report = TimeReport(self._clock, transport)
 
     def run(
@@ -107,10 +109,14 @@ class Passes:
                         item = items.take(position)
                         if position == first:
                             self._begin_stride()
-                        self._script.note_condition(source.is_read and not is_ordinary)
+                        meets_condition = source.is_read and not is_ordinary
+                        self._script.note_condition(meets_condition)
+                        if meets_condition:
+                            self.draws.expect(position)
                         yield position, item
                         del item
                         self._script.meets_condition = False
+                        self.draws.end()
                         self._script.between_passes.close()
                         position += 1
                         self._require_latest(number)
@@ -148,6 +154,7 @@ class Passes:
             if clock.passes == number:
                 clock.is_running = False
                 self._script.meets_condition = False
+                self.draws.end()
                 self._weight.value = 1
                 self._statistics.end_step()
 

@@ -51,7 +51,7 @@ _OWN_GROUP = (
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
-    " from the global generators within the loop"
+    " from the global generators within the loop, while the model is in training mode"
 )
 
 
@@ -163,9 +163,11 @@ class Work:
     def _is_in_training_mode(self) -> bool:
         return any(each.training for each in self._script.model.modules() if each._parameters)
 
-    def _note_training_mode(self) -> None:
-        """Note a body that calls `train()` before its step; its later passes may begin in evaluation mode."""
-        self._body_sets_mode |= self._begun == 1 and not self._script.clock.made
+    def _note_mode(self, is_training: bool) -> None:
+        # If a body calls `train()` before its step, its later passes may begin in evaluation mode.
+        self._body_sets_mode |= is_training and self._begun == 1 and not self._script.clock.made
+        if self.passes is not None:
+            self.passes.draws.note_mode(is_training)
 
     def is_validation(self) -> bool:
         """Return whether a pass that begins now is not for training, as in a loop that serves both."""
@@ -191,10 +193,13 @@ class Work:
         """
         if self._trains_in_eval_mode is None:
             self._trains_in_eval_mode = not self._is_in_training_mode()
-            self._script.uses.on_training_mode = self._note_training_mode
+            self._script.uses.on_mode = self._note_mode
+            self._script.uses.watch_mode(self._script.model, self._stack)
         self._begun += 1
         number = self._begun
         self.loop._begin_pass()
+        if self.passes is not None:
+            self.passes.draws.end()
         is_counting = find_first_count(iterable) is not None
         data = iterable
         if not (is_counting or is_sequence(iterable) or has_indices(iterable)):
@@ -216,10 +221,17 @@ class Work:
         except GeneratorExit:
             if self._is_open and number == self._begun:
                 self.loop._leave_pass(seed)
+                self._expect_validation(is_counting)
             raise
         self.loop._end_pass(is_regular and self.are_alike, seed)
+        self._expect_validation(is_counting)
         if passes is not None:
             passes.catch_up()
+
+    def _expect_validation(self, is_counting: bool) -> None:
+        """Leave common random numbers to a validation after a pass over steps; after other passes, all draws are."""
+        if self.passes is not None and is_counting:
+            self.passes.draws.expect_after_pass()
 
     def end_late_steps(self) -> None:
         """End a pass again, whose last batches a generator had loaded before their steps."""

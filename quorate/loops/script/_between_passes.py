@@ -18,6 +18,8 @@ class BetweenPasses:
     def __init__(self) -> None:
         self._model = ExitStack()
         self._draws = ExitStack()
+        self.has_seeded = False
+        """Whether the global generators have a common seed."""
         self._show: Callable[[], AbstractContextManager[None]] | None = None
 
     @property
@@ -33,6 +35,12 @@ class BetweenPasses:
     def seed_generators(self, seed: int) -> None:
         """Seed the global generators."""
         self._draws.enter_context(seed_all_temporarily(seed))
+        self.has_seeded = True
+
+    def restore_generators(self) -> None:
+        """Give the worker its own random numbers back."""
+        self._draws.close()
+        self.has_seeded = False
 
     @contextmanager
     def suspend(self) -> Iterator[None]:
@@ -48,4 +56,4 @@ class BetweenPasses:
         """Give the worker its own model and random numbers back."""
         self._show = None
         self._model.close()
-        self._draws.close()
+        self.restore_generators()

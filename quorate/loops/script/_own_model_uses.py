@@ -40,8 +40,8 @@ class OwnModelUses:
         self._warn = warn
         self.before_use: Callable[[], None] = lambda: None
         """Called before each use; it may load the common model."""
-        self.on_training_mode: Callable[[], None] = lambda: None
-        """Called after each `train()`."""
+        self.on_mode: Callable[[bool], None] = lambda is_training: None
+        """Called after each `train()` and `eval()`."""
         self._networks: list[nn.Module] = []
         self._has_warned = False
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
@@ -61,14 +61,20 @@ class OwnModelUses:
         self._networks = _list_networks(model)
         for each in self._networks:
             stack.enter_context(nn.Module.register_state_dict_pre_hook(each, LoadHook(self._note_save)))
-            if "train" not in vars(each):
-                stack.enter_context(replace_module_method(each, "train", partial(self._set_mode, each)))
+        self.watch_mode(model, stack)
         for optimizer in optimizers:
             stack.enter_context(optimizer.register_state_dict_pre_hook(self._note_optimizer))
+
+    def watch_mode(self, model: nn.Module, stack: ExitStack) -> None:
+        """Register only the hook for `train()` and `eval()`, unless it is there."""
+        for each in _list_networks(model):
+            if "train" not in vars(each):
+                stack.enter_context(replace_module_method(each, "train", partial(self._set_mode, each)))
 
     def _set_mode(self, module: nn.Module, *args: Any, **kwargs: Any) -> Any:
         """Call `train`. Evaluation counts when the mode returns, since some scripts also train in it."""
         result = type(module).train(module, *args, **kwargs)
+        self.on_mode(module.training)
         if not module.training:
             self.before_use()
             self.has_any_use = True
@@ -77,7 +83,6 @@ class OwnModelUses:
             elif self._has_own_model():
                 self._evaluating.add(module)
             return result
-        self.on_training_mode()
         if module in self._evaluating:
             self._own.add(_VALIDATES)
             self._evaluating.remove(module)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import random
 import warnings
 from contextlib import ExitStack, redirect_stderr
 from functools import partial
@@ -160,6 +161,30 @@ def case_a_checkpoint_has_the_clock(folder):
     resumed = Noise(join(), 50)
     resumed.optimizer.load_state_dict(train(Noise(join(), 50), 0, 20))
     train(resumed, 20, 40)
+
+
+def case_a_validation_on_random_batches_has_one_result_and_the_training_has_different_ones(folder):
+    def validate(run):
+        run.model.eval()
+        drawn = torch.rand(()).item() + random.random() + run.model[0].sum().item()
+        run.model.train()
+        return drawn
+
+    for program in ("auto", "synchronous_sgd"):
+        run = Noise(join(), 20)
+        results = []
+        batches = []
+        with quorate.distributed(run.model, run.optimizer, program):
+            for step in quorate.split_work(range(20)):
+                if step % 8 == 0:
+                    results += [validate(run), validate(run)]
+                batches.append(torch.rand(()).item())
+                run.step()
+            results.append(validate(run))
+            batches.append(torch.rand(()).item())
+        assert gather(results) == [results, results]
+        assert len(set(results)) == 7
+        assert len(set().union(*gather(batches))) == 2 * len(batches)
 
 
 def listen(script, **settings):
