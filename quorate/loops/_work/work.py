@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from types import CodeType
@@ -26,7 +26,7 @@ from quorate.loops._work.weights import CURRENT, Weight
 from quorate.loops._work.wrappers import find_first_count, is_bar, shuffle_again
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
-from quorate.loops.script._schedulers import ends_after
+from quorate.loops.script._schedulers import Schedulers, ends_after
 from quorate.loops.script._script_objects import ScriptObjects
 
 OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
@@ -48,6 +48,12 @@ _NOTES = {
 _OWN_GROUP = (
     "the script has its own process group, but with `split_work` the batch of each process counts as one machine's;"
     " don't divide the batch, the accumulation or the steps by the number of processes"
+)
+_MERGED_STEPS = (
+    "each process has its own part of the data, and the scheduler is called {processes} times in each step. One step"
+    " thus replaces {processes} of one machine's schedule, but `split_work` can't raise its learning rate, so the model"
+    " may end worse. Give `split_work` the whole loader; with Accelerate, leave it out of `accelerator.prepare`, and"
+    " multiply the schedule's warm-up and length by `accelerator.num_processes`"
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
@@ -91,6 +97,7 @@ class Work:
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
+        self._processes = 1  # that have compared their data
         self.are_alike = True
         """Whether the passes have one length, and the same conditions, on all processes."""
         self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
@@ -137,6 +144,7 @@ class Work:
         stops = [each._replace(line="") for each in source.stops]
         own = [is_split(plain), first, [find_length(plain), stops]]
         are_split, firsts, shapes = zip(*gather(own), strict=True)
+        self._processes = len(shapes)
         self.are_alike = all(each == shapes[0] for each in shapes)
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
@@ -209,7 +217,8 @@ class Work:
         passes = self.open_passes(data, source)
         seed = None
         if passes is None or is_split(iterable):
-            items = self._run_as_it_is(data)
+            schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
+            items = self._run_as_it_is(data, Schedulers(schedulers))
         else:
             if is_first:
                 self._begin_script(passes, is_counting)
@@ -247,21 +256,33 @@ class Work:
         if self._knows_torchrun:
             self.loop._transport.log(_OWN_GROUP)
 
-    def _run_as_it_is(self, data: Any) -> Any:
+    def _run_as_it_is(self, data: Any, watched: Schedulers) -> Any:
         """Yield all items, and return whether each step has taken equally many."""
         clock = self._script.clock
         made = clock.made
         strides = set()
         pending = 0
+        positions = watched.get_positions()
         for pair in enumerate(data.resume() if isinstance(data, Begun) else data):
             yield pair
             pending += 1
             if clock.made > made:
+                if not strides:
+                    self._check_schedule(positions, watched.get_positions(), clock.made - made)
                 strides.add(pending)
                 made = clock.made
                 pending = 0
         has_length = find_length(data.iterable if isinstance(data, Begun) else data) is not None
         return has_length and len(strides) == 1 and not pending
+
+    def _check_schedule(self, before: Sequence[int], after: Sequence[int], steps: int) -> None:
+        """Warn of a schedule that is one machine's, though each step has the batches of all processes.
+
+        Other scripts with split data are not warned: their settings may have been chosen for all processes.
+        """
+        calls = [last - first for first, last in zip(before, after, strict=True)]
+        if self._processes > 1 and self._processes * steps in calls:
+            self.loop._transport.warn(_MERGED_STEPS.format(processes=self._processes))
 
     def _run_by_clock(self, passes: Passes, data: Any, start: int | None, source: LoopSource) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""

@@ -254,6 +254,21 @@ def test_the_clock_is_not_used_if_any_worker_has_data_of_its_own(other):
     assert "its own part of the data" in worker.link.lines[0]
 
 
+@pytest.mark.parametrize(("calls", "steps", "warnings"), [(2, 1, 1), (1, 1, 0), (0, 1, 0), (1, 2, 0)])
+def test_split_data_are_warned_of_if_each_step_takes_the_schedule_of_all_processes(calls, steps, warnings):
+    worker = Worker()
+    worker.link.gather = lambda value: [value, value]
+    scheduler = LambdaLR(worker.optimizer, lambda _: 1)
+    with worker.open([scheduler]):
+        for _ in range(2):
+            for _ in quorate.split_work(SHARD):
+                for _ in range(steps):
+                    worker.optimizer.step()
+                    for _ in range(calls):
+                        scheduler.step()
+    assert ["One step thus replaces 2" in each for each in worker.link.warnings] == [True] * warnings
+
+
 def test_a_split_loader_is_used_as_it_is_before_or_after_a_whole_one():
     worker = Worker()
     with worker.open():
