@@ -18,9 +18,10 @@ from torch import Tensor
 from quorate.core.library_files import is_library_file
 from quorate.loops._work.own_averages import CopyWatch, describe_copy, rank_names
 from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
-from quorate.loops._work.source import find_loop
+from quorate.loops._work.repeated_calls import RepeatedCalls
+from quorate.loops._work.source import find_first_target, find_loop
 from quorate.loops._work.stops import find_weighted_names, make_evaluator
-from quorate.loops._work.variables import Variable, list_consumers, list_variables
+from quorate.loops._work.variables import Variable, list_consumers, list_variables, read_names
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._script import NOT_YET_KNOWN
@@ -56,9 +57,15 @@ def _find_growth(changes: Sequence[tuple[float, float]], is_list: bool) -> Growt
 
 
 class BodyWatch:
-    """Watches one `for` statement of a script."""
+    """Watches one `for` statement of a script.
 
-    def __init__(self, script: WatchedScript, weight: Weight) -> None:
+    Args:
+        has_counts: Whether its passes yield the counts of one machine.
+    """
+
+    def __init__(self, script: WatchedScript, weight: Weight, calls: RepeatedCalls, has_counts: bool) -> None:
+        self._calls = calls
+        self._has_counts = has_counts
         self._clock = script.clock
         self._weight = weight
         self._copies = CopyWatch(script.model)
@@ -124,10 +131,12 @@ class BodyWatch:
 
     def _explain(self, depth: int, frame: FrameType) -> list[Finding]:
         grown = {}
+        values = read_names(frame)
         for (its_depth, variable), changes in self._changes.items():
             # The first step may begin from what the last pass has left, or end an incomplete accumulation.
             growth = _find_growth(changes[1 - _STEPS :], (depth, variable) in self._lists)
-            if its_depth == depth and growth is not None and len(changes) > 1:
+            is_kept_right = self._calls.advances(values.get(variable.root), variable.text.partition(".")[2])
+            if its_depth == depth and growth is not None and len(changes) > 1 and not is_kept_right:
                 grown[variable] = growth
         code = find_loop(frame)
         if code is not None:
@@ -137,7 +146,8 @@ class BodyWatch:
             return []
         problem = f"runs through fewer values, since `split_work` skips iterations; multiply what it adds by `{WEIGHT}`"
         counters = [each for each, growth in grown.items() if growth.increment and not growth.is_list]
-        names = [each.text for each in counters if each.text == each.root]
+        count = find_first_target(frame) if self._has_counts else ""
+        names = [each.text for each in counters if each.text == each.root != count]
         return [Finding(f"`{each}`", problem, decides=True, needs_weight=True) for each in names]
 
     def _compare_copies(self, frames: Sequence[FrameType], is_ordinary: bool) -> None:

@@ -7,6 +7,7 @@ ratio of two such variables, as in `total / count`, is one machine's.
 from __future__ import annotations
 
 import ast
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -108,6 +109,8 @@ def _list_views(variable: Variable, code: LoopCode, is_local: bool) -> list[_Vie
     for kind in () if variable.holder is None else variable.holder.__mro__:
         for method in vars(kind).values():
             method = method.fget if isinstance(method, property) else method
+            if isinstance(method, FunctionType):  # the `Recorder` wraps those of a scheduler
+                method = inspect.unwrap(method)
             if isinstance(method, FunctionType) and not is_library_file(method.__code__.co_filename):
                 node = find_function(method.__code__)
                 if node is not None and node is not code.scope:

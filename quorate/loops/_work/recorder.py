@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import wraps
 from types import FunctionType
@@ -30,12 +30,14 @@ class Call(NamedTuple):
 
     Args:
         is_context: Whether it returns a context manager, within which the script calls its other schedulers.
+        changed: The attributes of its object whose numbers it has changed.
     """
 
     function: Callable[..., Any]
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     is_context: bool = False
+    changed: Collection[str] = ()
 
     @property
     def key(self) -> Hashable:
@@ -135,16 +137,23 @@ class Recorder:
         """Record a call if it changes its object's numbers or the learning rates, and makes no step."""
         owner = call.args[0]
         made = self._clock.made
-        before = self._read_numbers(owner)
+        numbers = _read_numbers(owner)
+        rates = self._read_rates()
         with self.pause():
             yield
-        if not isinstance(owner, AveragedModel) and before == self._read_numbers(owner):
+        changed = [name for name, each in _read_numbers(owner).items() if numbers.get(name) != each]
+        if not (isinstance(owner, AveragedModel) or changed or rates != self._read_rates()):
             return
         if made == self._clock.made:
-            self.calls.append(call)
+            self.calls.append(call._replace(changed=changed))
         else:
             self.stepping[id(owner)] = owner
 
-    def _read_numbers(self, owner: Any) -> list[Any]:
+    def _read_rates(self) -> list[float]:
         rates = [group.get("lr") for each in self._optimizers for group in each.param_groups]
-        return [each for each in (*getattr(owner, "__dict__", {}).values(), *rates) if isinstance(each, int | float)]
+        return [each for each in rates if isinstance(each, int | float)]
+
+
+def _read_numbers(owner: Any) -> dict[str, float]:
+    attributes = getattr(owner, "__dict__", {})
+    return {name: each for name, each in attributes.items() if isinstance(each, int | float)}

@@ -92,6 +92,11 @@ class RepeatedCalls:
         owners = [self._calls[key].args[0] if key in self._calls else None for key in self._regular]
         self.follows_scheduler |= any(not isinstance(each, AveragedModel) for each in owners)
 
+    def advances(self, owner: Any, attribute: str) -> bool:
+        """Return whether a number of an object follows the clock, since a call that changes it is repeated."""
+        calls = [call for key, call in self._calls.items() if key in self._regular]
+        return any(each.args[0] is owner and attribute in each.changed for each in calls)
+
     def repeat(self, strides: int) -> None:
         """Make the regular calls of some strides."""
         self._repeat(dict.fromkeys(self._regular, strides))

@@ -133,6 +133,13 @@ def _find_function(code: CodeType, text: str) -> Function | None:
     return None
 
 
+def find_first_target(frame: FrameType) -> str:
+    """Return the first variable that a frame sets from the item that it is taking; this needs no source."""
+    later = (each for each in dis.get_instructions(frame.f_code) if each.offset > frame.f_lasti)
+    names = next((each.argval for each in later if each.opname.startswith("STORE_")), "")
+    return str(names[0] if isinstance(names, tuple) else names)  # Python 3.13 joins two instructions
+
+
 def is_in_for_loop(frame: FrameType) -> bool:
     """Return whether a frame takes an item by a `for` statement, and not by a call."""
     # In Python 3.12, the frame may point into the cache behind the instruction.

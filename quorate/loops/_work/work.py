@@ -287,7 +287,7 @@ class Work:
     def _run_by_clock(self, passes: Passes, data: Any, start: int | None, source: LoopSource) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
         clock = self._script.clock
-        watch = self._look_at_script(passes)
+        watch = self._look_at_script(passes, has_counts=start is not None)
         first = find_first_count(data)
         cursor, clock.cursor = clock.cursor, []
         items: PassItems
@@ -309,7 +309,7 @@ class Work:
     def _save_cursor(self, cursor: list[int]) -> None:
         self._script.clock.cursor = cursor
 
-    def _look_at_script(self, passes: Passes) -> BodyWatch | None:
+    def _look_at_script(self, passes: Passes, has_counts: bool) -> BodyWatch | None:
         """Follow the schedulers and bars among the script's variables, and return the watch of its `for` statement."""
         frames = list_consumers(sys._getframe())
         if not frames:
@@ -322,5 +322,5 @@ class Work:
             passes.calls.add(each for each in values if is_scheduler(each, self._script.optimizers))
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
-            self._watches[place] = BodyWatch(self._script, self.weight)
+            self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts)
         return self._watches[place]

@@ -300,12 +300,43 @@ def test_an_index_of_an_outer_enumerate_and_a_list_have_their_own_remedies():
     ]
 
 
-def test_a_counter_is_named_without_its_source_too():
+@pytest.mark.parametrize(
+    ("header", "named"),
+    [
+        ("_ in split([0] * 40)", ["`done`"]),
+        ("i in split(range(40))", ["`done`"]),
+        ("i, _ in split(enumerate([0] * 40))", ["`done`"]),
+        ("i, _ in enumerate(split([0] * 40))", ["`done`", "`i`"]),
+    ],
+)
+def test_a_counter_is_named_without_its_source_too_but_not_the_count_of_the_pass(header, named):
     worker = Worker()
     with worker.open():
-        names = {"worker": worker, "quorate": quorate, "done": 0}
-        run_script("for _ in quorate.split_work([0] * 40):\n    worker.step()\n    done += 1", names, source="")
-    assert [each.split()[0] for each in worker.link.warnings] == ["`done`"]
+        names = {"worker": worker, "split": quorate.split_work, "done": 0}
+        run_script(f"for {header}:\n    worker.step()\n    done += 1", names, source="")
+    assert sorted(each.split()[0] for each in worker.link.warnings) == named
+
+
+@pytest.mark.parametrize(("argument", "is_right"), [("0", True), ("index", False)])
+def test_a_schedulers_counter_is_named_only_if_its_calls_are_not_repeated(argument, is_right):
+    text = f"""
+        class Decay:
+            def __init__(self, optimizer):
+                self.optimizer = optimizer
+                self.calls = 0
+            def step(self, _):
+                self.calls += 1
+                self.optimizer.param_groups[0]["lr"] = 1 / self.calls
+        decay = Decay(worker.optimizer)
+        for index in split(range(60)):
+            worker.step()
+            decay.step({argument})
+    """
+    worker = Worker()
+    with worker.open():
+        decay = run_script(text, {"worker": worker, "split": quorate.split_work})["decay"]
+    assert (decay.calls == 60) == is_right
+    assert [each.partition(" at ")[0] for each in worker.link.warnings] == ([] if is_right else ["`self.calls += 1`"])
 
 
 def test_copies_of_the_weights_under_a_condition_are_no_moving_average():
