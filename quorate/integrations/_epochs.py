@@ -8,11 +8,13 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, suppress
-from itertools import islice
+from itertools import groupby, islice
 from math import ceil
 from typing import Any, Literal, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError
+from quorate.loops._work.common_draws import draw_in_common
+from quorate.loops._work.contents import describe_item
 from quorate.loops._work.items import Items, read_lap
 from quorate.loops._work.loaders import find_length, get_sampler, has_indices
 from quorate.loops._work.passes import Passes
@@ -273,9 +275,12 @@ class Epochs:
 
 
 def _repeats_batches(loader: Any) -> bool:
-    """Return whether a loader's sampler gives each of its first batches several times."""
-    if not has_indices(loader):
-        return False
+    """Return whether a loader gives each of its first batches several times."""
+    if not has_indices(loader):  # only its contents tell, so as few as possible are read
+        with draw_in_common():
+            runs = groupby(map(describe_item, islice(loader, _COMPARED)))
+            lengths = [len(list(run)) for _, run in islice(runs, 2)]
+        return len(lengths) == 2 and lengths[0] == lengths[1] > 1
     counts = Counter(map(repr, read_lap(get_sampler(loader), 0, _COMPARED)))
     repeated = sum(each for each in counts.values() if each > 1)
     return len(counts) > 1 and repeated >= counts.total() - 1

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from itertools import islice, product
 from unittest.mock import ANY
 
@@ -161,6 +161,18 @@ def test_a_loader_that_repeats_each_batch_is_refused():
     with pytest.raises(QuorateError, match="repeats each batch"):
         Framework().epochs.can_split(DataLoader(range(200), batch_sampler=[x for x in batches for _ in range(3)]))
     assert Framework().epochs.can_split(DataLoader(range(200), batch_sampler=batches + batches[:20]))
+
+
+@pytest.mark.parametrize(
+    ("repeats", "is_refused"), [((3, 3, 3), True), ((1, 1, 1), False), ((2, 1, 1), False), ((9,), False)]
+)
+def test_a_stream_that_repeats_each_batch_is_refused(repeats, is_refused):
+    class Repeating:
+        def __iter__(self):
+            return ([{"prompt": str(number)}] for number, count in enumerate(repeats) for _ in range(count))
+
+    with pytest.raises(QuorateError, match="repeats each batch") if is_refused else nullcontext():
+        assert Framework().epochs.can_split(Repeating())
 
 
 def test_a_loader_that_keeps_its_position_is_refused():
