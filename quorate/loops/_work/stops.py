@@ -120,6 +120,8 @@ class _Reader(ast.NodeVisitor):
         self._loop = loop
         self._depth = depth
         self._is_off_here = False
+        self._reads_count = False  # outside the branches that are turned off
+        self._idle_calls: set[ast.Call] = set()  # whose functions get a count, but don't read it
         self.kept: Collection[str] = ()
         """The variables whose values stand for all of an iteration."""
         self.stops: list[Stop] = []
@@ -156,6 +158,9 @@ class _Reader(ast.NodeVisitor):
                 values = [self.evaluate(each) for each in arguments]
                 return None if any(isinstance(each, _Count) for each in values) else self.evaluate(function)(*values)
         return None
+
+    def visit_Name(self, node: ast.Name) -> None:
+        self._reads_count |= not self._is_off_here and _follows_clock(self.evaluate(node))
 
     def visit_Assign(self, node: ast.Assign) -> None:
         self.generic_visit(node)
@@ -231,7 +236,7 @@ class _Reader(ast.NodeVisitor):
                 return self._selects_counts(remainder)
             case ast.Compare(left, [ast.Eq() | ast.NotEq() | ast.In() | ast.NotIn()], [right]):
                 return not self._is_off(right) and any(_follows_clock(self.evaluate(each)) for each in (left, right))
-            case ast.Call(_, arguments):
+            case ast.Call(_, arguments) if test not in self._idle_calls:
                 return any(_follows_clock(self.evaluate(each)) for each in arguments)
         return False
 
@@ -300,6 +305,10 @@ class _Reader(ast.NodeVisitor):
             reader.visit(definition)
             self.stops += reader.stops
             self.unknown += reader.unknown
+            # A count within `*args` or `**kwargs` is read under another name.
+            is_named = any(isinstance(each, _Count) for each in bound.arguments.values())
+            if is_named and not reader._reads_count:
+                self._idle_calls.add(node)
 
 
 def _resolve_call(function: Any, values: list[Any], named: dict[str, Any]) -> tuple[Any, list[Any], dict[str, Any]]:

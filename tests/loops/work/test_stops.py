@@ -214,6 +214,20 @@ def test_a_condition_is_unknown_only_if_it_is_on_and_depends_on_the_clock():
     assert {test: bool(read_body("own += 1", f"if {test}: pass").unknown) for test in expected} == expected
 
 
+@pytest.mark.parametrize(("setting", "is_unknown"), [(None, False), (0.5, True)])
+def test_a_function_that_tests_the_count_only_in_a_branch_that_is_off_is_no_condition(setting, is_unknown):
+    source = read_script(f"""
+        noise = {setting}
+        def is_noisy(count):
+            if noise is not None:
+                return count * noise > 4
+            return False
+        for i in split_work():
+            if is_noisy(i): pass
+    """)
+    assert bool(source.unknown) == is_unknown
+
+
 def test_a_huge_container_is_not_listed():
     source = read_script("many = range(10_001)\nfor i in split_work():\n    if i in many: pass")
     assert source == LoopSource([], unknown=("`i in many` at script.py:3",), is_read=True)
