@@ -7,6 +7,7 @@ ratio of two such variables, as in `total / count`, is one machine's.
 from __future__ import annotations
 
 import ast
+import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -35,10 +36,18 @@ class Growth(NamedTuple):
 
 
 class Finding(NamedTuple):
-    """A warning about a variable; `decides`: a condition depends on it."""
+    """A warning about a variable.
 
-    text: str
+    Args:
+        subject: The line that raises it, or else its name.
+        decides: Whether a condition depends on it.
+        needs_weight: Whether its remedy is `iteration_weight`.
+    """
+
+    subject: str
+    problem: str
     decides: bool
+    needs_weight: bool
 
 
 class _View(NamedTuple):
@@ -100,6 +109,8 @@ def _list_views(variable: Variable, code: LoopCode, is_local: bool) -> list[_Vie
     for kind in () if variable.holder is None else variable.holder.__mro__:
         for method in vars(kind).values():
             method = method.fget if isinstance(method, property) else method
+            if isinstance(method, FunctionType):  # the `Recorder` wraps those of a scheduler
+                method = inspect.unwrap(method)
             if isinstance(method, FunctionType) and not is_library_file(method.__code__.co_filename):
                 node = find_function(method.__code__)
                 if node is not None and node is not code.scope:
@@ -277,14 +288,16 @@ def _suggest(count: _Count) -> str:
     return f"write `{text} = {text} {sign} {ast.unparse(weighted)}`"
 
 
-def _describe(count: _Count, cause: _Count) -> str:
+def _describe(count: _Count, cause: _Count) -> Finding:
     """Describe a count, which must follow the clock because of its own use, or because `cause` does."""
     update = count.update
     line = describe_node(update.iter if isinstance(update, ast.For) else update, count.file)
     effect = f"so {count.misuse} differs from one machine's"
     if not count.misuse:
         effect = f"but it is used together with `{cause.views[0].text}`, which must cover all"
-    return f"{line} runs in fewer iterations, since `split_work` skips some, {effect}; {_suggest(count)}"
+    problem = f"runs in fewer iterations, since `split_work` skips some, {effect}; {_suggest(count)}"
+    needs_weight = not (isinstance(update, ast.For) or count.growth.is_list)
+    return Finding(line, problem, count.decides, needs_weight)
 
 
 def explain_counts(
@@ -314,4 +327,4 @@ def explain_counts(
                 following.append(each)
                 causes[each] = count
     wrong = [each for each in counts if each in causes and not each.is_weighted]
-    return [Finding(_describe(each, causes[each]), each.decides) for each in wrong]
+    return [_describe(each, causes[each]) for each in wrong]

@@ -8,12 +8,14 @@ from typing import Any, NamedTuple
 from quorate.core.errors import QuorateError
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
+from quorate.loops._work.own_bars import OwnBars
 from quorate.loops._work.own_counts import WEIGHT
 from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.report import TimeReport
 from quorate.loops._work.running_statistics import RunningStatistics
 from quorate.loops._work.sitting_out import SittingOut
 from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource
+from quorate.loops._work.validation_draws import ValidationDraws
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import InStep, Transport
@@ -53,6 +55,7 @@ class Passes:
         self._length = length
         self._weight = weight
         self.calls = RepeatedCalls(schedulers)
+        self.bars = OwnBars()
         self._statistics = RunningStatistics(script.model)
         self._sitting_out = SittingOut(transport) if isinstance(transport, InStep) else None
         self._stride: Stride | None = None  # the last one
@@ -64,9 +67,11 @@ class Passes:
         self._has_skipped = False
         self._findings: list[str] = []  # which matter only once something is skipped
         self._warned: set[str] = set()
+        self._has_advised_weight = False  # to a counter, which may be the one that sets the rate
         self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()
+        self.draws = ValidationDraws(script, self.place.seed)
         self.report = TimeReport(self._clock, transport)
 
     def run(
@@ -104,10 +109,14 @@ class Passes:
                         item = items.take(position)
                         if position == first:
                             self._begin_stride()
-                        self._script.note_condition(source.is_read and not is_ordinary)
+                        meets_condition = source.is_read and not is_ordinary
+                        self._script.note_condition(meets_condition)
+                        if meets_condition:
+                            self.draws.expect(position)
                         yield position, item
                         del item
                         self._script.meets_condition = False
+                        self.draws.end()
                         self._script.between_passes.close()
                         position += 1
                         self._require_latest(number)
@@ -132,6 +141,7 @@ class Passes:
                 self._skip(count, unit)
                 if has_run:
                     self.calls.end_stride(count, is_ordinary)
+                    self.bars.end_stride(self._weight.value)
                 else:
                     self.calls.repeat(count)
                 self.catch_up()
@@ -144,6 +154,7 @@ class Passes:
             if clock.passes == number:
                 clock.is_running = False
                 self._script.meets_condition = False
+                self.draws.end()
                 self._weight.value = 1
                 self._statistics.end_step()
 
@@ -154,6 +165,7 @@ class Passes:
         weight.value = 1 + skipped
         self._statistics.begin_step(weight.value)
         self.calls.begin_stride()
+        self.bars.begin_stride(weight.value)
 
     def _keep_weight(self) -> None:
         """Leave the skipped steps to the next pass, since the script has made no step that stands for them."""
@@ -270,12 +282,13 @@ class Passes:
         if watch is not None:
             self._findings += watch.warnings
             watch.warnings = []
+            self._has_advised_weight |= watch.has_advised_weight
         while self._findings and self._has_skipped:
             self.warn(self._findings.pop(0))
 
     def _check_rates(self, has_count: bool) -> None:
         self._rates.append(read_rates(self._script.optimizers))
-        if len(self._rates) < _WATCHED or self._weight.was_read or any(WEIGHT in each for each in self._said):
+        if len(self._rates) < _WATCHED or self._weight.was_read or self._has_advised_weight:
             return
         stepping = [] if self.calls.recorder is None else list(self.calls.recorder.stepping.values())
         may_follow = self.calls.follows_scheduler or self._clock.was_read or has_count
@@ -286,10 +299,6 @@ class Passes:
                 f" skips, so the schedule will not finish; add `{WEIGHT}` to that counter, or pass a scheduler with a"
                 " method `step()` as `scheduler=`"
             )
-
-    @property
-    def _said(self) -> list[str]:
-        return [*self._warned, *self._findings]
 
     def _check_source(self, stride: Stride, source: LoopSource) -> None:
         for stop in source.stops:

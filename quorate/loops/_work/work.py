@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from types import CodeType
@@ -21,12 +21,12 @@ from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
 from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
-from quorate.loops._work.variables import list_consumers, list_variables
+from quorate.loops._work.variables import list_consumers, list_variables, read_names
 from quorate.loops._work.weights import CURRENT, Weight
-from quorate.loops._work.wrappers import find_first_count, shuffle_again
+from quorate.loops._work.wrappers import find_first_count, is_bar, shuffle_again
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
-from quorate.loops.script._schedulers import ends_after
+from quorate.loops.script._schedulers import Schedulers, ends_after
 from quorate.loops.script._script_objects import ScriptObjects
 
 OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
@@ -49,9 +49,15 @@ _OWN_GROUP = (
     "the script has its own process group, but with `split_work` the batch of each process counts as one machine's;"
     " don't divide the batch, the accumulation or the steps by the number of processes"
 )
+_MERGED_STEPS = (
+    "each process has its own part of the data, and the scheduler is called {processes} times in each step. One step"
+    " thus replaces {processes} of one machine's schedule, but `split_work` can't raise its learning rate, so the model"
+    " may end worse. Give `split_work` the whole loader; with Accelerate, leave it out of `accelerator.prepare`, and"
+    " multiply the schedule's warm-up and length by `accelerator.num_processes`"
+)
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
-    " from the global generators within the loop"
+    " from the global generators within the loop, while the model is in training mode"
 )
 
 
@@ -91,6 +97,7 @@ class Work:
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
+        self._processes = 1  # that have compared their data
         self.are_alike = True
         """Whether the passes have one length, and the same conditions, on all processes."""
         self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
@@ -137,6 +144,7 @@ class Work:
         stops = [each._replace(line="") for each in source.stops]
         own = [is_split(plain), first, [find_length(plain), stops]]
         are_split, firsts, shapes = zip(*gather(own), strict=True)
+        self._processes = len(shapes)
         self.are_alike = all(each == shapes[0] for each in shapes)
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
@@ -163,9 +171,11 @@ class Work:
     def _is_in_training_mode(self) -> bool:
         return any(each.training for each in self._script.model.modules() if each._parameters)
 
-    def _note_training_mode(self) -> None:
-        """Note a body that calls `train()` before its step; its later passes may begin in evaluation mode."""
-        self._body_sets_mode |= self._begun == 1 and not self._script.clock.made
+    def _note_mode(self, is_training: bool) -> None:
+        # If a body calls `train()` before its step, its later passes may begin in evaluation mode.
+        self._body_sets_mode |= is_training and self._begun == 1 and not self._script.clock.made
+        if self.passes is not None:
+            self.passes.draws.note_mode(is_training)
 
     def is_validation(self) -> bool:
         """Return whether a pass that begins now is not for training, as in a loop that serves both."""
@@ -191,10 +201,13 @@ class Work:
         """
         if self._trains_in_eval_mode is None:
             self._trains_in_eval_mode = not self._is_in_training_mode()
-            self._script.uses.on_training_mode = self._note_training_mode
+            self._script.uses.on_mode = self._note_mode
+            self._script.uses.watch_mode(self._script.model, self._stack)
         self._begun += 1
         number = self._begun
         self.loop._begin_pass()
+        if self.passes is not None:
+            self.passes.draws.end()
         is_counting = find_first_count(iterable) is not None
         data = iterable
         if not (is_counting or is_sequence(iterable) or has_indices(iterable)):
@@ -204,7 +217,8 @@ class Work:
         passes = self.open_passes(data, source)
         seed = None
         if passes is None or is_split(iterable):
-            items = self._run_as_it_is(data)
+            schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
+            items = self._run_as_it_is(data, Schedulers(schedulers))
         else:
             if is_first:
                 self._begin_script(passes, is_counting)
@@ -216,10 +230,17 @@ class Work:
         except GeneratorExit:
             if self._is_open and number == self._begun:
                 self.loop._leave_pass(seed)
+                self._expect_validation(is_counting)
             raise
         self.loop._end_pass(is_regular and self.are_alike, seed)
+        self._expect_validation(is_counting)
         if passes is not None:
             passes.catch_up()
+
+    def _expect_validation(self, is_counting: bool) -> None:
+        """Leave common random numbers to a validation after a pass over steps; after other passes, all draws are."""
+        if self.passes is not None and is_counting:
+            self.passes.draws.expect_after_pass()
 
     def end_late_steps(self) -> None:
         """End a pass again, whose last batches a generator had loaded before their steps."""
@@ -235,26 +256,38 @@ class Work:
         if self._knows_torchrun:
             self.loop._transport.log(_OWN_GROUP)
 
-    def _run_as_it_is(self, data: Any) -> Any:
+    def _run_as_it_is(self, data: Any, watched: Schedulers) -> Any:
         """Yield all items, and return whether each step has taken equally many."""
         clock = self._script.clock
         made = clock.made
         strides = set()
         pending = 0
+        positions = watched.get_positions()
         for pair in enumerate(data.resume() if isinstance(data, Begun) else data):
             yield pair
             pending += 1
             if clock.made > made:
+                if not strides:
+                    self._check_schedule(positions, watched.get_positions(), clock.made - made)
                 strides.add(pending)
                 made = clock.made
                 pending = 0
         has_length = find_length(data.iterable if isinstance(data, Begun) else data) is not None
         return has_length and len(strides) == 1 and not pending
 
+    def _check_schedule(self, before: Sequence[int], after: Sequence[int], steps: int) -> None:
+        """Warn of a schedule that is one machine's, though each step has the batches of all processes.
+
+        Other scripts with split data are not warned: their settings may have been chosen for all processes.
+        """
+        calls = [last - first for first, last in zip(before, after, strict=True)]
+        if self._processes > 1 and self._processes * steps in calls:
+            self.loop._transport.warn(_MERGED_STEPS.format(processes=self._processes))
+
     def _run_by_clock(self, passes: Passes, data: Any, start: int | None, source: LoopSource) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
         clock = self._script.clock
-        watch = self._look_at_script(passes)
+        watch = self._look_at_script(passes, has_counts=start is not None)
         first = find_first_count(data)
         cursor, clock.cursor = clock.cursor, []
         items: PassItems
@@ -276,15 +309,18 @@ class Work:
     def _save_cursor(self, cursor: list[int]) -> None:
         self._script.clock.cursor = cursor
 
-    def _look_at_script(self, passes: Passes) -> BodyWatch | None:
-        """Follow the schedulers among the script's variables, and return the watch of its `for` statement."""
+    def _look_at_script(self, passes: Passes, has_counts: bool) -> BodyWatch | None:
+        """Follow the schedulers and bars among the script's variables, and return the watch of its `for` statement."""
         frames = list_consumers(sys._getframe())
         if not frames:
             return None
+        values = [value for each in frames for _, value in list_variables(each)]
+        # A bar around the pass counts its items, and `show_progress` shrinks its total.
+        around = {id(read_names(each).get("self")) for each in frames[:-1]}
+        passes.bars.follow(each for each in values if is_bar(each) and id(each) not in around)
         if not self._objects.has_schedulers:
-            values = [value for each in frames for _, value in list_variables(each)]
             passes.calls.add(each for each in values if is_scheduler(each, self._script.optimizers))
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
-            self._watches[place] = BodyWatch(self._script, self.weight)
+            self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts)
         return self._watches[place]
