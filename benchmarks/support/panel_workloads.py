@@ -232,6 +232,26 @@ class Spelling(OfText):
         return functional.cross_entropy(self.model(self.text[rows, :-1]), self.text[rows, -1])
 
 
+# Variants of these, which only a constant's case needs.
+
+
+class LionClassifier(Classifier):
+    """The same with Lion."""
+
+    rate = 1e-3
+    make_optimizer = Lion
+
+
+class HotClassifier(Classifier):
+    """The same with momentum and a warm-up, at more than twice the best rate, which one machine bears."""
+
+    rate = 0.25
+    make_schedule = Workload.make_schedule
+
+    def make_optimizer(self, parameters, rate: float) -> Optimizer:
+        return torch.optim.SGD(parameters, rate, momentum=0.9)
+
+
 # The half on which it is tested.
 
 

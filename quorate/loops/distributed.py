@@ -141,6 +141,8 @@ def distributed(
         settings: The program's settings and tables, as in recipes: `outer_optimizer={"name": "momentum", "lr": 0.5}`,
             `aggregator="median"`, `seed=1`. `period` may be a number of steps. `steps` is the length of the loop:
             the workers average after that step, so the script's last validation and save see the final model.
+            `max_gain` limits the steps of one machine that a step with `split_work` counts for, and so how far the
+            learning rate rises; a lower limit takes longer, and may give a better model.
             With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
             With `run="NAME"`, a worker joins only a server whose --out has that name.
 
@@ -226,7 +228,7 @@ def _run_in_group(
         )
         chosen.require_runnable(node.size)
         settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
-        loop = DistributedLoop(model, optimizer, chosen.program, node, **settings)
+        loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
         yield loop

@@ -7,6 +7,8 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from math import inf
+from numbers import Real
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -31,7 +33,10 @@ IN_LOOPS = (
 """The built-in programs with `Traits.runs_in_loop`; only hints use this list."""
 _FINE = 1024  # parts in which a program with load balancing divides a batch, for each process
 _OF_EXCHANGE = ("aggregator", "pre_aggregator", "collective", "sparse_collective")
-_OF_LOOP = {"learning_rate": "use a scheduler of `torch.optim.lr_scheduler`"}
+_OF_LOOP = {
+    "learning_rate": "use a scheduler of `torch.optim.lr_scheduler`",
+    "split_work": "put `quorate.split_work` around the loop's data",
+}
 _OPTIMIZER = SimpleNamespace(name="the loop's optimizer", elementwise=False, clip_norm=None)
 """A placeholder with the optimizer attributes that program plans read; the loop provides the real optimizer."""
 _PERIODS = ("period", "site_period")
@@ -63,6 +68,7 @@ class LoopSettings:
         self.steps: int | None = settings.pop("steps", None)
         if self.steps is not None:
             self.steps = registry.convert_value("`steps`", int, self.steps, "steps=1000")
+        self.max_gain = read_max_gain(settings.pop("max_gain", None))
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
         self._name = program if isinstance(program, str) else ""
@@ -98,6 +104,15 @@ class LoopSettings:
                     " run in your own loop",
                     "leave these settings at their defaults, or run the program from a recipe with `quorate.run`",
                 )
+
+
+def read_max_gain(value: Any) -> float | None:
+    """Return the setting `max_gain`, or raise a `RecipeError`."""
+    if value is None:
+        return None
+    if isinstance(value, bool) or not isinstance(value, Real) or not 1 <= float(value) < inf:
+        raise RecipeError(f"`max_gain` is a number of steps, at least 1; got {value!r}", "max_gain=2")
+    return float(value)
 
 
 def _canonical_text(value: Any) -> str:
@@ -198,7 +213,11 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     function = registry.find("program", name, Path.cwd())
     kinds, accepted = schema.component_arguments(function), registry.settings(function)
     if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
-        known = [each for each in (*accepted, *_OF_EXCHANGE, "codec", "seed") if each not in ("optimizer", *_OF_LOOP)]
+        known = [
+            each
+            for each in (*accepted, *_OF_EXCHANGE, "codec", "seed", "max_gain")
+            if each not in ("optimizer", *_OF_LOOP)
+        ]
         hint = suggestion(unknown[0], known)
         others = [each for each in IN_LOOPS if unknown[0] in registry.settings(registry.find("program", each))]
         if others and unknown[0] != "optimizer":

@@ -32,6 +32,7 @@ from typing import Annotated, Any, Literal, cast
 from torch import Tensor
 
 from quorate.core._precision import widen
+from quorate.core.errors import RecipeError
 from quorate.core.node import Node
 from quorate.core.registry import ADDED
 from quorate.core.trees import Tree, branch, leaf
@@ -43,6 +44,7 @@ from quorate.programs._auto.gpu_rounds import find_gpu_rounds
 from quorate.programs._auto.handover import GroupTraining, HandoverNode, LoopLikeTraining, OwnDataTraining
 from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.policy import Choice, Policy
+from quorate.programs._auto.simulated_script import SimulatedScript, run_script
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
 from quorate.programs._auto.ways import Way
@@ -85,8 +87,12 @@ async def _model(
     return averaged
 
 
-def _plan(size: int, **_: Any) -> Plan:
+def _plan(size: int, *, split_work: bool = False, max_gain: float | None = None, **_: Any) -> Plan:
     """Return a `Plan` that holds for every strategy and codec that the run may choose."""
+    if max_gain is not None and not split_work:
+        raise RecipeError("`max_gain` limits the clock of `split_work`, which this run lacks", "split_work = true")
+    if max_gain is not None and not max_gain >= 1:
+        raise RecipeError(f"`max_gain` is a number of steps, at least 1; got {max_gain}", "max_gain = 2")
     return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
 
 
@@ -112,6 +118,8 @@ async def auto(
     learning_rate: LearningRate = constant,
     as_loop: Annotated[bool, ADDED] = False,
     offload: Annotated[bool, ADDED] = False,
+    split_work: Annotated[bool, ADDED] = False,
+    max_gain: Annotated[float | None, ADDED] = None,
 ) -> Tensor:
     """Train for a number of steps.
 
@@ -123,10 +131,17 @@ async def auto(
         as_loop: choose as in `quorate.distributed`, to forecast a script. A script's loop leaves no worker out, keeps
             its batches, computes no further gradient, and does not tell its length.
         offload: keep the average of local steps in host memory, not on the GPU; rounds then cost more, and are rarer.
+        split_work: forecast a script with `quorate.split_work`. `steps`, `batch` and the learning rate are then one
+            machine's, and the run ends when its clock has counted `steps`; the metric `clock` shows that count.
+        max_gain: with `split_work`, the most steps of one machine that a step counts for, at least 1.
 
     Returns:
         The parameters (d,), bitwise equal on all workers.
     """
+    if split_work:
+        stand_in = SimulatedScript(training, optimizer, learning_rate, steps, max_gain)
+        settings: dict[str, Any] = {"optimizer": stand_in, "steps": steps, "batch": batch, "offload": offload}
+        return await run_script(partial(auto, exchange=exchange, **settings), node, training, stand_in)
     done, shared, own = node.restore({}, {"parameters": training.initial()})
     total = training.samples if batch == "full" else batch * node.size
     script = training.script

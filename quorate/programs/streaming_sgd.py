@@ -40,9 +40,10 @@ from quorate.programs import ExchangeUse, Plan, Traits, with_ending, with_plan, 
 from quorate.programs._load_balancing import LoadBalancer, weights_at
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import LONGEST_SKEWED_CYCLE, Effort
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
+from quorate.programs._scaling.constants import LARGEST_BOOST, LONGEST_SKEWED_CYCLE
+from quorate.programs._scaling.lateness import Effort
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
@@ -154,7 +155,8 @@ async def streaming_sgd(
             of their own for it, at the addresses that gloo uses; a script always does.
         adaptive_rate: multiply the learning rate by up to workers^0.7, or workers^0.5 for Muon, as measured in each
             round; an instability lowers that factor, down to a quarter. Decoupled weight decay keeps its strength.
-            With `quorate.split_work`, it approaches the number of workers in a long run.
+            With `quorate.split_work`, the factor is the clock's gain, which approaches the number of workers in a long
+            run, and `lookahead` counts the steps of one machine, at least one.
 
     Returns:
         The averaged parameters (d,), bitwise equal on all workers.
@@ -168,12 +170,23 @@ async def streaming_sgd(
     crew = getattr(node, "crew", None)  # that of a program which chooses these rounds
     averager_type: type[StreamAverager] = StreamAverager if crew is None else crew.get_averager_type()
     averager = averager_type(node, training, exchange, rounds, own, average)
-    efforts = [Effort()] * node.size if crew is None or crew.roster is None else crew.roster.list_efforts()
-    averager.control.skew = getattr(node, "skew", 0.0)
-    if averager.control.skew and scatter and rounds.cycle <= LONGEST_SKEWED_CYCLE:
+    efforts = (Effort(),) * node.size if crew is None or crew.roster is None else crew.roster.list_efforts()
+    skew = getattr(node, "skew", 0.0)
+    if skew and scatter and rounds.cycle <= LONGEST_SKEWED_CYCLE:
         averager.shares_squares = optimizer._memory.squares is not None
-    averager.control.has_fixed_length = adaptive_rate and optimizer._tolerance.has_fixed_length
-    averager.control.efforts = efforts if script is not None and script.has_clock else ()
+
+    def set_conditions(step: int) -> None:
+        has_clock = adaptive_rate and script is not None and script.has_clock
+        conditions = averager.conditions._replace(
+            efforts=efforts if has_clock else (),
+            steps=step,
+            has_fixed_length=adaptive_rate and optimizer._tolerance.has_fixed_length,
+            skew=skew,
+            largest=min(LARGEST_BOOST, (script and script.max_gain) or LARGEST_BOOST),
+        )
+        averager.set_conditions(conditions)
+
+    set_conditions(start)
     if script is not None:
         spacing = 1 if crew is None or crew.roster is None else crew.roster.spacing
         script.cycle = rounds.cycle * spacing
@@ -200,18 +213,16 @@ async def streaming_sgd(
             await worker.begin_round(step // interval % fragments, step)
         if script is not None:  # which may end after any step, and has its own learning rates
             script.offer_average(partial(average_now, step), is_mean=True)
-            boost = averager.control.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
-            script.set_factors(boost, averager.control.stretch, adapts_rate=adaptive_rate)
-            script.worth = averager.control.worth
+            boost = averager.decision.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
+            script.set_factors(boost, averager.decision.stretch, adapts_rate=adaptive_rate)
             script.is_behind = averager.is_behind if script.followers else bool
 
         balancer.begin_step()
-        boost = averager.control.boost
-        factor = boost * averager.control.stretch * learning_rate(step, node.size)
+        boost = averager.decision.boost
+        factor = boost * averager.decision.stretch * learning_rate(step, node.size)
         samples = balancer.batch(step)
         loss, gradient = await node.compute(training.gradient, averager.local, samples, samples=samples.size)
         if script is not None:
-            averager.control.efforts = efforts if script.has_clock else ()
             averager.rate = None if script.is_uneven else float(script.largest_lr)
         elif adaptive_rate:
             averager.rate = learning_rate(step, node.size)
@@ -222,14 +233,16 @@ async def streaming_sgd(
         if script is None or not script.sits_out:
             balancer.end_step()
 
+        if script is not None:  # whose clock may have begun in this step
+            set_conditions(done)
         await worker.merge_due(done)
-        if crew is not None and averager.control.efforts:
+        if crew is not None and script is not None and script.has_clock:
             crew.watch(averager, done, balancer.latest, interval)
         is_last = done == steps or averager.is_check_due
         if is_last:
             await worker.merge_all(done)
             if getattr(node, "hands_over", False):  # the next program continues
-                averager.hand_over(done)
+                await averager.hand_over(done)
             else:
                 averager.weights = balancer.weights
                 await worker.finish(done)

@@ -10,27 +10,22 @@ They also assume that a weight without a gradient stays where it is, since only 
 from __future__ import annotations
 
 import contextlib
-import io
-import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from quorate.core import global_generators
-from quorate.training._miniature import list_parameters, make_miniature
+from quorate.training._miniature import list_parameters
+from quorate.training._twins import GRADIENT, Twin, flatten_tensors, try_miniatures
 
-_WIDTH = 16
-_WHOLE = 1 << 22  # entries up to which an optimizer whose miniature fails is tried at its full size
 _QUANTISED = 4096  # entries from which on bitsandbytes and torchao keep a tensor's state in 8 bits
 _STEPS_BEFORE, _STEPS_AFTER = 2, 5  # of a merge
 _SMALL_RATE = 1e-4  # with which a step is far shorter than the merge
 _LARGE_RATE = 0.05  # with which a step shows in bfloat16
-_GRADIENT = 8.0  # far above the weights, so that weight decay changes no gradient's sign
 _PROBE = 0.25  # a change of the state that shows in bfloat16, and turns no weight's sign
 _LOST = 0.1  # of a merge; Lookahead keeps a fixed share, as it does of its own steps, which does no harm
 _FADING = 0.997  # the share that is kept in each step, below which a merge is lost in the end
@@ -70,116 +65,8 @@ class Behaviour(NamedTuple):
 
 def try_optimizer(optimizer: Optimizer) -> Behaviour:
     """Return an optimizer's behaviour; neither it nor the global random generators change."""
-    widths: list[int | None] = [_WIDTH]
-    if sum(each.numel() for each in list_parameters(optimizer)) <= _WHOLE:
-        widths.append(None)
-    # A constructor may have put master weights into the state. But after many steps, a state hides a slow pull.
-    with_state = [False, True] if optimizer.state else [False]
-    failure = ""
-    for width in widths:
-        found = []
-        for keeps_state in with_state:
-            try:
-                with _isolate():
-                    found.append(_observe(partial(make_miniature, optimizer, width, keeps_state)))
-            except Exception as error:  # of any optimizer's code
-                failure = f"{type(error).__name__}: {error}"[:200]
-        if found:
-            return next((each for each in found if each.undoes_merges), found[0])
-    return Behaviour(failure=failure)
-
-
-@contextlib.contextmanager
-def _isolate() -> Iterator[None]:
-    """Keep steps from printing, from being compiled for each new shape, and from using up random numbers."""
-    before = global_generators.states()
-    try:
-        with (
-            warnings.catch_warnings(action="ignore"),
-            contextlib.redirect_stdout(io.StringIO()),
-            torch.compiler.set_stance("force_eager"),
-            torch.inference_mode(False),
-            torch.no_grad(),
-        ):
-            yield
-    finally:
-        global_generators.restore(before)
-
-
-class _Twin:
-    """A miniature with random weights; all twins draw the same weights and gradients."""
-
-    def __init__(self, make: Callable[[], Optimizer], rate: float) -> None:
-        self._optimizer = make()
-        self._generator = torch.Generator("cpu").manual_seed(0)
-        self._steps = 0
-        self.groups = self._optimizer.param_groups
-        for group in self.groups:
-            # A resumed optimizer may count its steps here.
-            group.update({key: each for key, each in self._optimizer.defaults.items() if _is_zero(each)})
-        self.set("lr", rate)
-        self.set("weight_decay", 0.0)
-        if hasattr(self._optimizer, "train"):  # a schedule-free one steps only in this mode
-            self._optimizer.train()
-        self.parameters = [each for each in list_parameters(self._optimizer) if _can_train(each)]
-        for each in self.parameters:
-            each.copy_(self.draw(each))
-        self.gradients = [_GRADIENT * self.draw(each) for each in self.parameters]
-
-    def draw(self, like: Tensor) -> Tensor:
-        """Return random values between 0.5 and 1.5, with random signs."""
-        values = 2 * torch.rand(like.shape, generator=self._generator, device="cpu") - 1
-        return (values + values.sign() / 2).to(like)
-
-    def set(self, key: str, value: float) -> None:
-        """Change a setting of the groups that have it."""
-        for group in (*self.groups, self._optimizer.defaults):
-            if group.get(key) is not None:
-                group[key] = 0 * group[key] + value  # a tensor stays one
-
-    def list_states(self, key: str | None = None) -> list[tuple[str, Tensor]]:
-        """Return the entries of the state that have a number for each weight, after their keys; or those of a key."""
-        found = []
-        for parameter in self.parameters:
-            for name, each in self._optimizer.state.get(parameter, {}).items():
-                if type(each) is Tensor and each.is_floating_point() and each.shape == parameter.shape:
-                    found.append((name, each))
-        return [each for each in found if key in (None, each[0])]
-
-    def step(self, decay: float = 0.0) -> None:
-        """Make a step; `decay` times the weights is added to the gradients, whose signs alternate."""
-        for parameter, gradient in zip(self.parameters, self.gradients, strict=True):
-            parameter.grad = torch.add(decay * parameter, gradient, alpha=(-1) ** self._steps)
-            if isinstance(self._optimizer, torch.optim.SparseAdam):
-                parameter.grad = parameter.grad.to_sparse(1)
-        self._steps += 1
-        with global_generators.preserve_rng_state(self.parameters[0].device):  # so all twins round alike
-            self._optimizer.step()
-
-    def read(self) -> list[Tensor]:
-        """Return the flat weights of each group, in host memory."""
-        return [_flatten([each for each in group["params"] if _can_train(each)]) for group in self.groups]
-
-    def read_by_kind(self) -> list[Tensor]:
-        """Return the flat weights of each kind that an optimizer may treat in its own way, in host memory."""
-        kinds: dict[Any, list[Tensor]] = {}
-        for number, group in enumerate(self.groups):
-            for each in filter(_can_train, group["params"]):
-                kinds.setdefault((number, each.dtype, each.dim() > 1), []).append(each)
-        return [_flatten(each) for each in kinds.values()]
-
-
-def _is_zero(value: Any) -> bool:
-    return type(value) in (int, float) and value == 0
-
-
-def _can_train(parameter: Tensor) -> bool:
-    return parameter.is_floating_point() or parameter.is_complex()
-
-
-def _flatten(tensors: Sequence[Tensor]) -> Tensor:
-    parts = [each.real.flatten().to(tensors[0].device) for each in tensors]
-    return torch.cat(parts).cpu().double() if parts else torch.zeros(0, device="cpu")
+    found, failure = try_miniatures(optimizer, _observe)
+    return next((each for each in found if each.undoes_merges), found[0]) if found else Behaviour(failure=failure)
 
 
 def _observe(make: Callable[..., Optimizer]) -> Behaviour:
@@ -198,7 +85,7 @@ def _observe(make: Callable[..., Optimizer]) -> Behaviour:
 
 def _moves_idle_weights(make: Callable[[], Optimizer]) -> bool:
     """Return whether rows without a gradient drift about as fast as the others move, as by a quantised 0's sign."""
-    twin = _Twin(make, _LARGE_RATE)
+    twin = Twin(make, _LARGE_RATE)
     weights, gradient = max(zip(twin.parameters, twin.gradients, strict=True), key=lambda each: each[0].numel())
     if weights.dim() == 0 or len(weights) < 2:
         return False
@@ -217,8 +104,8 @@ def _moves_idle_weights(make: Callable[[], Optimizer]) -> bool:
 def _find_compensation(make: Callable[[], Optimizer]) -> Compensation | None:
     """Return the entry of the state whose change moves the weights by exactly as much, once."""
 
-    def run(key: str) -> tuple[_Twin, Tensor]:
-        twin = _Twin(make, _SMALL_RATE)
+    def run(key: str) -> tuple[Twin, Tensor]:
+        twin = Twin(make, _SMALL_RATE)
         twin.step()
         for _, each in twin.list_states(key):
             each.add_(_PROBE)
@@ -238,29 +125,29 @@ def _find_compensation(make: Callable[[], Optimizer]) -> Compensation | None:
 
 def _rounds_randomly(make: Callable[[], Optimizer]) -> bool:
     """Return whether a step far below the gap between two values of 16 bits changes a few of the weights."""
-    twin = _Twin(make, _SMALL_RATE)
+    twin = Twin(make, _SMALL_RATE)
     for each in twin.gradients:
-        each.div_(_GRADIENT)
+        each.div_(GRADIENT)
     narrow = [each for each in twin.parameters if each.element_size() < 4]
     twin.set("lr", min((torch.finfo(each.dtype).eps for each in narrow), default=0.0) / 12)
-    before = _flatten(narrow)
+    before = flatten_tensors(narrow)
     twin.step()
-    has_changed = (_flatten(narrow) != before)[before.abs() > 1]  # these have equal gaps
+    has_changed = (flatten_tensors(narrow) != before)[before.abs() > 1]  # these have equal gaps
     return 0 < float(has_changed.double().mean()) < 0.25
 
 
-def _shift_at_random(twin: _Twin, weights: Tensor) -> Tensor:
+def _shift_at_random(twin: Twin, weights: Tensor) -> Tensor:
     return weights + twin.draw(weights) / 2
 
 
-def _rotate_rows(_: _Twin, weights: Tensor) -> Tensor:
+def _rotate_rows(_: Twin, weights: Tensor) -> Tensor:
     return torch.where(weights == 0, weights, weights.roll(1, 0)) if weights.dim() else weights  # zeros may be pruned
 
 
-def _is_undone(make: Callable[[], Optimizer], merge: Callable[[_Twin, Tensor], Tensor]) -> bool | None:
+def _is_undone(make: Callable[[], Optimizer], merge: Callable[[Twin, Tensor], Tensor]) -> bool | None:
     """Return whether the steps after a merge undo it; None if it has changed no weight."""
-    plain = _Twin(make, _SMALL_RATE)
-    merged = _Twin(make, _SMALL_RATE)
+    plain = Twin(make, _SMALL_RATE)
+    merged = Twin(make, _SMALL_RATE)
     differences = []
     for step in range(1, _STEPS_BEFORE + _STEPS_AFTER + 1):
         plain.step()
@@ -285,7 +172,7 @@ def _sets_own_rate(make: Callable[[], Optimizer]) -> bool:
     """Return whether a change of `lr` after the first step is overwritten, or has no effect."""
     changes = []
     for rate in (_LARGE_RATE, 2 * _LARGE_RATE):
-        twin = _Twin(make, _LARGE_RATE)
+        twin = Twin(make, _LARGE_RATE)
         before = torch.cat(twin.read())
         twin.step()
         twin.set("lr", rate)
@@ -302,9 +189,9 @@ def _sets_own_rate(make: Callable[[], Optimizer]) -> bool:
 
 def _find_decoupled_decay(make: Callable[[], Optimizer]) -> tuple[bool, ...]:
     """Compare a step with `weight_decay`, one with that decay in its gradient, and one without."""
-    plain = _Twin(make, _LARGE_RATE)
-    by_gradient = _Twin(make, _LARGE_RATE)
-    by_setting = _Twin(make, _LARGE_RATE)
+    plain = Twin(make, _LARGE_RATE)
+    by_gradient = Twin(make, _LARGE_RATE)
+    by_setting = Twin(make, _LARGE_RATE)
     for twin in (plain, by_gradient, by_setting):
         twin.step()  # some only measure the gradient in their first step
     by_setting.set("weight_decay", 1.0)

@@ -1,4 +1,4 @@
-"""What streaming may change about an optimizer's steps."""
+"""What streaming may change about an optimizer's steps without a clock; with one, `_step_response` tells that."""
 
 from __future__ import annotations
 

@@ -56,8 +56,8 @@ class Script(Protocol):
     """The steps in which a stream renews the common model; the program sets it."""
     average_cost: float
     """The steps whose messages are as long as those of the average that a stream offers; the program sets it."""
-    worth: float
-    """The number of fast workers that all together stand for, if the program has measured it; otherwise 0."""
+    max_gain: float | None
+    """The user's limit of a measured boost."""
 
     @property
     def undoes_merges(self) -> bool:

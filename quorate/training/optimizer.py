@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -23,6 +23,7 @@ from quorate.core.trees import Tree, branch, leaves, map_tree
 
 if TYPE_CHECKING:
     from quorate.training._rate_tolerance import Memory, Tolerance
+    from quorate.training._step_response import StepResponse
 
 _ELEMENTWISE = frozenset(
     ["sgd", "adam", "adamw", "adadelta", "adagrad", "adamax", "nadam", "radam", "rmsprop", "rprop", "asgd"]
@@ -197,6 +198,17 @@ class Optimizer:
 
         return find_memory(self._build_example())
 
+    def _observe_steps(self, layout: Layout) -> StepResponse:
+        """Return how its steps respond to the gradients, which a clock needs to know."""
+        from quorate.training._optimizer_trial import try_optimizer
+        from quorate.training._step_response import observe_steps
+
+        example = self._build_for_trial(layout)
+        return observe_steps(example, try_optimizer(example))
+
+    def _build_for_trial(self, layout: Layout) -> torch.optim.Optimizer:
+        return self.build([nn.Parameter(torch.zeros(4, 4))])
+
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether the optimizer for a model has a `momentum` above 0, also by default; Adam has none."""
         if self.plain is not None:
@@ -221,14 +233,18 @@ class _Factors(NamedTuple):
     Args:
         rate: The whole factor.
         boost: The part of it that leaves the strength of decoupled weight decay as it is.
+        adapt_betas: Returns the `betas` of the step, given the optimizer's.
     """
 
     rate: float = 1.0
     boost: float = 1.0
+    adapt_betas: Callable[[Sequence[float]], Sequence[float]] | None = None
 
     def find_settings(self, optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> dict[str, Any]:
         """Return the settings of a parameter group that change, with their new values."""
         settings = {}
+        if self.adapt_betas is not None and "betas" in group:
+            settings["betas"] = self.adapt_betas(group["betas"])
         if self.rate != 1:
             settings["lr"] = group["lr"] * self.rate
         if self.boost == 1:
@@ -265,6 +281,10 @@ class Update:
         """Return the state with the optimizer's own LR scheduler, if any, set to a step (counted from 0)."""
         return state
 
+    def _get_scheduled_rate(self, step: int) -> float:
+        """Return a number that is proportional to the rate which the optimizer's own scheduler gives a step."""
+        return 1.0
+
     @cached_property
     def _by_frozen(self) -> dict[frozenset[str] | None, Self]:
         """A cache of variants of this update, by the set of frozen parameter names in their layout."""
@@ -284,15 +304,18 @@ class Update:
         Raises:
             RecipeError: if layers are unfrozen at some step, but the program does not state its step.
         """
+        return self._apply(parameters, gradient, state, _Factors(factor, boost))
+
+    def _apply(self, parameters: Tensor, gradient: Tensor, state: Tree, factors: _Factors) -> tuple[Tensor, Tree]:
         if self.layout.first_steps and self.layout.frozen is None:
             raise RecipeError(
                 "this program does not support [unfreeze]", "write `update.at(step)` in place of `update`"
             )
         buffers = self.layout.buffers
         if not buffers:
-            return self._step_all(parameters, gradient, state, _Factors(factor, boost))
+            return self._step_all(parameters, gradient, state, factors)
         parameters[..., -buffers:] -= gradient[..., -buffers:]
-        _, state = self._of_parameters(parameters[..., :-buffers], gradient[..., :-buffers], state, factor, boost)
+        _, state = self._of_parameters._apply(parameters[..., :-buffers], gradient[..., :-buffers], state, factors)
         return parameters, state
 
     @cached_property

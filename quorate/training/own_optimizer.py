@@ -97,6 +97,9 @@ class OwnOptimizer(Optimizer):
         """Unknown, for the same reason."""
         return Memory()
 
+    def _build_for_trial(self, layout: Layout) -> torch.optim.Optimizer:
+        return self.update(layout.parameters)._made[1]
+
     def has_momentum(self, layout: Layout) -> bool:
         """Return whether any group of the model's parameters has a `momentum` above 0."""
         return self.update(layout.parameters).has_momentum
@@ -318,6 +321,9 @@ class OwnUpdate(Update):
     def first_lr(self) -> float:
         """The learning rate of the first group in the first step."""
         return float(self.settings_at(0)[0]["lr"])
+
+    def _get_scheduled_rate(self, step: int) -> float:
+        return max(float(each.get("lr") or 0.0) for each in self.settings_at(step))
 
     def state_at_step(self, state: Tree, step: int) -> Tree:
         """Return the state with the scheduler set to a step, counted from 0."""

@@ -144,7 +144,7 @@ class ProcessNode(RealRank, Communication):
             self._all_hops.append(self._queues)
         return self._queues
 
-    def _receive_queued(self, rank: int) -> bytearray:
+    async def _receive_queued(self, rank: int) -> bytearray:
         """Wait for the next message in a rank's queue."""
         what = f"recv from rank {rank}"
         start = self.now()

@@ -43,7 +43,7 @@ def open_hops(node: Node) -> StartHops:
     if open_own is not None:
         start: StartHops = open_own()
         return start
-    return partial(_start_in_background, node)
+    return partial(start_in_background, node)
 
 
 def are_hops_connected(node: Node) -> bool:
@@ -52,9 +52,10 @@ def are_hops_connected(node: Node) -> bool:
     return ask_own is None or bool(ask_own())
 
 
-def _start_in_background(
+def start_in_background(
     node: Node, parts: Sequence[Message], combine: Combine, like: Sequence[Message], lane: int, wait: Wait = None
 ) -> Awaitable[list[Message]]:
+    """Start both hops by a node's own messages; see `StartHops`."""
     if wait is not None:
         wait()
     tag = _FIRST_TAG + 2 * (lane % _LANES)

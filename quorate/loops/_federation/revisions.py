@@ -75,7 +75,12 @@ _ADDED = {
         },
         messages=(Released, Stopping, Question, Reply),
         tensors=(SQUARES,),
-    )
+    ),
+    4: _Added(
+        fields={Settings: {"max_gain": "`max_gain`"}, Update: {"bears_gain": None, "has_fixed_length": None}},
+        messages=(),
+        tensors=(),
+    ),
 }
 
 
@@ -167,7 +172,7 @@ class Revision(NamedTuple):
         return arrival._replace(packet=Packet(header, arrival.packet.tensors))
 
 
-REVISIONS = (Revision(3, "0.7"), Revision(2, "0.6"))
+REVISIONS = (Revision(4, "0.8"), Revision(3, "0.7"), Revision(2, "0.6"))
 """Those that servers and workers speak, the newest first."""
 NEWEST = REVISIONS[0]
 

@@ -83,6 +83,7 @@ class Settings(BaseModel):
     audits: Annotated[float, Field(ge=0, le=1)] = 0.0
     auditor: AuditorSettings | None = None
     tolerance: Annotated[float, Field(ge=0, le=0.5)] = 0.0
+    max_gain: Annotated[float, Field(ge=1, allow_inf_nan=False, strict=True)] | None = None
 
     @classmethod
     def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
@@ -256,7 +257,8 @@ class Setup(BaseModel):
             tolerance=Tolerance(self.adaptive_rate, self.lookahead, self.has_fixed_length),
             is_adaptive=self.is_adaptive,
         )
-        method = replace(method, has_bounded_steps=self.is_adaptive or is_adam(self.optimizers))
+        has_bounded_steps = self.is_adaptive or is_adam(self.optimizers)
+        method = replace(method, has_bounded_steps=has_bounded_steps, max_gain=settings.max_gain)
         if settings.secure_aggregation:
             return replace(method, summed=FEWEST_SUMMED, may_coarsen=False)
         return method

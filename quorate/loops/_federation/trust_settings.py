@@ -14,6 +14,7 @@ from quorate.programs._rounds.method import Weighting
 
 FEWEST_SUMMED = 3
 EXAMPLES = {
+    "max_gain": "a number of steps, at least 1, as in max_gain=2",
     "secure_aggregation": "secure_aggregation=True",
     "members": "a list of all workers' keys, as `quorate federation key INVITATION` prints them",
     "audits": "the probability that an update is checked, as in audits=0.2",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from math import ceil
+from math import ceil, sqrt
 from statistics import median
 
 from quorate.loops.script._clock import Clock
@@ -93,4 +93,8 @@ class TimeReport:
             text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
         if workers > _MANY and made < _SHORT_RUN:
             text += f". With over {_MANY} workers, so short a run may end a few percent worse than one machine's"
+        if gain > _NO_GAIN:
+            text += (
+                f". If the model is worse, limit the gain, as by `max_gain={sqrt(gain):.1f}` in `quorate.distributed`"
+            )
         self._transport.log(text)

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.loops.group.replicas import Replicas
+from quorate.loops.script._added_momentum import drop_waiting_steps
 from quorate.loops.script._pieces import allocate, describe_type
 from quorate.loops.script.sharding import get_local, is_sharded
 from quorate.training._miniature import list_parameters
@@ -84,6 +85,7 @@ def equalize_optimizer(
     """
     keys = {key for each in replicas.gather_json(sorted(written)) for key in each}
     for optimizer in layers:
+        drop_waiting_steps(optimizer)
         have_differed = _equalize_common_state(optimizer, replicas, keys, first)
         _equalize_parameters_state(optimizer, replicas, averages and not have_differed, first)
 

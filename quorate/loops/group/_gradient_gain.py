@@ -1,6 +1,6 @@
 """What a step with averaged gradients is worth, and the learning rate that earns it.
 
-Each worker follows a sample of its gradient's entries with the optimizer's running means, as if it stepped alone.
+Each worker follows a sample of its gradient's entries with Adam's or SGD's running means, as if it stepped alone.
 The agreement of these steps then sets the gain, as that of real local steps does in a stream.
 """
 
@@ -16,24 +16,26 @@ from quorate.exchange.encoding.top_k import _prime_up_to
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
-from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl
+from quorate.programs._scaling import rule
+from quorate.programs._scaling.constants import LARGEST_BOOST
+from quorate.programs._scaling.lateness import Effort
+from quorate.programs._scaling.measure import Measured
+from quorate.training._step_response import StepResponse
 
 _SAMPLED = 2048  # entries, at least
-_MOMENTUM, _SQUARES = 0.9, 0.99
-# Of a stream's gain. Averaged gradients have no lookahead, and need a slower clock.
-# Adam divides by a shorter gradient, which lengthens its steps already.
-_GAIN_POWER, _RATE_POWER = 0.8, 0.4
+_MOMENTUM, _SQUARES = 0.9, 0.99  # the same window for all optimizers
 
 
 class GradientGain:
     """Measures the gain of one optimizer; all workers must call `measure` after each exchange."""
 
-    def __init__(self, loop: OptimizerLoop, replicas: Replicas) -> None:
+    def __init__(self, loop: OptimizerLoop, replicas: Replicas, response: StepResponse) -> None:
         self._loop = loop
         self._replicas = replicas
-        self._control = RateControl()
-        self._control.efforts = [Effort()] * replicas.node.size
-        self._control.has_fixed_length = loop.training._tolerance.has_fixed_length
+        self._normalises = response.normalises
+        self._state = rule.State()
+        largest = min(LARGEST_BOOST, loop.training.max_gain or LARGEST_BOOST)
+        self._conditions = rule.Conditions(efforts=(Effort(),) * replicas.node.size, largest=largest)
         self._own: Tensor | None = None
         self._moments = torch.zeros(2, 0, device="cpu")
         self._difference = torch.zeros(0, device="cpu")
@@ -63,9 +65,12 @@ class GradientGain:
         own = torch.cat([(step / length).nan_to_num_(0.0, 0.0, 0.0), length[None]])
         total = node.all_reduce(own, 1 / node.size).wait().cpu().double()
         agreement = float(total[:-1].square().sum().clamp(1 / node.size, 1.0))
-        # The control expects the squared length of changes that were made with its factors.
-        square = (float(total[-1]) * self._control.boost * self._control.stretch) ** 2
-        self._control.add_round(0, Measured.add_up([total.new_tensor([agreement * square, square])]), 1.0)
+        # The rule expects the squared length of changes that were made with its factors.
+        decision = rule.decide(self._state, self._conditions)
+        square = (float(total[-1]) * decision.boost * decision.stretch) ** 2
+        measured = Measured.add_up([total.new_tensor([agreement * square, square])])
+        self._state = rule.update(self._state, self._conditions, 0, measured, 1.0)
+        self._conditions = self._conditions._replace(steps=self._steps)
 
     def _remove_skew(self) -> Tensor:
         """Return a gradient with this worker's noise, but without the lasting difference that its data cause."""
@@ -78,13 +83,7 @@ class GradientGain:
         sign = self._signs.choice((-1, 1))  # or successive ones would cancel in the momentum
         return mean.add(self._difference - before, alpha=sign / sqrt(2))
 
-    @property
-    def _normalises(self) -> bool:
-        """Whether the optimizer divides by the size of the gradients; of those whose rate adapts, only SGD does not."""
-        return not isinstance(self._loop.optimizer, torch.optim.SGD)
-
     def apply(self, factors: RateFactors) -> RateFactors:
         """Return the factors of the next update."""
-        streamed = max(1.0, self._control.boost)
-        gain = streamed**_GAIN_POWER
-        return factors._replace(boost=streamed**_RATE_POWER if self._normalises else gain, gain=gain)
+        boost, gain = rule.decide_for_gradients(self._state, self._conditions, self._normalises)
+        return factors._replace(boost=boost, gain=gain)

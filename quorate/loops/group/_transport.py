@@ -35,11 +35,13 @@ from quorate.loops.group.random_streams import separate_streams
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.replicated_model import ReplicatedModel, assign_statistics, require_disjoint
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place
+from quorate.loops.script._clock import Place
+from quorate.loops.script._gain_trials import GainTrials
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
 from quorate.programs.synchronous_sgd import synchronous_sgd
+from quorate.training._step_response import StepResponse
 
 _COMPARISONS: WeakKeyDictionary[ProcessNode, Iterator[int]] = WeakKeyDictionary()
 """A counter of step-count comparisons for each node; per node, because an error may leave the processes' counters
@@ -81,10 +83,12 @@ class GroupTransport:
         weights: Sequence[float] | None,
         seed: int,
         steps: int | None,
+        max_gain: float | None = None,
     ) -> None:
         self._began = time.monotonic()
         self._seed = seed
         self._gains: dict[OptimizerLoop, GradientGain] = {}
+        self._direct_shares: Sequence[Sequence[float]] = [()] * len(script.optimizers)
         self._streams = ExitStack()
         require_disjoint(script.model, script.optimizers)
         self._script = script
@@ -106,6 +110,7 @@ class GroupTransport:
             loop.training.all_of_loop = [each.training for each in self.loops]
             loop.training.undoes_merges = undoes_merges
             loop.training.layers = layers
+            loop.training.max_gain = max_gain
             if not self._traits.equal_replicas:
                 loop._view_compensation = script.view_compensation
         if self.model.is_sharded and not self._traits.accepts_sharded_model:
@@ -166,9 +171,9 @@ class GroupTransport:
         loop = self.loops[optimizer]
         factors = loop._begin_update()
         if loop._gain is not None:
-            factors = factors._replace(gain=loop._gain)
+            factors = factors._replace(gain=loop._gain, direct_shares=self._direct_shares[optimizer])
         elif loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
-            factors = self._gains[loop].apply(factors)
+            factors = self._gains[loop].apply(factors)._replace(direct_shares=self._direct_shares[optimizer])
         if loop.training.rates.absent and not loop.training.followers:
             # A process that passes steps seems to disagree with the others, but only shortens their mean.
             present = 1 - len(loop.training.rates.absent) / self.workers
@@ -212,19 +217,26 @@ class GroupTransport:
         self._streams.enter_context(separate_streams(self._node))
         save_whole_files()
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
-        for loop in self.loops:
-            loop.training.has_clock = True
+        # Different processors may round a trial differently, but all must take equal steps.
+        responses = [StepResponse(*each) for each in self.gather(self._script.observe_steps())[0]]
+        trials = GainTrials(self._script.optimizers, responses)
+        self._direct_shares = trials.direct_shares
+        for number, loop in enumerate(self.loops):
+            loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
             loop.training.rates.patience = _CLOCKS_APART
             loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
             loop.training._collectives.is_active = self._traits.chooses_strategy
-            if may_average and loop.training._tolerance.adaptive_rate:
-                self._gains[loop] = GradientGain(loop, self.model.replicas)
+            if may_average and not responses[number].obstacle:
+                self._gains[loop] = GradientGain(loop, self.model.replicas, responses[number])
                 loop._after_average = self._gains[loop].measure
         if not all(each in self._gains or each.training.adapts_rate for each in self.loops):
-            self.warn(NO_GAIN)
-        elif self._traits.equal_replicas:
-            self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
+            self.warn(trials.explain_no_gain())
+        else:
+            if note := trials.describe_added_momentum():
+                self.log(note)
+            if self._traits.equal_replicas:
+                self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
         seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
         return Place(self._node.rank, self._node.size, seed, get_speeds=lambda: self.loops[0].training.followers)
 

@@ -40,7 +40,6 @@ from quorate.loops.group.local_gradients import LocalGradients
 from quorate.loops.group.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import find_gain
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import get_local, is_sharded
@@ -387,7 +386,7 @@ class OptimizerLoop:
             self._last_averaged_step = self._begun
         self._gain = None
         if self.training.adapts_rate:
-            self._gain = find_gain(self.training.boost, self.training.worth or self._replicas.size)
+            self._gain = max(1.0, self.training.boost)
         self._compare_rates_if_due(follows_average)
         if self._has_synchronised and self.traits.resumable_in_loop:  # all have got the same gradients
             with self.training.time_program():

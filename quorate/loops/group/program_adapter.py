@@ -26,6 +26,7 @@ from quorate.loops.script._shared_rates import SharedRates
 from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
+from quorate.training._step_response import StepResponse
 from quorate.training.gradient import Batch
 
 UNLIMITED = 1 << 62
@@ -200,8 +201,8 @@ class LoopTraining:
         """The optimizer, after those that wrap it."""
         self.written_keys: set[str] = set()
         """The keys of the parameter groups that have changed within a step, and so are state, not settings."""
-        self.has_clock = False
-        """Whether the script skips the steps that a raised rate has saved."""
+        self.response: StepResponse | None = None
+        """That of the optimizer, with the momentum that is added; None while the script has no clock."""
         self.streams = False
         """Whether a program that chooses its strategy keeps the link busy."""
         self.all_of_loop: Sequence[LoopTraining] = [self]
@@ -217,7 +218,7 @@ class LoopTraining:
         self.has_same_data = False
         self.cycle = 0
         self.average_cost = 0.0
-        self.worth = 0.0
+        self.max_gain: float | None = None
         self._trained: Sequence[Tensor] = ()
         self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()
@@ -230,6 +231,11 @@ class LoopTraining:
     def script(self) -> Script:
         """This object, as far as a program may use it beyond the interface of `Training`."""
         return self
+
+    @property
+    def has_clock(self) -> bool:
+        """Whether the script skips the steps that a raised rate has saved."""
+        return self.response is not None
 
     def begin(self, layout: Layout, initial: Tensor) -> None:
         """Set the layout and the parameters (d,) with which a program starts."""
@@ -335,12 +341,13 @@ class LoopTraining:
     @property
     def _tolerance(self) -> Tolerance:
         """What streaming may change about the optimizer's steps."""
-        return find_tolerance(self._optimizer)
+        return find_tolerance(self._optimizer) if self.response is None else self.response.tolerance
 
     @property
     def _memory(self) -> Memory:
         """How long the optimizer remembers a gradient."""
-        return find_memory(self._optimizer)
+        memory = find_memory(self._optimizer)
+        return memory if self.response is None else memory._replace(momentum=self.response.momentum)
 
     def has_momentum(self, _: Layout) -> bool:
         """Return whether any group of parameters has a `momentum` above 0."""

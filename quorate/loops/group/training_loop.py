@@ -61,6 +61,7 @@ class DistributedLoop(Loop):
         weights: The weights of the workers in averages, the same on all; they sum to 1. None: equal weights.
         seed: The seed of stochastic codecs.
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
+        max_gain: See `quorate.distributed`.
 
     Raises:
         QuorateError: If optimizers share a parameter, or one calls its closure at other weights. At the end of the
@@ -92,10 +93,11 @@ class DistributedLoop(Loop):
         weights: Sequence[float] | None = None,
         seed: int = 0,
         steps: int | None = None,
+        max_gain: float | None = None,
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
         script = WatchedScript(model, optimizer)
-        self._group = GroupTransport(script, program, node, exchange or Exchange(), weights, seed, steps)
+        self._group = GroupTransport(script, program, node, exchange or Exchange(), weights, seed, steps, max_gain)
         self._node = node
         self._model = self._group.model
         self._loops = self._group.loops

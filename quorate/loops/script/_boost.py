@@ -1,8 +1,8 @@
 """Lengthens an optimizer's step, while the settings of its parameter groups stay the script's own.
 
 Usually the learning rate is raised during the step alone, so schedulers and logs see their own. That does not work if
-the optimizer or a hook sets the rate within the step. The finished step is then stretched, which needs a copy of the
-parameters.
+the optimizer or a hook sets the rate within the step, or if a part of the step has to wait. The finished step is then
+changed, which needs a copy of the parameters.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from torch import Tensor
 
 from quorate.core._torch_internals import count_writes
 from quorate.core.errors import QuorateError
+from quorate.loops.script._added_momentum import get_waiting_step
 from quorate.loops.script._clock import Clock
 from quorate.loops.script.sharding import get_local
+from quorate.programs._scaling.optimizers import shorten_betas, spread_step
 from quorate.training._optimizer_trial import Behaviour
 from quorate.training._rate_tolerance import has_decoupled_decay
-
-_LEAST_SECOND_BETA = 0.95  # Adam's steps are bounded only while its mean square lasts longer than its momentum
 
 
 class RateFactors(NamedTuple):
@@ -35,22 +35,24 @@ class RateFactors(NamedTuple):
         stretch: A further factor, which lengthens the whole step.
         rates: The learning rate of each parameter group, in place of the script's.
         gain: The steps of one machine that the update is worth.
+        direct_shares: For each parameter group, the share of the optimizer's step that is taken at once; all if empty.
     """
 
     boost: float = 1.0
     stretch: float = 1.0
     rates: Sequence[float] | None = None
     gain: float = 1.0
+    direct_shares: Sequence[float] = ()
 
     def follow_clock(self, clock: Clock) -> RateFactors:
-        """Return the factors with which weights and Adam's mean square decay by the clock, at the same rate.
-
-        Adam corrects its bias as if its present beta had always applied. Until that correction has faded, a step thus
-        grows by the root of the gain over the mean gain so far. That helps short runs, but a jump must be limited.
-        """
+        """Return the factors with which weights and running means decay by the clock, at the same rate."""
         steps = clock.gain
-        limited = min(steps, 2 * clock.mean_gain)
-        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=limited)
+        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=clock.forgetting)
+
+    def get_direct_share(self, group: int) -> float:
+        """Return that of a parameter group; one that the script has added since the trial has the first one's."""
+        shares = self.direct_shares or (1.0,)
+        return shares[group] if group < len(shares) else shares[0]
 
 
 class _Replacement(float):
@@ -153,6 +155,8 @@ class Boost:
         # PyTorch's steps write no setting, and may be compiled, which needs plain numbers.
         self._is_foreign = not inspect.unwrap(type(optimizer).step).__module__.startswith("torch.")
         self._expects_writes = False
+        self._has_hooks = False
+        self._copies: dict[int, dict[Tensor, Tensor]] = {}  # of the groups whose finished steps are changed
         self._factors = RateFactors()
         self._replaced: list[_Replaced] = []
 
@@ -164,16 +168,19 @@ class Boost:
         self._expects_writes = has_hooks or self._is_foreign
         self._stretches_result |= any(each.get("lr") is None for each in groups)
         self._stretches_result |= has_hooks and any(isinstance(each.get("lr"), Tensor) for each in groups)
-        before = []
-        if self._stretches_result and (factors.boost, factors.stretch) != (1, 1):
-            before = [{each: get_local(each).clone() for each in _list_trainable(group)} for group in groups]
+        self._has_hooks = has_hooks
+        stretches_all = self._stretches_result and (factors.boost, factors.stretch) != (1, 1)
+        for number, group in enumerate(groups):
+            if stretches_all or factors.get_direct_share(number) < 1:
+                self._copies[number] = {each: get_local(each).detach().clone() for each in _list_trainable(group)}
         own_rates = [each.get("lr") for each in groups]
-        self._replace_settings(raises_rate=not before)
+        self._replace_settings()
         try:
             yield
-            for number, weights in enumerate(before):
+            for number, weights in self._copies.items():
                 self._stretch(number, weights)
         finally:
+            self._copies = {}
             self._restore_settings()
         if self._expects_writes:  # which is best known before the rate is first raised
             self._stretches_result |= any(
@@ -182,12 +189,11 @@ class Boost:
 
     def call_with_own_settings(self, closure: Callable[[], Any]) -> Any:
         """Call the script's closure within an update."""
-        raises_rate = not self._stretches_result
         self._restore_settings()
         try:
             return closure()
         finally:
-            self._replace_settings(raises_rate)
+            self._replace_settings()
 
     def _has_decoupled_decay(self, number: int) -> bool:
         group = self._optimizer.param_groups[number]
@@ -196,9 +202,10 @@ class Boost:
         tried = self._decoupled[number : number + 1] or self._decoupled[:1]  # the script may have added the group
         return any(tried) or has_decoupled_decay(self._optimizer, group)
 
-    def _replace_settings(self, raises_rate: bool) -> None:
-        boost, stretch, rates, gain = self._factors
+    def _replace_settings(self) -> None:
+        boost, stretch, rates, gain, _ = self._factors
         for number, group in enumerate(self._optimizer.param_groups):
+            raises_rate = number not in self._copies
             rate = group.get("lr")
             if rate is not None and rates is not None:
                 rate = 0 * rate + rates[number]  # a tensor stays one
@@ -209,16 +216,15 @@ class Boost:
             if boost != 1 and (raises_rate or rate is None) and self._has_decoupled_decay(number):
                 self._replace(group, "weight_decay", group["weight_decay"] / boost)
             if gain > 1 and self._may_replace_betas(group):
-                first, second = group["betas"]
-                least = min(second, max(first, _LEAST_SECOND_BETA))
-                self._replace(group, "betas", (first, max(second**gain, least)))
+                self._replace(group, "betas", shorten_betas(group["betas"], gain))
 
     def _may_replace_betas(self, group: dict[str, Any]) -> bool:
-        """Return whether Adam can forget large early gradients by the clock, and not several times later."""
-        if not isinstance(self._optimizer, torch.optim.Adam | torch.optim.AdamW) or self._expects_writes:
+        """Return whether running means can forget large early gradients by the clock, and not several times later."""
+        betas = group.get("betas")
+        if self._has_hooks or not isinstance(betas, tuple | list):
             return False
         # Tensors are for a compiled step, which each new number would compile again.
-        return not any(isinstance(each, Tensor) for each in (group["lr"], *group["betas"]))
+        return not isinstance(group.get("lr"), Tensor) and all(isinstance(each, int | float) for each in betas)
 
     def _replace(self, group: dict[str, Any], key: str, value: Any) -> None:
         if self._expects_writes and isinstance(value, float):
@@ -257,13 +263,18 @@ class Boost:
             f'give it a float and write `group["{key}"] *= factor`, or change it between steps',
         )
 
+    @torch.no_grad()
     def _stretch(self, number: int, before: dict[Tensor, Tensor]) -> None:
         """Lengthen the change of a group's parameters."""
         boost, stretch, *_ = self._factors
         group = self._optimizer.param_groups[number]
         has_decayed = boost != 1 and group.get("lr") is not None and self._has_decoupled_decay(number)
+        share = self._factors.get_direct_share(number)
         for parameter, old in before.items():
-            get_local(parameter).lerp_(old, 1 - boost * stretch)
+            if share < 1:
+                spread_step(parameter, old, get_waiting_step(self._optimizer, parameter), share, boost * stretch)
+            else:
+                get_local(parameter).lerp_(old, 1 - boost * stretch)
             if has_decayed and parameter.grad is not None:  # the decay is to grow by `stretch` alone
                 get_local(parameter).add_(old.mul_((boost - 1) * stretch * group["lr"] * group["weight_decay"]))
 

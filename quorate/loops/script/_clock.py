@@ -1,39 +1,17 @@
-"""The run's clock, which counts the steps that one machine would have needed.
-
-A step of all workers is worth `gain` steps of one machine. The script itself counts one. The rest is credit, which
-`quorate.split_work` spends by skipping whole iterations. So the clock ends at exactly one machine's number of steps.
-
-Source: Johnson, Agrawal, Gu and Guestrin, "AdaScale SGD", ICML 2020.
-"""
+"""A script's clock, which travels in its optimizer's state, and its place among those that share the data."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from torch.optim import Adam, AdamW, Optimizer
+from torch.optim import Optimizer
 
 from quorate.programs._rounds.messages import Cursor
+from quorate.programs._scaling.clock import WorkClock, round_gain
 
 _KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes", "surplus")
-_PARTS = 16  # of a step in which a gain is counted, since processors may round its measurement differently
-_RESERVE = 0.18  # the share of a boost that the clock does not count if no gradient is noise
-NO_GAIN = (
-    "`quorate.split_work` shortens nothing here, and the passes over the data multiply. It needs both an optimizer"
-    " whose rate can be raised, such as PyTorch's Adam, AdamW, or SGD with a momentum of 0.9, and a program that"
-    ' measures the gain, such as "auto"'
-)
-
-
-def find_gain(boost: float, workers: float) -> float:
-    """Return the steps of one machine that a streamed step is worth, given the factor of its learning rate.
-
-    A long step equals several short ones only as far as their gradients are noise. The further the factor is below the
-    number of workers, the less they are.
-    """
-    noise = min(1.0, boost / workers) if workers > 1 else 0.5  # a federation need not say how many it has
-    return max(1.0, boost * (1 - _RESERVE * (1 - noise)))
 
 
 class Share:
@@ -87,22 +65,18 @@ class Place(NamedTuple):
         return self.is_fixed or (self.size > 1 and self.number < self.size)
 
 
-class Clock:
-    """Counts a script's steps, and those that it skips."""
+class Clock(WorkClock):
+    """Counts a script's steps, and those that `quorate.split_work` skips."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.is_used = False
         """Whether the script has begun a pass of `split_work`."""
         self.is_running = False
         """Whether it is within such a pass."""
-        self.time = 0
         self.made = 0
         """The steps that this process has made itself."""
         self.passes = 0
-        self.credit = 0.0
-        self.surplus = 0.0
-        """What the updates in the optimizer's state were worth beyond one step each."""
-        self._updates = 0  # in that state
         self.due = 0.0
         """The time that the other workers have reached, if they don't wait for this one."""
         self.is_behind = False
@@ -117,42 +91,25 @@ class Clock:
         """How far an unfinished pass over a loader with a state is; see `Items`."""
         self._gains: dict[int, float] = {}
 
-    @property
-    def gain(self) -> float:
-        """The steps of one machine that the last step was worth; the slowest optimizer decides."""
-        return min(self._gains.values(), default=1.0)
-
-    @property
-    def mean_gain(self) -> float:
-        """The mean gain of the updates in the optimizer's state, and of the next one."""
-        return 1 + (self.surplus + self.gain - 1) / (self._updates + 1)
-
     def set_gain(self, optimizer: int, gain: float) -> None:
-        """Note what an optimizer's next update is worth."""
-        self._gains[optimizer] = max(1.0, round(gain * _PARTS) / _PARTS) if self.is_running else 1.0
+        """Note what an optimizer's next update is worth; the slowest optimizer decides."""
+        self._gains[optimizer] = round_gain(gain) if self.is_running else 1.0
+        self.gain = min(self._gains.values())
 
     def count_step(self) -> None:
         """Count a step that the script has made."""
-        self.time += 1
+        super().count_step()
         self.made += 1
-        self._updates += 1
-        self.credit += self.gain - 1
-        self.surplus += self.gain - 1
         self.on_step()
 
     def count_skippable(self) -> int:
         """Return the steps that the script may skip now."""
         return int(max(self.credit, self.due - self.time))
 
-    def skip(self, steps: int, most_credit: float) -> None:
-        """Count steps that the script skips. Credit that it can't spend expires, or the schedule would jump later."""
-        self.time += steps
-        self.credit = min(max(0.0, self.credit - steps), most_credit)
-
     def save(self, group: dict[str, Any]) -> None:
         """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""
         if self.is_used:
-            group[_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self._updates}
+            group[_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self.updates}
             if self.cursor:
                 group[_KEY]["cursor"] = list(self.cursor)
 
@@ -161,8 +118,8 @@ class Clock:
         state = optimizer.param_groups[0].pop(_KEY, {})
         self.surplus = 0.0
         self.cursor = list(state.get("cursor", ()))
-        self._updates = state.get("updates", 0)
-        if isinstance(optimizer, Adam | AdamW):  # whose bias correction depends on it
-            self._updates = int(next((each["step"] for each in optimizer.state.values() if "step" in each), 0))
+        # The optimizer's own count comes first, since its bias correction depends on that.
+        counts = (each["step"] for each in optimizer.state.values() if isinstance(each, dict) and "step" in each)
+        self.updates = int(next(counts, state.get("updates", 0)))
         for name in state.keys() & _STATE:
             setattr(self, name, state[name])

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops.script import _search
+from quorate.loops.script._added_momentum import drop_waiting_steps
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._compensation import CompensationView
@@ -33,6 +34,7 @@ from quorate.loops.script.wrappers import (
     unwrap_optimizers,
 )
 from quorate.training._optimizer_trial import Behaviour, try_optimizer
+from quorate.training._step_response import StepResponse, observe_steps
 
 
 class WatchedScript:
@@ -88,6 +90,10 @@ class WatchedScript:
             found.append(tried[-1]._replace(conflict=max(each.conflict for each in tried)))
         return found
 
+    def observe_steps(self) -> list[StepResponse]:
+        """Return how each optimizer's steps respond to its gradients; only a clock depends on that."""
+        return list(map(observe_steps, self.optimizers, self.behaviours))
+
     def describe_undone_merges(self) -> str:
         """Return why the script can't take local steps; "" if it can."""
         for layers, behaviour in zip(self.layers, self.behaviours, strict=True):
@@ -128,6 +134,9 @@ class WatchedScript:
             optimizer.register_state_dict_post_hook(lambda _, state: clock.save(state["param_groups"][0]))
         )
         stack.callback(lambda: clock.save(optimizer.param_groups[0]))
+        for each in self.optimizers:
+            stack.enter_context(each.register_load_state_dict_post_hook(drop_waiting_steps))
+            stack.callback(drop_waiting_steps, each)
 
     def describe_data(self) -> list[int]:
         """Return a checksum of the data of each loader that this process passes over whole, without `split_work`."""

@@ -13,10 +13,11 @@ from quorate.programs._auto.script_links import measure_each_link
 from quorate.programs._auto.timings import Timings, _gather_rows, forecast_streams
 from quorate.programs._auto.ways import Way
 from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
-from quorate.programs._local_steps.planner import IN_GROUP, Workers, describe_rare_averages, plan_rounds
+from quorate.programs._local_steps.planner import FRESH_AGE, IN_GROUP, Workers, describe_rare_averages, plan_rounds
 from quorate.programs._local_steps.roster import Machine, Roster, differ_clearly, plan_roster
-from quorate.programs._local_steps.step_lengths import FRESH_AGE, RateControl
 from quorate.programs._local_steps.stream_averager import StreamAverager
+from quorate.programs._scaling import explosions
+from quorate.programs._scaling.spare_workers import FIRST_VERDICT, list_spare_workers
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training.training import Training
 
@@ -24,7 +25,6 @@ _TIMED = 5  # steps whose median time counts
 _CHANGED = 1.4  # times the planned time, or its inverse, from which on a worker asks for a check
 _WATCHED, _MOST_DELAYED = 16, 6  # rounds
 _FIRST_PAUSE = 16  # steps without such a request, after one that has changed nothing
-_FIRST_VERDICT = 128  # the step at which spare workers are first named; before, the gain still grows
 
 
 def _name(ranks: list[int]) -> str:
@@ -55,7 +55,7 @@ class Crew:
         self._paces: deque[float] = deque(maxlen=_TIMED)
         self._quiet_until = 0
         self._pause = _FIRST_PAUSE
-        self._verdict_due = _FIRST_VERDICT
+        self._verdict_due = FIRST_VERDICT
         self._told: dict[str, str] = {}
 
     @property
@@ -184,10 +184,9 @@ class Crew:
         elif self.roster is not None:
             averager.wants_check |= bool(self._script.why_all_lead())
         self.is_check_due = averager.is_check_due
+        if averager.decision.has_exploded:
+            self._tell("explosion", explosions.ADVICE, done)
         if done >= self._verdict_due:
             self._verdict_due = 4 * done
-            self._name_spare_workers(averager.control, done)
-
-    def _name_spare_workers(self, control: RateControl, done: int) -> None:
-        if spare := control.list_spare_workers():
-            self._tell("spare", f"without {_name(spare)}, the run would now be about as fast", done)
+            if spare := list_spare_workers(averager.decision, averager.conditions):
+                self._tell("spare", f"without {_name(spare)}, the run would now be about as fast", done)

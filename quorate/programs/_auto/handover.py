@@ -118,7 +118,7 @@ class HandoverNode:
         self._loss = nan
         self.crew = None if training.script is None else Crew(worker, training, training.script)
         self.skew = 0.0
-        """See `RateControl`."""
+        """That of the rule's `Conditions`."""
         self.hands_over = False
         """Whether another program follows the present one, which then needs no final average."""
         self.exchange_seconds = inf
@@ -182,7 +182,7 @@ class HandoverNode:
         """Return the seconds of the next gradient; a loop can't repeat it, so the program that runs next gets it."""
         began = self._read_device_clock()
         batch = self._training.batch(self.worker.rank, self.done, self._total // self.worker.size)
-        if self._training.script is not None:
+        if self._training.in_loop:
             self._next_gradient = await self.worker.compute(self._training.gradient, self.parameters, batch)
         else:
             trial = batch._replace(is_trial=True)
@@ -420,7 +420,7 @@ class HandoverNode:
             rounds_moments: whether running means of gradients and their squares are sent as bfloat16.
         """
         training = self._training
-        if training.script is not None:
+        if training.in_loop and training.script is not None:
             await training.script.average_optimizer(node)
             return
         update, zeros = self._optimizer.update(training.layout).at(self.done), torch.zeros_like(self.parameters)

@@ -3,5 +3,6 @@
 A rule says what a worker sends, and how it merges the result: `merges` for `local_sgd` and `diloco`, and
 `change_buckets` for `streaming_sgd`. An `Averager` carries the messages: `all_reduce` and `stream_averager` between
 the workers, and `quorate.programs._rounds` through a server. `worker.LocalSteps` decides when a round is merged, and
-`step_lengths` how far the learning rate rises. `settings` describes the rounds, and `planner` chooses them.
+`quorate.programs._scaling` how far the learning rate rises. `settings` describes the rounds, and `planner` chooses
+them.
 """

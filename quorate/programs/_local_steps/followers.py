@@ -28,13 +28,14 @@ from quorate.core.prng import StepContext
 from quorate.core.tensor_files import iterate_bytes
 from quorate.core.trees import Tree
 from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.agreement import measure_agreement
 from quorate.programs._local_steps.fragments import Fragment, Outgoing
 from quorate.programs._local_steps.remainders import view_unrounded
 from quorate.programs._local_steps.roster import Roster
 from quorate.programs._local_steps.routes import Outcome, ReduceScatter
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import Measured, measure_agreement
 from quorate.programs._local_steps.stream_averager import StreamAverager
+from quorate.programs._scaling.measure import Measured
 from quorate.training.training import Training
 
 _ROUND = struct.Struct("<ddd?H")  # the agreement's two numbers, the rate, whether a check is due, the number of rates
@@ -74,7 +75,7 @@ class _RosterAverager(StreamAverager):
         among_leaders: Any = SimpleNamespace(
             rank=leaders.index(node.rank) if node.rank in leaders else 0,
             size=len(leaders),
-            between_gpus=node.between_gpus,
+            between_gpus=getattr(node, "between_gpus", False),
             compute=node.compute,
             spawn=node.spawn,
             _open_hops=partial(node._open_hops, leaders),
@@ -126,7 +127,7 @@ class LeaderAverager(_RosterAverager):
         self._late[fragment] = []
         size = self._node.size
         # Each step counts once, so the leaders' mean is shortened by the followers' share.
-        self._start(fragment, step, [1 / size] * size, self.control.stretch * self.control.worth / size)
+        self._start(fragment, step, [1 / size] * size, self.decision.stretch * self.decision.worth / size)
         if size == len(self._taken) == 1:
             self._last_changes[fragment] = (self._everyone.rank, self._in_transit[fragment].sent)
 
@@ -135,12 +136,12 @@ class LeaderAverager(_RosterAverager):
         outcome = await self._merge_fragment(fragment)
         self._read_notes(outcome)
         measured = self._measure(outcome)
-        self.control.add_round(fragment, measured, self.rate or 0.0)
+        self._add_round(fragment, measured, self.rate or 0.0)
         rates = outcome.notes[0][:-1]
         numbers = _ROUND.pack(measured.agreement, measured.square, self.rate or 0.0, self.is_check_due, len(rates))
         self._tell_guests(numbers + _join([(rates,)]) + self._advance_trail(step))
         for follower in self._taken:
-            self._take_changes(follower, step)
+            await self._take_changes(follower, step)
 
     def _measure(self, outcome: Outcome) -> Measured:
         measured = super()._measure(outcome)
@@ -175,20 +176,20 @@ class LeaderAverager(_RosterAverager):
         for bucket, message, at in zip(fragment, change.kept, self._list_contexts(fragment, step), strict=True):
             self._trail[bucket.place] += bucket.decode(message, at).to(self._trail.device)
 
-    def _take_changes(self, follower: int, step: int) -> None:
+    async def _take_changes(self, follower: int, step: int) -> None:
         """Take a follower's changes that have arrived, and wait for those that are long overdue."""
         lag = self._roster.followers[follower].lag
         overdue = (self._count - _MOST_LAGS * lag / self._rounds.interval) / self._roster.spacing - 1
         while self._queues.has_message(follower) or self._taken[follower] < overdue:
             self.has_waited |= not self._queues.has_message(follower)
-            data = self._everyone._receive_queued(follower)
+            data = await self._everyone._receive_queued(follower)
             number = self._taken[follower] % len(self._fragments)
             self._taken[follower] += 1
             stretch, wants_check = _CHANGE.unpack_from(data)
             self.wants_check |= wants_check
             shards = self._route.list_shards(self._fragments[number], self._node.rank)
             messages = _split(data[_CHANGE.size :], [each.template for _, each in shards])
-            self._late[number].append((messages, self.control.trust(lag) / self.control.worth / stretch))
+            self._late[number].append((messages, self.decision.trust(lag) / self.decision.worth / stretch))
             if self._node.size == 1:
                 self._compare(number, follower, messages, step)
 
@@ -216,10 +217,10 @@ class LeaderAverager(_RosterAverager):
         self._late = [[] for _ in self._fragments]
         await super().finish(step, in_transit)
         self._last_changes.clear()  # they have the final codec
-        self.hand_over(step)
+        await self.hand_over(step)
         write_slice(view_unrounded(self.local, self._rounding), slice(0, len(self.average)), self.average)
 
-    def hand_over(self, step: int) -> None:
+    async def hand_over(self, step: int) -> None:
         """Bring the trail close to the average, and continue from the trail."""
         for fragment in self._make_final_fragments():
             change, data = self._encode_trail(fragment, step)
@@ -262,10 +263,10 @@ class FollowerAverager(_RosterAverager):
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for the numbers of a round; when a fragment of the trail is complete, merge it, and answer."""
-        data = self._receive()
+        data = await self._receive()
         agreement, square, rate, is_check_due, groups = _ROUND.unpack_from(data)
         self.is_check_due |= is_check_due
-        self.control.add_round(fragment, Measured(agreement, square, max(2, self._node.size)), rate)
+        self._add_round(fragment, Measured(agreement, square, max(2, self._node.size)), rate)
         rates = torch.tensor(struct.unpack_from(f"{groups}d", data, _ROUND.size), dtype=torch.float64, device="cpu")
         if self._script is not None and self._own_rates is not None:
             self._script.rates.compare([rates, self._own_rates], 1)
@@ -276,9 +277,9 @@ class FollowerAverager(_RosterAverager):
             self._pieces = bytearray()
             self._answer(number, step)
 
-    def _receive(self) -> bytearray:
+    async def _receive(self) -> bytearray:
         self._everyone.count_call()
-        data: bytearray = self._everyone._receive_queued(self._host)
+        data: bytearray = await self._everyone._receive_queued(self._host)
         return data
 
     def _merge(self, fragment: Fragment, data: bytearray, own: Outgoing | None, step: int) -> None:
@@ -293,7 +294,7 @@ class FollowerAverager(_RosterAverager):
         change = fragment.encode(local, self.average, self._list_contexts(fragment, step))
         fragment.wait_and_check(change, StepContext(step, 0, 1, self._rand))
         self._unanswered[number] = change
-        header = _CHANGE.pack(self.control.stretch, self.wants_check)
+        header = _CHANGE.pack(self.decision.stretch, self.wants_check)
         for owner, rank in enumerate(self._roster.leaders):
             shards = self._route.list_shards(fragment, owner)
             parts = [fragment.buckets[position].cut(change.messages[position], each.place) for position, each in shards]
@@ -303,11 +304,11 @@ class FollowerAverager(_RosterAverager):
         """Take the leaders' last model."""
         for _ in self._fragments:
             self._everyone.count_call()
-        self.hand_over(step)
+        await self.hand_over(step)
 
-    def hand_over(self, step: int) -> None:
+    async def hand_over(self, step: int) -> None:
         """Continue from the leaders' average."""
         for fragment in self._make_final_fragments():
-            self._merge(fragment, self._receive(), None, step)
+            self._merge(fragment, await self._receive(), None, step)
         write_slice(view_unrounded(self.local, self._rounding), slice(0, len(self.average)), self.average)
         self._begin_series()

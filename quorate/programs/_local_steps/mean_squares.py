@@ -1,7 +1,7 @@
 """Gives the optimizers of workers with different data the same scales.
 
 Two things go wrong with such data. A worker's own model runs towards its data, where its gradients no longer show what
-the common model lacks; `RateControl` shortens local steps against that. And Adam lengthens each worker's gradient to
+the common model lacks; `_scaling` shortens local steps against that. And Adam lengthens each worker's gradient to
 the same size, so that seven workers without a class outvote the one that has it. The workers therefore average its
 mean squares, a piece in each round.
 

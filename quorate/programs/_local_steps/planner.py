@@ -7,14 +7,16 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import FRESH_AGE, LONGEST_SKEWED_CYCLE, find_clock_boost
+from quorate.programs._scaling.constants import LONGEST_SKEWED_CYCLE
+from quorate.programs._scaling.rule import find_gain, find_risk
 
 LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
 RESERVE = 1.15
 """Times a transfer's time that is planned for, since steps and transfers vary."""
-USUAL_CORRELATION = 0.05
-"""That of two workers' fresh changes, in forecasts; long runs have less, and short ones more."""
+FRESH_AGE = 2.0
+"""The age of changes, in steps, below which a clock runs hardly faster."""
+_USUAL_CORRELATION, _USUAL_STEP = 0.08, 300  # of fresh changes, and of the workers, in forecasts
 _RARE, _FEWEST_CYCLES = 32, 20  # the steps of a cycle, and the cycles that a run then needs
 _CORRELATION_GROWTH = 0.4  # the power of the age by which it grows
 _LONGEST_COARSE_CYCLE = 4  # with a clock; the coarse codec needs three cycles for a dense change
@@ -206,12 +208,17 @@ def count_stale_steps(age: float, workers: Workers) -> float:
     return float(workers.size ** (age / (age + half_age)))
 
 
-def forecast_boost(workers: float, age: float, is_coarse: bool = False) -> float:
-    """Return the steps of one machine that a step with a clock is usually worth."""
+def forecast_risk(age: float = FRESH_AGE, is_coarse: bool = False) -> float:
+    """Return the usual risk of a step with a clock."""
     if is_coarse:
         age *= _COARSE_AGE
-    correlation = USUAL_CORRELATION * max(1.0, age / FRESH_AGE) ** _CORRELATION_GROWTH
-    return find_clock_boost(min(1.0, correlation), workers, age)
+    correlation = _USUAL_CORRELATION * max(1.0, age / FRESH_AGE) ** _CORRELATION_GROWTH
+    return find_risk(correlation, age, _USUAL_STEP)
+
+
+def forecast_boost(workers: float, age: float, is_coarse: bool = False) -> float:
+    """Return the steps of one machine that a step with a clock is usually worth."""
+    return find_gain(forecast_risk(age, is_coarse), workers)
 
 
 def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limits: RoundLimits) -> float:

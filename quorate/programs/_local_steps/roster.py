@@ -13,20 +13,20 @@ from typing import NamedTuple
 
 from quorate.programs._local_steps.planner import (
     RESERVE,
-    USUAL_CORRELATION,
     Forecast,
     Link,
     RoundLimits,
     Workers,
-    forecast_boost,
+    forecast_risk,
     plan_rounds,
 )
-from quorate.programs._local_steps.step_lengths import Effort, find_trust
+from quorate.programs._scaling.lateness import Effort, find_efforts, find_trust
+from quorate.programs._scaling.rule import find_gain
 
 _MARGIN = 1.06  # times the speed that followers must promise, since their last model costs time
 _NEAR = 1.15  # the ratio of times up to which machines count as equal
 _JITTER = 0.01  # seconds by which the steps of equal machines may seem to differ
-_LEAST_LAG = 4.5  # steps from a leader's average to the round that has a follower's answer
+_LEAST_DELAY = 4.5  # steps from a leader's average to the round that has a follower's answer
 _LEAST_ROOM = 0.1  # the share of a leader's link that its followers may always use
 
 
@@ -55,9 +55,9 @@ class Roster(NamedTuple):
     forecast: Forecast
     speed: float
 
-    def list_efforts(self) -> list[Effort]:
+    def list_efforts(self) -> tuple[Effort, ...]:
         """Return the effort of each worker."""
-        return [self.followers.get(each, Effort()) for each in range(len(self.leaders) + len(self.followers))]
+        return tuple(self.followers.get(each, Effort()) for each in range(len(self.leaders) + len(self.followers)))
 
 
 def differ_clearly(first: float, second: float, ratio: float = _NEAR) -> bool:
@@ -127,10 +127,8 @@ def _forecast_roster(
             round(median_low(each.step_seconds for each in others.values()) / cycle_seconds),
             1,
         )
-    speeds = {number: min(1.0, step_seconds / each.step_seconds) for number, each in others.items()}
-    # Only the leaders damp an oscillation, so a lag weighs more if the followers make most of the steps.
-    least_lag = _LEAST_LAG * max(1.0, sum(speeds.values()) / size)
-    followers = {number: Effort(each, max(spacing * cycle, 1 / each, least_lag)) for number, each in speeds.items()}
-    worth = size + sum(each.speed * find_trust(USUAL_CORRELATION, each.lag) for each in followers.values())
-    boost = forecast_boost(worth, forecast.rounds.age, forecast.link.is_coarse)
-    return Roster(leaders, followers, spacing, forecast, boost / forecast.seconds)
+    speeds = {number: min(1.0, step_seconds / each.step_seconds) for number, each in enumerate(machines)}
+    efforts = find_efforts(speeds, dict.fromkeys(others, max(spacing * cycle, _LEAST_DELAY)))
+    risk = forecast_risk(forecast.rounds.age, forecast.link.is_coarse)
+    gain = find_gain(risk, sum(each.speed * find_trust(risk, each.lag) for each in efforts.values()))
+    return Roster(leaders, {each: efforts[each] for each in others}, spacing, forecast, gain / forecast.seconds)

@@ -16,9 +16,9 @@ from quorate.core.prng import StepContext
 from quorate.core.trees import Tree, leaves
 from quorate.exchange.collectives._two_hops import are_hops_connected, open_hops
 from quorate.exchange.exchange import Exchange
+from quorate.programs._local_steps.agreement import measure_agreement
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket
 from quorate.programs._local_steps.fragments import Fragment, Outgoing
-from quorate.programs._local_steps.step_lengths import measure_agreement
 
 
 class Sent(NamedTuple):

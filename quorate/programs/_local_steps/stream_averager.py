@@ -24,7 +24,8 @@ from quorate.programs._local_steps.mean_squares import gather_squares, load_squa
 from quorate.programs._local_steps.remainders import REMAINDER, restore_rounding, view_unrounded
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import Measured, RateControl
+from quorate.programs._scaling import rule
+from quorate.programs._scaling.measure import Measured
 from quorate.training.training import Training
 
 OWN_STATE = ("sent", "residuals", "rate_control", REMAINDER)
@@ -82,11 +83,12 @@ class StreamAverager:
         """Whether a worker has held this one up that should not."""
         self.shares_squares = False
         """Whether the rounds also average the mean squares of a script's optimizer."""
-        self.control = RateControl()
-        self.control.fidelity = get_fidelity(exchange.codec)
+        self._measured = rule.State()
+        has_fixed_length = False
         if rounds.adaptive_rate and "rate_control" in own:
-            self.control.load_state(leaf(own, "rate_control"))
-        self.control.set_rounds(rounds.fragments, rounds.interval, rounds.overlap, rounds.lookahead)
+            self._measured, has_fixed_length = rule.read_state(leaf(own, "rate_control"))
+        fidelity = get_fidelity(exchange.codec)
+        self.set_conditions(rule.Conditions(rounds, has_fixed_length=has_fixed_length, fidelity=fidelity))
         self._residuals: dict[str, Tensor] = {}
         self._route: Route = AllGather(node, rounds.adaptive_rate, training.script is not None)
         if rounds.scatter:
@@ -95,6 +97,15 @@ class StreamAverager:
             # With other fragments or workers, this worker owns other shards, and the rounding errors are lost.
             names = self._route.list_residuals([each for buckets in self._fragments for each in buckets])
             self._residuals = {name: each for name, each in leaves(branch(own, "residuals")) if name in names}
+
+    def set_conditions(self, conditions: rule.Conditions) -> None:
+        """Tell the rule for the rate what it can't measure, and take its `decision`."""
+        self.conditions = conditions
+        self.decision = rule.decide(self._measured, conditions)
+
+    def _add_round(self, fragment: int, measured: Measured, rate: float) -> None:
+        self._measured = rule.update(self._measured, self.conditions, fragment, measured, rate)
+        self.decision = rule.decide(self._measured, self.conditions)
 
     def _make_fragments(self, exchange: Exchange) -> list[Fragment]:
         like = torch.empty(0, dtype=self.average.dtype, device=self.local.device)
@@ -125,7 +136,7 @@ class StreamAverager:
 
     def send(self, fragment: int, step: int) -> None:
         """Start the exchange of a fragment that is not in transit."""
-        self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size, self.control.stretch)
+        self._start(fragment, step, self.weights or [1 / self._node.size] * self._node.size, self.decision.stretch)
 
     def _start(
         self, fragment: int, step: int, shares: Sequence[float], stretch: float, messages: list[Message] | None = None
@@ -155,7 +166,7 @@ class StreamAverager:
             load_squares(self._script.list_squares(), self._find_piece(sent), outcome.squares)
         if self.rate is not None:
             self._read_notes(outcome)
-            self.control.add_round(fragment, self._measure(outcome), self.rate)
+            self._add_round(fragment, self._measure(outcome), self.rate)
 
     def _measure(self, outcome: Outcome) -> Measured:
         return Measured.add_up(outcome.agreement, self._node.size)
@@ -199,7 +210,7 @@ class StreamAverager:
         self._fragments = usual
         self._residuals = {}  # the script may load other weights now
 
-    def hand_over(self, step: int) -> None:
+    async def hand_over(self, step: int) -> None:
         """Give all workers the same average for the next program, if they lack that; no round is open."""
 
     def shared_state(self) -> Tree:
@@ -222,7 +233,7 @@ class StreamAverager:
         if self._rounds.scatter:
             state["residuals"] = dict(self._residuals)
         if self._rounds.adaptive_rate:
-            state["rate_control"] = self.control.state()
+            state["rate_control"] = rule.write_state(self._measured, self.conditions)
         return state
 
     def send_again(self, shared: Tree, own: Tree) -> dict[int, int]:
@@ -240,7 +251,7 @@ class StreamAverager:
                 continue
             read = partial(self._read_message, sent, name)
             messages = [read(number, bucket) for number, bucket in enumerate(self._fragments[int(name)])]
-            stretch = float(leaf(sent, f"{name}_stretch")) if f"{name}_stretch" in sent else self.control.stretch
+            stretch = float(leaf(sent, f"{name}_stretch")) if f"{name}_stretch" in sent else self.decision.stretch
             self._start(int(name), steps[name], shares, stretch, messages if all(messages) else None)
         return {fragment: each.step for fragment, each in self._in_transit.items()}
 

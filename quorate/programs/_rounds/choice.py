@@ -16,20 +16,19 @@ from typing import NamedTuple
 
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.planner import (
-    USUAL_CORRELATION,
     WITH_SERVER,
     Forecast,
     Link,
     Workers,
-    forecast_boost,
+    forecast_risk,
     forecast_rounds,
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import find_trust
 from quorate.programs._rounds.messages import PARAMETERS, Arrival, Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
-from quorate.programs._rounds.rates import find_lag
+from quorate.programs._scaling.lateness import find_efforts, find_trust
+from quorate.programs._scaling.rule import find_gain
 
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
@@ -231,14 +230,11 @@ class Chooser:
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         best = plan_rounds(links, workers._replace(step_seconds=times.step), WITH_SERVER)
         assert best is not None
-        worth = 0.0
-        for worker, link in self._links.items():
-            slowness = max(1.0, link.last.step_seconds / times.step)
-            lag = find_lag(1 / slowness)
-            if worker in followers:
-                lag += followers[worker] / times.step + best.rounds.cycle
-            worth += find_trust(USUAL_CORRELATION, lag) / slowness
-        return forecast_boost(worth, best.rounds.age, best.link.is_coarse) / best.seconds
+        speeds = {worker: 1 / max(1.0, link.last.step_seconds / times.step) for worker, link in self._links.items()}
+        delays = {worker: seconds / times.step + best.rounds.cycle for worker, seconds in followers.items()}
+        risk = forecast_risk(best.rounds.age, best.link.is_coarse)
+        worth = sum(each.speed * find_trust(risk, each.lag) for each in find_efforts(speeds, delays).values())
+        return find_gain(risk, worth) / best.seconds
 
     def _change(self, pace: Pace, step: int, times: _Times, current: Forecast, best: Forecast) -> Pace:
         rounds = replace(best.rounds, overlap=_find_overlap(best, times))

@@ -17,7 +17,7 @@ from torch import Tensor
 from quorate.core.errors import RunError
 from quorate.core.messages import Message, size_in_bytes
 from quorate.core.tensor_files import iterate_bytes
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST
+from quorate.programs._scaling.constants import LARGEST_BOOST
 
 MOST_FRAGMENTS = 1024
 MOST_NUMBERS, LONGEST_NAME = 256, 64
@@ -60,7 +60,8 @@ class Pace(_Header):
         boost: A further factor of the workers' learning rates, which stays in the mean change.
         adaptive_rate: Whether `boost` follows the workers' agreement.
         is_coarse: Whether changes have the method's coarse codec.
-        worth: That of `RateControl`, as is `skew`.
+        worth: That of the rule's `Decision`, from which a worker of 0.7 computes its gain.
+        skew: That of the rule's `Conditions`.
     """
 
     number: Count = 0
@@ -224,6 +225,8 @@ class Update(_Header):
         delay: The seconds from its last update to the result that includes it; 0 if there is no new one.
         faults: How often it has reloaded the model after a fault.
         momentum: The share of its optimizer's step that the next one repeats; 1 if it is unknown.
+        bears_gain: Whether it has a clock, and a trial has shown that its optimizers' steps may be lengthened.
+        has_fixed_length: Whether that trial has shown them to be equally long for all gradients.
     """
 
     kind: Literal["update"] = "update"
@@ -251,6 +254,8 @@ class Update(_Header):
     momentum: Annotated[float, Field(ge=0, le=1)] = 1.0
     cursor: Cursor | None = None
     scale: Scale | None = None
+    bears_gain: bool = False
+    has_fixed_length: bool = False
 
 
 class Upload(_Header):

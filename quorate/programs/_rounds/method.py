@@ -59,6 +59,7 @@ class Method:
         lookahead: That of `streaming_sgd`.
         adaptive_rate: That of `streaming_sgd`, if the server chooses the pace.
         has_fixed_length: Whether the steps of an optimizer are equally long for all gradients.
+        max_gain: The user's limit of the boost, and so of a clock's gain.
         may_coarsen: Whether the server may choose the codec `COARSE`.
         outlier_ratio: See `Outliers`; None uses all finite updates.
         reloads: Whether a worker whose numbers are not finite reloads the model, instead of raising an error.
@@ -86,6 +87,7 @@ class Method:
     lookahead: float = 0.0
     adaptive_rate: bool = False
     has_fixed_length: bool = False
+    max_gain: float | None = None
     may_coarsen: bool = False
     outlier_ratio: float | None = None
     reloads: bool = False

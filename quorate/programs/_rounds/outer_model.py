@@ -21,13 +21,14 @@ from quorate.exchange.aggregators import runtime_arguments
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs._quantizer import UniformQuantizer
 from quorate.exchange.codecs.error_feedback import find_quantizer
+from quorate.programs._local_steps.agreement import measure_agreement
 from quorate.programs._local_steps.change_buckets import ChangeBucket
-from quorate.programs._local_steps.step_lengths import Measured, measure_agreement
 from quorate.programs._rounds.coding import Change, Coding, as_messages, locate_context
 from quorate.programs._rounds.different_data import SQUARES, SquaresMean
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Pace
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
+from quorate.programs._scaling.measure import Measured
 
 _LARGEST = 1e15  # entry of an update; sums and squares of larger ones may overflow
 

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from statistics import median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
+from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.skew import can_find_skew
-from quorate.programs._local_steps.step_lengths import LARGEST_BOOST, Effort, Measured, RateControl
 from quorate.programs._rounds.different_data import SkewWatch
-from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.messages import Pace, Update
 from quorate.programs._rounds.method import COARSE, Method
 from quorate.programs._rounds.record import Observer, Record
 from quorate.programs._rounds.rule import Contribution, Round
+from quorate.programs._scaling import explosions, rule
+from quorate.programs._scaling.constants import LARGEST_BOOST
+from quorate.programs._scaling.lateness import Effort, find_efforts
+from quorate.programs._scaling.measure import Measured
+from quorate.programs._scaling.spare_workers import FIRST_VERDICT, list_spare_workers
 
 _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mean whose agreement is measured
-_FIRST_VERDICT = 128  # the steps after which spare workers are first named; before, the gain still grows
 _SLOWEST = 1 / 1024
 _BLIND = (
     "the optimizer's momentum is unknown or above 0.97, so \"auto\" can't tell whether the workers' data differ, and"
@@ -28,69 +32,91 @@ _UNCORRECTED = (
 )
 
 
-def find_lag(speed: float) -> float:
-    """Return the lag of a slow worker: its step begins with an older model, and its momentum is older, too."""
-    return 2.5 * (1 / speed - 1)
-
-
 class Rates:
-    """Follows the rounds of a record, and sets the factors of its pace."""
+    """Gives the rounds of a record to the rule of `quorate.programs._scaling`, and its factors to the record's pace."""
 
     def __init__(self, method: Method, record: Record, observer: Observer) -> None:
         self._method = method
         self._record = record
         self._observer = observer
-        self._control = RateControl(_LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST)
-        self._control.has_fixed_length = method.has_fixed_length
-        self._control.efforts = [Effort()] * len(record.workers) if record.scripts.clock else ()
-        self._control.assume_boost(record.pace.boost)
+        largest = _LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST
+        self._conditions = rule.Conditions(
+            efforts=(Effort(),) * len(record.workers) if record.scripts.clock else (),
+            has_fixed_length=method.has_fixed_length,
+            largest=min(largest, method.max_gain or largest),
+        )
+        self._state = rule.assume_boost(record.pace.boost, self._conditions)
         self.watch = SkewWatch(record.pace)
         self._workers: list[int] = []  # of the efforts
-        self._verdict_due = record.step + _FIRST_VERDICT
+        self._updates: dict[int, Update] = {}  # the last one of each worker
+        self._verdict_due = record.step + FIRST_VERDICT
         self._told: set[str] = set()
 
-    def weigh(self, round: Round, followers: Mapping[int, Effort]) -> Round:
-        """Return a round whose weights suit the clock: each step counts once, and a late one less."""
+    def weigh(self, round: Round, followers: Mapping[int, tuple[float, float]]) -> Round:
+        """Return a round whose weights suit the clock: each step counts once, and a late one less.
+
+        Args:
+            followers: The speed of each, and the steps by which its link delays it.
+        """
         if not self._record.scripts.clock or not self._record.pace.adaptive_rate or not round.speeds:
             return round
         fastest = max(round.speeds.values()) or 1.0
-        speeds = {worker: max(_SLOWEST, each / fastest) for worker, each in round.speeds.items()}
-        # Only the fast workers damp an oscillation, so a lag weighs more if slow ones make most of the steps.
-        fast = sum(each for each in speeds.values() if find_lag(each) < 1) or 1.0
-        excess = max(1.0, sum(speeds.values()) / fast - 1) ** 0.5
-        efforts = {worker: Effort(speed, excess * find_lag(speed)) for worker, speed in speeds.items()} | dict(
-            followers
+        speeds = {worker: each / fastest for worker, each in round.speeds.items()}
+        speeds |= {worker: speed for worker, (speed, _) in followers.items()}
+        efforts = find_efforts(
+            {worker: max(_SLOWEST, each) for worker, each in speeds.items()},
+            {worker: delay for worker, (_, delay) in followers.items()},
         )
-        control = self._control
-        control.efforts = list(efforts.values())
+        self._conditions = self._conditions._replace(efforts=tuple(efforts.values()))
         self._workers = list(efforts)
-        if self._method.weighting != "samples" or control.skew:  # no worker's data may count less
+        if self._method.weighting != "samples" or self._conditions.skew:  # no worker's data may count less
             return round
+        decision = rule.decide(self._state, self._conditions)
         # A worker that has more processes has larger batches.
         samples = {worker: round.weights.get(worker, min(round.weights.values())) for worker in efforts}
-        counts = {worker: samples[worker] * control.trust(each.lag) for worker, each in efforts.items()}
+        counts = {worker: samples[worker] * decision.trust(each.lag) for worker, each in efforts.items()}
         total = sum(counts[worker] * each.speed for worker, each in efforts.items())
         return round._replace(weights={worker: each / total for worker, each in counts.items()})
 
-    def measure(self, round: Round, measured: Mapping[int, Measured], counted: Collection[Contribution]) -> None:
-        """Take a round, with the agreement of each fragment."""
+    def measure(self, round: Round, measured: Mapping[int, Measured], counted: Mapping[int, Contribution]) -> None:
+        """Take a round, with the agreement of each fragment, and a contribution of each worker that has counted."""
         record = self._record
-        self._control.fidelity = get_fidelity(COARSE if record.pace.is_coarse else self._method.uplink.codec)
+        updates = [each.update for each in counted.values()]
+        fidelity = get_fidelity(COARSE if record.pace.is_coarse else self._method.uplink.codec)
+        self._conditions = self._conditions._replace(fidelity=fidelity)
         for fragment, each in measured.items():
             # The first changes of newcomers are short. Were they taken as usual, the next ones would seem to explode.
-            are_new = 2 * median(own.update.made for own in counted) < min(record.step, record.pace.cycle)
-            self._control.add_round(fragment, each, 0.0 if are_new else median(own.update.rate for own in counted))
+            are_new = 2 * median(own.made for own in updates) < min(record.step, record.pace.cycle)
+            rate = 0.0 if are_new else median(own.rate for own in updates)
+            self._state = rule.update(self._state, self._conditions, fragment, each, rate)
+        self._follow_optimizers({worker: each.update for worker, each in counted.items()})
         if self._method.pace is None and not round.is_final:
             if self._method.is_adaptive and record.scripts.clock:  # whose workers should have the same data
                 self.watch.note_ages(round)
             if not self._method.summed:  # otherwise each worker measures its own part
-                self.watch.add(round, record.pace, self._control.fidelity)
+                self.watch.add(round, record.pace, fidelity)
             self._follow_skew(_shorten(self.watch.skew))
-            if len(counted) > 1 and not all(can_find_skew(each.update.momentum) for each in counted):
+            if len(counted) > 1 and not all(can_find_skew(each.momentum) for each in updates):
                 self._tell_once("blind", _BLIND)
         if record.step >= self._verdict_due and self._workers:
             self._verdict_due = 4 * record.step
             self._name_spare_workers()
+
+    def _follow_optimizers(self, updates: Mapping[int, Update]) -> None:
+        """Take what the workers' trials have shown, which they make only once they have a clock."""
+        record = self._record
+        known = self._updates | dict(updates)
+        self._updates = {worker: each for worker, each in known.items() if worker in record.workers}
+        if not self._updates:
+            return
+        has_fixed_length = all(each.has_fixed_length for each in self._updates.values())
+        self._conditions = self._conditions._replace(has_fixed_length=self._method.has_fixed_length or has_fixed_length)
+        if self._method.pace is not None or self._method.adaptive_rate:
+            return
+        adapts = all(each.bears_gain for each in self._updates.values())
+        if adapts != record.pace.adaptive_rate:
+            self._state = rule.State()
+            record.pace = record.pace.model_copy(update={"adaptive_rate": adapts, "boost": 1.0, "stretch": 1.0})
 
     def _follow_skew(self, skew: float) -> None:
         record = self._record
@@ -107,7 +133,8 @@ class Rates:
             self._observer.log(text)
 
     def _name_spare_workers(self) -> None:
-        names = [f"`{self._observer.name(self._workers[each])}`" for each in self._control.list_spare_workers()]
+        spare = list_spare_workers(rule.decide(self._state, self._conditions), self._conditions)
+        names = [f"`{self._observer.name(self._workers[each])}`" for each in spare]
         if names:
             self._observer.log(
                 f"step {self._record.step}: without {', '.join(names)}, the run would now be about as fast"
@@ -116,13 +143,19 @@ class Rates:
     def adapt_pace(self) -> None:
         """Set the pace's factors of the learning rate, if they adapt."""
         pace = self._record.pace
-        control = self._control
-        if pace.adaptive_rate:
-            overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
-            control.skew = _shorten(self.watch.skew)
-            control.set_rounds(pace.fragments, pace.period, overlap, self._method.lookahead)
-            factors = {"boost": control.boost, "stretch": control.stretch, "worth": _shorten(control.worth)}
-            self._record.pace = pace.model_copy(update=factors)
+        if not pace.adaptive_rate:
+            return
+        overlap = self._method.overlap or min(pace.overlap, pace.cycle) or 1
+        self._conditions = self._conditions._replace(
+            rounds=Rounds(pace.fragments, pace.period, overlap, self._method.lookahead),
+            steps=self._record.step,
+            skew=_shorten(self.watch.skew),
+        )
+        decision = rule.decide(self._state, self._conditions)
+        if decision.has_exploded and self._conditions.efforts:
+            self._tell_once("explosion", f"step {self._record.step}: {explosions.ADVICE}")
+        factors = {"boost": decision.boost, "stretch": decision.stretch, "worth": _shorten(decision.worth)}
+        self._record.pace = pace.model_copy(update=factors)
 
 
 def _shorten(value: float) -> float:

@@ -16,11 +16,11 @@ from typing import NamedTuple, TypeVar
 
 from torch import Tensor
 
-from quorate.programs._local_steps.step_lengths import Measured
 from quorate.programs._rounds.coding import Change
 from quorate.programs._rounds.messages import Call, Pace, Update
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.weights import Effort, compute_weights
+from quorate.programs._scaling.measure import Measured
 
 _Number = TypeVar("_Number", int, float)
 

@@ -11,7 +11,6 @@ from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.exchange.codecs.identity import Identity
-from quorate.programs._local_steps.step_lengths import Effort
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
 from quorate.programs._rounds.different_data import SQUARES, find_piece, read_squares
@@ -503,7 +502,7 @@ class Server:
         record = self.record
         previous = self._describe_state()
         self._whole_model = None
-        followers = {worker: Effort(self._members[worker].speed, each.lag) for worker, each in self._trails.items()}
+        followers = {worker: (self._members[worker].speed, each.lag) for worker, each in self._trails.items()}
         round = self._rates.weigh(round, followers)
         changed, tensors, agreement = self.model.update(round, self._coding, record.version, record.pace)
         self._checksum = compute_checksum(self.model.tensors[PARAMETERS])
@@ -528,7 +527,7 @@ class Server:
         scales = [each.scale for each in self._present.values() if each.scale is not None]
         if len(scales) > 2 * self._rule.count_liars():
             record.scripts.scale = median_low(scales)
-        self._rates.measure(round, agreement, counted.values())
+        self._rates.measure(round, agreement, counted)
         if self._chooser is not None and not round.is_final and self._rule.may_change_pace:
             self._choose_pace(self._chooser)
         if not round.is_final:

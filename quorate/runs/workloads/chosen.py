@@ -31,6 +31,8 @@ class Chosen(Replicated):
         """Return a line naming the initial strategy, and a caveat on the forecast if some machines are unused."""
         way, every = initial_strategy(recipe, recipe.workers, training), recipe.record.checkpoint
         lines = [(CHOICE, str(way))]
+        if recipe.tables["program"].get("split_work"):
+            lines.append(("", "the forecast counts all `steps`; only the run itself measures how many its clock skips"))
         if not way.uses_all:
             when = f"every {every} steps (`checkpoint` in [record]) and at the end" if every else "at the end"
             sent = f"the machines that wait receive the model {when}"

@@ -25,7 +25,6 @@ from quorate.loops._federation.masks.words import (
 from quorate.privacy.secure_aggregation._openings import open_masks
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.programs._local_steps.fragments import Fragment
-from quorate.programs._local_steps.step_lengths import find_trust
 from quorate.programs._rounds.coding import Change, PendingMessages
 from quorate.programs._rounds.different_data import PIECES, SQUARES
 from quorate.programs._rounds.messages import (
@@ -40,12 +39,12 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.packer import Packer
-from quorate.programs._rounds.rates import find_lag
 from quorate.programs._rounds.replica import OwnModel, Replica
+from quorate.programs._scaling.lateness import find_lag, find_trust
 
 _USUAL_BATCH = 32  # samples with a weight of 1
 _SLOWEST = 1 / 64
-_CORRELATION = 0.1  # for the weight of late changes; a server that could set it could silence a worker
+_RISK = 0.3  # for the weight of late changes; a server that could set it could silence a worker
 _SQUARES_EVERY = 4  # rounds; a masked piece is eight times as large as a plain one
 _FIRST_MARGIN = 100.0  # times `outlier_ratio`, while the usual change is unknown
 _CLIPPED = 2.0  # times its limit that the typical block of a last change may have without a warning
@@ -59,7 +58,7 @@ def find_weight(method: Method, update: Update) -> float:
         return 1 / speed
     weight = (update.samples or _USUAL_BATCH) / _USUAL_BATCH
     if update.schedule is not None and update.schedule.clock:
-        weight *= find_trust(_CORRELATION, find_lag(speed))
+        weight *= find_trust(_RISK, find_lag(speed))
     return weight
 
 

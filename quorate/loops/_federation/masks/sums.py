@@ -27,7 +27,6 @@ from quorate.loops._federation.masks.words import (
 )
 from quorate.loops._federation.questions import Tensors, Waiting, run_together
 from quorate.loops._federation.trust_settings import FEWEST_SUMMED
-from quorate.programs._local_steps.step_lengths import Measured
 from quorate.programs._rounds.coding import Change, Coding, read_message
 from quorate.programs._rounds.messages import (
     STATISTICS,
@@ -37,6 +36,7 @@ from quorate.programs._rounds.messages import (
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.record import Observer
 from quorate.programs._rounds.rule import Contribution, Round, Total
+from quorate.programs._scaling.measure import Measured
 
 _NUMBER = "number of the terms"  # among a contribution's extras
 _FIRST_LIMIT = 64.0  # with words of 32 bits, which suit any scale

@@ -17,6 +17,7 @@ from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops.group._outside_state import Slot, is_statistic
 from quorate.loops.group.program_adapter import _is_adaptive
 from quorate.loops.group.replicas import compute_checksum
+from quorate.loops.script._added_momentum import drop_waiting_steps
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import is_sharded
@@ -172,6 +173,7 @@ class ModelParts:
     def reset_optimizers(self) -> None:
         """Drop the optimizers' states, which may hold the numbers of a fault."""
         for optimizer in self._optimizers:
+            drop_waiting_steps(optimizer)
             if not isinstance(optimizer, torch.optim.Adagrad):
                 optimizer.state.clear()
                 continue

@@ -34,7 +34,8 @@ from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, des
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script._boost import RateFactors
-from quorate.loops.script._clock import NO_GAIN, Place, Share, find_gain
+from quorate.loops.script._clock import Place, Share
+from quorate.loops.script._gain_trials import GainTrials
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._seeds import Seed, list_seeds
 from quorate.loops.script._watched import WatchedScript
@@ -47,10 +48,12 @@ from quorate.programs._rounds.messages import PARAMETERS, Cursor, Hello, Report,
 from quorate.programs._rounds.rates import describe_skew
 from quorate.programs._rounds.worker import PacedWorker
 from quorate.training._rate_tolerance import find_memory
+from quorate.training._step_response import StepResponse
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's
+_EARLIER_RELEASE = "the server or a worker has a release before 0.8, or no `split_work`; update them"
 
 
 def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed]) -> Hello:
@@ -99,6 +102,8 @@ class ServerTransport:
         self._is_alone = False
         self.workers = settings.workers
         self._by_clock: ClockSchedule | None = None
+        self._trials: GainTrials | None = None
+        self._made_without_clock = 0
         self._share: Share | None = None
         self._fresh = FreshOptimizers(() if settings.audits else self._optimizers)  # whose steps must be the script's
         self._team = team
@@ -291,6 +296,10 @@ class ServerTransport:
             "schedule": schedule,
             "entry_seconds": self._gpu.entry_seconds,
         }
+        if self._trials is not None:
+            fields["momentum"] = max(map(self._trials.find_momentum, range(len(self._optimizers))))
+            fields["bears_gain"] = self._trials.bear_gain
+            fields["has_fixed_length"] = all(each.has_fixed_length for each in self._trials.responses)
         return self._protections.withhold(fields)
 
     def _take_report(self, has_ended: bool) -> Report | None:
@@ -399,11 +408,14 @@ class ServerTransport:
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
         boost = self._state.pace.boost * self._fresh.get_factor(self._optimizers[optimizer])
-        return RateFactors(boost, self._state.pace.stretch, rates, self._gain)
+        factors = RateFactors(boost, self._state.pace.stretch, rates, self._gain)
+        if self._trials is None or not self._state.pace.adaptive_rate:
+            return factors
+        return factors._replace(direct_shares=self._trials.direct_shares[optimizer])
 
     @property
     def _gain(self) -> float:
-        return find_gain(self._state.pace.boost, self._state.pace.worth or self.workers)
+        return max(1.0, self._state.pace.boost)
 
     def begin_clock(self) -> Place:
         """Follow the run's clock. The data have a share for each of the first `workers`, which others may take over."""
@@ -413,8 +425,13 @@ class ServerTransport:
                 " same data",
                 "iterate over the loader of `make_private` itself, with each worker's own data",
             )
-        if not self._state.pace.adaptive_rate:
-            self.warn(NO_GAIN)
+        responses = [StepResponse(*each) for each in self._team.gather(self._script.observe_steps())[0]]
+        self._trials = GainTrials(self._optimizers, responses)
+        self._made_without_clock = self._made
+        if not self._state.pace.adaptive_rate and not (self._settings.program == "auto" and self._trials.bear_gain):
+            self.warn(self._trials.explain_no_gain())
+        elif note := self._trials.describe_added_momentum():
+            self.log(note)
         self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
@@ -430,8 +447,10 @@ class ServerTransport:
     def _follow_clock(self) -> None:
         """End the run at its last step; after the end, the script only stops where it validates and saves."""
         clock = self._script.clock
-        if self._by_clock is None or self._share is None:
+        if self._by_clock is None or self._share is None or self._trials is None:
             return
+        if self._is_denied_gain():
+            self.warn(self._trials.explain_no_gain(_EARLIER_RELEASE))
         offer = self._state.cursor
         if offer is not None and offer.share != self._share.cursor.share:
             self._share.cursor = offer
@@ -442,6 +461,12 @@ class ServerTransport:
         if self.is_over:
             clock.due = self._count_clock_steps()
             clock.is_behind = False
+
+    def _is_denied_gain(self) -> bool:
+        """Return whether "auto" keeps the rate, although it has had time to learn that this worker bears more."""
+        is_expected = self._settings.program == "auto" and self._trials is not None and self._trials.bear_gain
+        has_had_time = self._made - self._made_without_clock > _FIRST_STEPS + 2 * self._state.pace.cycle
+        return is_expected and has_had_time and not self._state.pace.adaptive_rate
 
     def _count_clock_steps(self) -> int:
         """Return the length of a run that has ended, at most."""

@@ -1,0 +1,129 @@
+"""Whether the rule for rate and clock is as good as one machine with any optimizer, and which constants it needs.
+
+QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.py` describes each workload.
+
+Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 24 small workloads whose rates are tuned
+for one machine. The rule was fitted on one half, and then run once on the other. A lower metric is better; its change
+is over one machine's mean, and the limit is the largest change that still counts as good. The last table switches off
+one constant at a time, on the workload that needs it.
+"""
+
+from __future__ import annotations
+
+import argparse
+from math import inf
+from pathlib import Path
+from statistics import geometric_mean, mean
+
+from benchmarks.support import panel_workloads
+from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support.simulated_runs import FAST, Simulated, SimulatedRuns, Verdict, find_workload
+from quorate.programs._local_steps.roster import Machine
+
+EIGHT = (FAST,) * 8
+MIXED = tuple(map(Machine, (1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 4.0, 4.0)))
+HALVES = {"fitted": panel_workloads.FITTED, "held-out": panel_workloads.HELD_OUT}
+SWITCHES = {
+    "drift": (0.0, "inpainter", EIGHT),
+    "memory": (0.0, "inpainter", EIGHT),
+    "lookahead": (0.0, "letters", EIGHT),
+    "newest_share": (1.0, "strips", EIGHT),
+    "momentum": (0.5, "classifier", EIGHT),
+    "least_beta": (1.0, "lion-classifier", EIGHT),
+    "fixed_length": (1.0, "spelling", EIGHT),
+    "explosion": (inf, "hot-classifier", EIGHT),
+    "slow_lag": (0.0, "inpainter", MIXED),
+}
+"""For each constant: the value that switches it off, and its case."""
+
+
+def _describe_change(metric: float, verdict: Verdict) -> str:
+    return f"{100 * (metric / verdict.alone - 1):+.1f} %" if metric < inf else "diverges"
+
+
+def _list_seeds(workload: str, options: argparse.Namespace, machines: tuple[Machine, ...] = EIGHT) -> list[Simulated]:
+    return [Simulated(workload, seed, 0.1 if options.quick else 1.0, machines) for seed in range(options.seeds)]
+
+
+def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> None:
+    """Record a row for each workload of a half, and their summary."""
+    names = [each.__name__.lower() for each in HALVES[half]]
+    jobs = {name: _list_seeds(name, options) for name in options.workload or names if name in names}
+    runs.run([job for each in jobs.values() for job in each])
+    table = f"{half} workloads, {options.seeds} seed{'s' * (options.seeds > 1)}"
+    verdicts = []
+    far_worse = 0
+    for name, seeds in jobs.items():
+        verdict = runs.judge(seeds)
+        verdicts.append(verdict)
+        far_worse += not verdict.is_as_good and verdict.metric > mean(runs.measure_alone(seeds[0], 0.8))
+        cells = {
+            "times fewer steps": (verdict.fewer_steps, f"{verdict.fewer_steps:.1f}"),
+            "change of the metric": (verdict.metric, _describe_change(verdict.metric, verdict)),
+            "limit": (verdict.limit, _describe_change(verdict.limit, verdict)),
+            "as good": (float(verdict.is_as_good), "yes" if verdict.is_as_good else "no"),
+        }
+        row = f"{name}, {type(find_workload(name)().optimizer).__name__}"
+        for column, (value, text) in cells.items():
+            figure(f"{name}: {column}", value, table=table, row=row, column=column, text=text)
+    if len(jobs) < len(names):
+        return
+    good = sum(each.is_as_good for each in verdicts)
+    steps = geometric_mean(each.fewer_steps for each in verdicts)
+    place = {"table": "the panel", "row": f"{half} half"}
+    figure(
+        f"{half}: as good", good, 11 if half == "held-out" else None, column="as good", text=f"{good} of 12", **place
+    )
+    figure(f"{half}: steps", steps, 3.2, column="times fewer steps, geometric mean", text=f"{steps:.1f}", **place)
+    column = "worse than one machine with 80 % of its steps"
+    figure(f"{half}: far worse", far_worse, column=column, text=str(far_worse), **place)
+
+
+def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
+    """Record what each constant's case gives with it, and without."""
+    pairs = {}
+    for name in options.constant:
+        value, workload, machines = SWITCHES[name]
+        jobs = _list_seeds(workload, options, machines)
+        pairs[name] = (jobs, [each._replace(changed=((name, value),)) for each in jobs])
+    runs.run([job for pair in pairs.values() for jobs in pair for job in jobs])
+    for name, pair in pairs.items():
+        value, workload, machines = SWITCHES[name]
+        on, off = map(runs.judge, pair)
+        cells = {
+            "change of the metric": (on.metric, _describe_change(on.metric, on)),
+            "switched off": (min(off.metric, 1e9), _describe_change(off.metric, on)),
+            "range of one machine's seeds": (on.spread, f"{100 * on.spread / on.alone:.1f} %"),
+            "times fewer steps": (on.fewer_steps, f"{on.fewer_steps:.1f}"),
+            "steps, switched off": (off.fewer_steps, f"{off.fewer_steps:.1f}" if off.metric < inf else ""),
+        }
+        row = f"`{name}` set to {value:g}: {workload}{' on unequal machines' * (machines == MIXED)}"
+        for column, (number, text) in cells.items():
+            figure(f"{name}: {column}", number, table="constant and its case", row=row, column=column, text=text)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, and one seed")
+    parser.add_argument("--case", choices=[*HALVES, "constants"], default="held-out")
+    parser.add_argument("--workload", nargs="+", help="default: all of a half")
+    parser.add_argument("--constant", nargs="+", choices=SWITCHES, default=list(SWITCHES))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--cores", type=int, default=2)
+    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    options = parser.parse_args()
+    folder = data_folder()
+    if folder is None or not all((folder / each).exists() for each in panel_workloads.FILES):
+        skip(f"QUORATE_DATA must name a folder with {', '.join(panel_workloads.FILES)}")
+    if options.quick:
+        options.seeds = 1
+        options.workload = ["income"]
+    runs = SimulatedRuns(options.store, options.cores)
+    if options.case == "constants":
+        show_switches(runs, options)
+    else:
+        show_half(runs, options.case, options)
+
+
+if __name__ == "__main__":
+    run(main)

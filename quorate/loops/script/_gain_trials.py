@@ -1,0 +1,47 @@
+"""What a script with a clock learns from a trial of its optimizers, and what it is told of that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
+
+from quorate.programs._scaling.optimizers import find_direct_share, find_momentum
+from quorate.training._step_response import StepResponse
+
+_NO_GAIN = "`quorate.split_work` shortens nothing here, and the passes over the data multiply"
+
+
+class GainTrials:
+    """The responses of a script's optimizers, by their numbers."""
+
+    def __init__(self, optimizers: Sequence[Optimizer], responses: Sequence[StepResponse]) -> None:
+        self._names = [type(each).__name__ for each in optimizers]
+        self.responses = responses
+        self.direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
+        """Those of `RateFactors`, for the steps whose gain is measured."""
+
+    @property
+    def bear_gain(self) -> bool:
+        """Whether the steps of all optimizers may be lengthened."""
+        return not any(each.obstacle for each in self.responses)
+
+    def find_momentum(self, number: int) -> float:
+        """Return the share of an optimizer's step that the next one repeats, with the momentum that is added."""
+        return find_momentum(self.responses[number].momentum, self.direct_shares[number])
+
+    def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> str:
+        """Return why the clock counts each step once; `otherwise` is the reason if it is no optimizer."""
+        for name, response in zip(self._names, self.responses, strict=True):
+            if response.obstacle:
+                return f"{_NO_GAIN}, since the optimizer `{name}` {response.obstacle}; use one such as AdamW"
+        return f"{_NO_GAIN}, since {otherwise}"
+
+    def describe_added_momentum(self) -> str:
+        """Return a note on the optimizers that get more momentum; "" if none does."""
+        pairs = zip(self._names, self.direct_shares, strict=True)
+        names = ", ".join(dict.fromkeys(f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1))
+        return names and (
+            f"`split_work` adds momentum to the steps of {names}, so that longer ones stay stable; that takes two more"
+            " copies of the trained weights"
+        )

@@ -1,0 +1,38 @@
+"""The rule for rate and clock: how much longer the mean step of several workers may be, and what it is worth.
+
+Measurements go in, and factors come out. Nothing here communicates, or knows a script or an optimizer object.
+
+A script's learning rate suits the noise of one batch. The mean of n workers' steps has an nth of that variance, so it
+may be n times as long, and then stands for n steps of one machine. That holds only as far as the steps are noise, and
+as the gradient stays the same along the longer step. The *gain* g is the factor that is safe. It multiplies the rate,
+and the clock counts g steps. With a clock, each round and step uses these equations, whose numbers are in `constants`:
+
+    agreement     A = | mean of the n changes, each divided by its length |^2
+    correlation   c <- 0.8 c + 0.2 clip((n A - 1) / (n - 1) / fidelity, 0, 1), from c = 1
+    age           a = fragments interval / 2 + overlap
+    risk          x = min(1, c + 0.38 sqrt(a) / cbrt(t)), in the workers' step t = 1, 2, ...
+    worth         w = the sum over the workers of speed / (1 + (x lag)^2), which is n for equal ones
+    gain          g = 1 / sqrt(1 / w^2 + (1 - 1 / w^2) x^2)
+    stretch       s = 1 + 1 / (a g)
+
+The correlation is the share of a change that all workers have in common. It is high early, with large batches, and
+when the model oscillates. The codec's error hides a part of it, which `fidelity` puts back. The second term of the risk
+stands for what no round can show: the workers' models drift apart with the root of the age, and a young model bears
+little of that. The gain is a smooth minimum of two limits: w, where the noise is one machine's again, and 1 / x.
+
+A worker's own steps are g s times as long as the script's, and the mean change is divided by s. So gradients are
+computed one machine's step ahead of the common model, which damps an oscillation.
+
+Further modules add to that:
+
+- `optimizers`: a step that is g times as long is stable only if it averages many gradients, so an optimizer with
+  little momentum gets more. Long memories are shortened by the gain. For steps of a fixed length, half of c counts.
+- `lateness`: a slow or distant worker's lag.
+- `explosions`: changes that suddenly grow halve g s, which then recovers slowly.
+- `rule`: different data limit the gain, and averaged gradients earn less of it.
+- `without_clock`: the older factors of a script that skips no steps, and of recipes.
+
+Sources: a gain from the variance between workers, and a clock that follows it, are from Johnson, Agrawal, Gu and
+Guestrin, "AdaScale SGD", ICML 2020; its limit, from McCandlish, Kaplan and Amodei, "An empirical model of large-batch
+training", arXiv 1812.06162, 2018.
+"""

@@ -1,0 +1,49 @@
+"""The fitted numbers of the rule. Each names the workload of `benchmarks.slow_links.panel` that needs it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+LARGEST_BOOST = 32.0
+"""The limit of any factor of the learning rate, which a server's messages also have."""
+LONGEST_SKEWED_CYCLE = 2
+"""The longest cycle in which the drift of different data can be corrected."""
+
+
+@dataclass(frozen=True)
+class Constants:
+    """The numbers of the equations in this package's docstring.
+
+    Args:
+        memory: The share of the correlation that a round keeps. A single round is too noisy for `inpainter`.
+        drift: The risk of a change that is one step old, in the first step. Without it, `inpainter` ends worse.
+        lookahead: The steps of one machine by which gradients are computed ahead. `letters` needs that damping.
+        newest_share: The most that one gradient may contribute to a step at once. `strips` ends worse with more.
+        momentum: The decay of the rest of such a step; that of Adam's default, on which all others were fitted.
+        least_beta: The shortest memory to which the gain cuts `betas`. Lion ends worse if they stay as they are.
+        fixed_length: The share of the correlation that counts for steps of a fixed length. These keep moving weights
+            whose gradient has vanished, alike on all workers, so that `spelling` would gain next to nothing.
+        slow_lag: The lag of a slow worker for each step that it misses, since its momentum is older, too.
+        explosion: Times the usual squared length of a change, from which on the rate is halved. SGD with momentum
+            diverges without that, at a rate that one machine just bears.
+        averaged_power: The power of the gain that averaged gradients earn, which have no lookahead.
+        skewed_gain: The largest gain with different data, whose short local steps damp no oscillation.
+        skewed_stretch: The factor of those local steps, which keeps the workers' models close to the common one.
+    """
+
+    memory: float = 0.8
+    drift: float = 0.38
+    lookahead: float = 1.0
+    newest_share: float = 1 / 7
+    momentum: float = 0.9
+    least_beta: float = 0.95
+    fixed_length: float = 0.5
+    slow_lag: float = 2.0
+    explosion: float = 4.0
+    averaged_power: float = 0.75
+    skewed_gain: float = 1.4
+    skewed_stretch: float = 0.15
+
+
+FITTED = Constants()
+"""Read as `constants.FITTED`, so that a benchmark can switch one of them off."""
