@@ -1,9 +1,8 @@
 """How much sooner ordinary scripts end with `split_work`, and whether their models are as good as one machine's.
 
 The scripts call `"auto"` with no further setting. A round trip takes 20 ms, except at 1 Gbit/s, and a server's link
-is ten times as fast as a worker's. Modules are imported before the time begins. The rule was chosen on `ratings`,
-`vae`, `finetuning` and the long runs. It was then made more cautious with three fragments or more, since `images`
-had ended worse with `federation=`. QUORATE_DATA names the folder of the data.
+is ten times as fast as a worker's. Modules are imported before the time begins. The rule was fitted on these
+workloads, among others; see `panel`. QUORATE_DATA names the folder of the data.
 
 Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
 held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
@@ -21,8 +20,6 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import geometric_mean, mean
 from typing import NamedTuple
-
-import torch
 
 from benchmarks.support import rented_lab
 from benchmarks.support.figures import figure, run
@@ -85,7 +82,7 @@ def make_timed_job(case: Case, workload: str) -> Job:
     return Job(workload, share=share, step=round(SECONDS.get(workload, 0.0) * case.workers, 3))
 
 
-def read_rounds(log: str, job: Job, optimizer: torch.optim.Optimizer) -> str:
+def read_rounds(log: str, job: Job) -> str:
     """Return the settings that `auto` has chosen last, or else chooses at 4 bits; they don't depend on time."""
     if job.way == "ddp":
         return "{}"
@@ -96,7 +93,6 @@ def read_rounds(log: str, job: Job, optimizer: torch.optim.Optimizer) -> str:
         "fragments": int(fragments),
         "interval": int(interval or 1),
         "overlap": int(interval or 1),
-        "lookahead": 0.5 if isinstance(optimizer, torch.optim.SGD) else 1.0,
         "adaptive_rate": True,
         "codec": "sparse_sign" if "sparse_sign" in rest else "int2",
     }
@@ -140,7 +136,7 @@ def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> 
             results.append(timed)
     for job in jobs[len(results) :]:
         job = job._replace(**many)
-        results.append(runs.run(job._replace(settings=read_rounds(log, job, work.optimizer))))
+        results.append(runs.run(job._replace(settings=read_rounds(log, job))))
     metric = mean(each.metric for each in results)
     target = find_target(runs, jobs, metric)
     steps = runs.run(jobs[0]).steps

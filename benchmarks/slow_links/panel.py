@@ -4,20 +4,23 @@ QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.p
 
 Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 24 small workloads whose rates are tuned
 for one machine. The rule was fitted on one half, and then run once on the other. A lower metric is better; its change
-is over one machine's mean, and the limit is the largest change that still counts as good. The last table switches off
-one constant at a time, on the workload that needs it.
+is over one machine's mean, and the limit is the largest change that still counts as good. A further table
+switches off one constant at a time, on the workload that needs it.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 from math import inf
 from pathlib import Path
 from statistics import geometric_mean, mean
 
+from benchmarks.slow_links.finish_sooner import CASES, ORDINARY, SECONDS
 from benchmarks.support import panel_workloads
+from benchmarks.support.paths import RESULTS
 from benchmarks.support.figures import data_folder, figure, run, skip
-from benchmarks.support.simulated_runs import FAST, Simulated, SimulatedRuns, Verdict, find_workload
+from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
 from quorate.programs._local_steps.roster import Machine
 
 EIGHT = (FAST,) * 8
@@ -42,6 +45,8 @@ def _describe_change(metric: float, verdict: Verdict) -> str:
 
 
 def _list_seeds(workload: str, options: argparse.Namespace, machines: tuple[Machine, ...] = EIGHT) -> list[Simulated]:
+    if workload in ORDINARY:  # with the step time of its real runs
+        machines = (Machine(round(len(EIGHT) * SECONDS[workload] / STEP_SECONDS, 3)),) * len(machines)
     return [Simulated(workload, seed, 0.1 if options.quick else 1.0, machines) for seed in range(options.seeds)]
 
 
@@ -102,10 +107,25 @@ def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
             figure(f"{name}: {column}", number, table="constant and its case", row=row, column=column, text=text)
 
 
+def show_forecasts(runs: SimulatedRuns, options: argparse.Namespace) -> None:
+    """Record how far the simulator is from the last timed runs of `finish_sooner`."""
+    stored = json.loads((RESULTS / "finish_sooner.json").read_text(encoding="utf-8"))
+    timed = {each["figure"]: each for run in stored for each in run["figures"]}
+    for name in ORDINARY:
+        real = timed[f"{CASES['eight'].label}: {name}"]
+        (outcome,) = runs.run(_list_seeds(name, options)[:1])
+        errors = {"steps": outcome.steps / real["steps"][0] - 1, "time": outcome.seconds / real["seconds"][1] - 1}
+        for row, error in errors.items():
+            place = {"table": "the simulator's error against real processes", "row": row, "column": name}
+            figure(
+                f"forecast of {row}: {name}", abs(error), 0.15, at_least=False, text=f"{100 * error:+.0f} %", **place
+            )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="a tenth of one workload, and one seed")
-    parser.add_argument("--case", choices=[*HALVES, "constants"], default="held-out")
+    parser.add_argument("--case", choices=[*HALVES, "constants", "forecast"], default="held-out")
     parser.add_argument("--workload", nargs="+", help="default: all of a half")
     parser.add_argument("--constant", nargs="+", choices=SWITCHES, default=list(SWITCHES))
     parser.add_argument("--seeds", type=int, default=3)
@@ -121,6 +141,8 @@ def main() -> None:
     runs = SimulatedRuns(options.store, options.cores)
     if options.case == "constants":
         show_switches(runs, options)
+    elif options.case == "forecast":
+        show_forecasts(runs, options)
     else:
         show_half(runs, options.case, options)
 

@@ -1,35 +1,30 @@
 """The speed-up of `split_work` with more machines, slow ones, thin links, and different data.
 
-QUORATE_DATA names the folder of the data. `stacked_workers` describes the simulation.
+QUORATE_DATA names the folder of the data.
 
-Reading: The speed-up and its condition are those above, over the fastest machine. The simulation of a process group has
-Quorate's plan, rates and codecs, with steps of a second. It counts no packet headers and no start of processes, so it
-flatters small models on thin links. Real runs have one seed, and the time of a fast worker. In a random cluster, two to
-eight machines are up to 4 times slower than the first, and their links up to 10 times thinner than 4 bits.
+Reading: The speed-up and its condition are those above, over the fastest machine. Simulated runs are those of `auto` with
+`split_work = true`, with steps of 0.2 s and a round trip of 20 ms. They count no time for encoding. Real runs have one
+seed, and the time of a fast worker. In a random cluster, two to eight machines are up to 4 times slower than the first,
+and their links up to 10 times thinner than 4 bits.
 """
 
 from __future__ import annotations
 
 import argparse
-import json
 import random
-from collections.abc import Sequence
-from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
 
 from benchmarks.slow_links.finish_sooner import SECONDS, describe_gain, find_target
-from benchmarks.support import ordinary_workloads, rented_lab, stacked_workers
+from benchmarks.support import ordinary_workloads, rented_lab
 from benchmarks.support.figures import figure, run
-from benchmarks.support.forked_machines import FORK
 from benchmarks.support.ordinary_runs import Job, Runs
-from benchmarks.support.stacked_workers import Outcome
+from benchmarks.support.simulated_runs import FAST, Simulated, SimulatedRuns
 from quorate.programs._local_steps.roster import Machine
 
 WORKLOADS = ("ratings", "vae", "characters")
-SIZES = (2, 4, 8, 16, 32, 64)
-FAST = Machine(1.0)
+SIZES = (2, 4, 8, 16)
 
 
 class Cluster(NamedTuple):
@@ -52,69 +47,37 @@ REAL = tuple(CLUSTERS)[:4]
 TRANSPORTS = {"auto": "process group", "federation": "`federation=`"}
 
 
-class Simulated(NamedTuple):
-    """One simulated run."""
-
-    workload: str
-    cluster: Cluster
-    seed: int = 0
-    share: float = 1.0
-
-    def run(self) -> Outcome:
-        """Simulate it."""
-        return stacked_workers.simulate(
-            getattr(ordinary_workloads, self.workload.title()), *self.cluster, self.seed, self.share
-        )
-
-
-def simulate_all(jobs: Sequence[Simulated], store: Path | None) -> dict[Simulated, Outcome]:
-    """Simulate on two cores what a file does not have yet."""
-    known = {}
-    if store is not None and store.exists():
-        known = dict(map(json.loads, store.read_text().splitlines()))
-    missing = [each for each in dict.fromkeys(jobs) if json.dumps(each) not in known]
-    with ProcessPoolExecutor(2, FORK) as pool:
-        for job, outcome in zip(missing, pool.map(Simulated.run, missing), strict=True):
-            known[json.dumps(job)] = outcome
-            if store is not None:
-                with store.open("a") as file:
-                    print(json.dumps([json.dumps(job), outcome]), file=file)
-    return {each: Outcome(*known[json.dumps(each)]) for each in jobs}
-
-
-def show_simulated(runs: Runs, clusters: dict[str, Cluster], table: str, options: argparse.Namespace) -> None:
+def show_simulated(runs: SimulatedRuns, clusters: dict[str, Cluster], table: str, options: argparse.Namespace) -> None:
     """Record a table of simulated speed-ups."""
     share = 0.1 if options.quick else 1.0
     cells = {
-        (row, workload): [Simulated(workload, cluster, seed, share) for seed in range(options.seeds)]
+        (row, workload): [Simulated(workload, seed, share, *cluster) for seed in range(options.seeds)]
         for row, cluster in clusters.items()
         for workload in options.workload
     }
-    outcomes = simulate_all([job for jobs in cells.values() for job in jobs], options.simulated)
+    runs.run([job for jobs in cells.values() for job in jobs])
+    heading = f"{table}; simulated, {options.seeds} seed{'s' * (options.seeds > 1)}"
     for (row, workload), jobs in cells.items():
-        metric = mean(outcomes[each].metric for each in jobs)
-        gain = mean(outcomes[each].speed_up for each in jobs)
-        limit = find_target(runs, [Job(workload, seed=each.seed, share=share) for each in jobs], metric)
-        text = describe_gain(gain, metric, limit, digits=2)
-        heading = f"{table}; simulated, {options.seeds} seed{'s' * (options.seeds > 1)}"
-        more = {"metric": metric, "limit": limit, "plan": outcomes[jobs[0]].plan}
-        figure(f"{row}: {workload}", gain, table=heading, row=row, column=workload, text=text, **more)
+        verdict = runs.judge(jobs)
+        text = describe_gain(verdict.speed_up, verdict.metric, verdict.limit, digits=2)
+        more = {"metric": verdict.metric, "limit": verdict.limit, "plan": runs.run(jobs)[0].plan}
+        figure(f"{row}: {workload}", verdict.speed_up, table=heading, row=row, column=workload, text=text, **more)
 
 
-def show_random_clusters(runs: Runs, workload: str, store: Path | None) -> None:
+def show_random_clusters(runs: SimulatedRuns, workload: str) -> None:
     """Record what a random further machine does to 50 random clusters."""
     pairs = []
     for seed in range(50):
         draw = random.Random(seed)
         machines = (FAST, *(Machine(4 ** draw.random(), 10 ** draw.random()) for _ in range(draw.randint(2, 8))))
-        pairs.append([Simulated(workload, Cluster(each)) for each in (machines[:-1], machines)])
-    outcomes = simulate_all([job for pair in pairs for job in pair], store)
-    ratios = [outcomes[more].speed_up / outcomes[fewer].speed_up for fewer, more in pairs]
-    limit = find_target(runs, [Job(workload)], max(each.metric for each in outcomes.values()))
+        pairs.append([Simulated(workload, machines=each) for each in (machines[:-1], machines)])
+    runs.run([job for pair in pairs for job in pair])
+    verdicts = [[runs.judge([job]) for job in pair] for pair in pairs]
+    ratios = [more.speed_up / fewer.speed_up for fewer, more in verdicts]
     place = {"table": "a further machine in 50 random clusters; simulated", "row": workload}
     figure("least ratio", min(ratios), 0.9, column="least ratio of speed-ups", text=f"{min(ratios):.2f}", **place)
     figure("mean ratio", mean(ratios), column="mean ratio", text=f"{mean(ratios):.2f}", ratios=ratios, **place)
-    worst = 100 * (max(each.metric for each in outcomes.values()) / limit - 1)
+    worst = 100 * max(each.metric / each.limit - 1 for pair in verdicts for each in pair)
     figure("worst model", worst, column="worst model", text=f"{worst:.1f} % worse", **place)
 
 
@@ -143,19 +106,20 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    parser.add_argument("--cores", type=int, default=2, help="for simulated runs")
     options = parser.parse_args()
-    options.simulated = options.store and options.store.with_suffix(".simulated")
     if options.quick:
         options.seeds = 1
         options.workload = WORKLOADS[:1]
     runs = Runs(rented_lab.require_lab(options.netlab, *ordinary_workloads.FILES), options.store, None)
+    simulated = SimulatedRuns(options.store and options.store.with_suffix(".simulated"), options.cores)
     if options.case == "unequal":
-        show_simulated(runs, CLUSTERS, "machines, at 4 bits unless stated", options)
+        show_simulated(simulated, CLUSTERS, "machines, at 4 bits unless stated", options)
     elif options.case == "sizes":
         clusters = {f"{size} at {bits:g} bits": Cluster((FAST,) * size, bits) for bits in (4.0, 0.4) for size in SIZES}
-        show_simulated(runs, clusters, "equal machines", options)
+        show_simulated(simulated, clusters, "equal machines", options)
     elif options.case == "random":
-        show_random_clusters(runs, options.workload[0], options.simulated)
+        show_random_clusters(simulated, options.workload[0])
     else:
         clusters = {row: CLUSTERS[row] for row in REAL}
         if options.case == "classes":

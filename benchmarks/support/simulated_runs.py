@@ -21,7 +21,7 @@ from quorate.programs._local_steps.roster import Machine
 from quorate.programs._scaling import constants
 
 STEP_SECONDS = 0.2
-"""Of the fastest machine."""
+"""Of a machine whose relative time is 1."""
 FAST = Machine(1.0)
 
 
@@ -35,7 +35,7 @@ class Simulated(NamedTuple):
     """One run.
 
     Args:
-        machines: Their times relative to the first one's; none for one machine's plain loop.
+        machines: Their relative times, the fastest first; none for one machine's plain loop.
         bits: The budget of a link whose slowdown is 1.
         changed: The constants of the rule that have other values.
     """
@@ -124,5 +124,6 @@ class SimulatedRuns:
             limit = max(limit, mean(self.measure_alone(jobs[0], 0.9)))
         steps = simulated_scripts.count_steps(find_workload(jobs[0].workload), jobs[0].share)
         fewer_steps = mean(steps / each.steps for each in outcomes)
-        speed_up = mean(steps * STEP_SECONDS / each.seconds for each in outcomes)
+        seconds = steps * STEP_SECONDS * jobs[0].machines[0].step_seconds
+        speed_up = mean(seconds / each.seconds for each in outcomes)
         return Verdict(metric, limit, mean(alone), max(alone) - min(alone), fewer_steps, speed_up)

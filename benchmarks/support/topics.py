@@ -43,6 +43,7 @@ TOPICS = (
         " DDP, and fixed codecs are slower.",
         (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),
+            Section("panel", "Is the model as good with any optimizer?"),
             Section("unequal_machines", "What do unequal or many machines gain?"),
             Section("masked_scripts", "What do masks cost a script?"),
             Section(
