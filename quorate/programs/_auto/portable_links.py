@@ -49,7 +49,9 @@ class _Queues:
 
     def send(self, rank: int, data: bytes) -> None:
         """Queue a message."""
-        body = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
+        body = torch.empty(0, dtype=torch.uint8, device="cpu")
+        if data:
+            body = torch.frombuffer(bytearray(data), dtype=torch.uint8)
         message = Ragged((torch.tensor([self._series], device="cpu"), body))
         self._sending.append(self._node.send(rank, message, _QUEUE_TAG))
 

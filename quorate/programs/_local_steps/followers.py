@@ -61,6 +61,10 @@ def _split(data: bytes | bytearray, templates: Sequence[Message]) -> list[Messag
     return [tuple(map(take, each)) for each in templates]
 
 
+def _take_average(local: Tensor, average: Tensor) -> None:
+    write_slice(local, slice(0, len(average)), average)
+
+
 class _RosterAverager(StreamAverager):
     """What both roles have in common; `node` is that of all real workers."""
 
@@ -218,7 +222,7 @@ class LeaderAverager(_RosterAverager):
         await super().finish(step, in_transit)
         self._last_changes.clear()  # they have the final codec
         await self.hand_over(step)
-        write_slice(view_unrounded(self.local, self._rounding), slice(0, len(self.average)), self.average)
+        await self._write_models(_take_average)
 
     async def hand_over(self, step: int) -> None:
         """Bring the trail close to the average, and continue from the trail."""
@@ -227,7 +231,7 @@ class LeaderAverager(_RosterAverager):
             self._tell_guests(data)
             self._apply_to_trail(fragment, change, step)
         # What the codec has left out stays in the leaders' parameters, and leaves with their next changes.
-        self.average.copy_(self._trail)
+        await self._write_models(lambda _, average: average.copy_(self._trail))
         self._begin_series()
 
     def shared_state(self) -> Tree:
@@ -273,7 +277,7 @@ class FollowerAverager(_RosterAverager):
         self._pieces += data[_ROUND.size + rates.nbytes :]
         number, piece = self._take_turn()
         if piece == self._roster.spacing - 1:
-            self._merge(self._fragments[number], self._pieces, self._unanswered.get(number), step)
+            await self._merge(self._fragments[number], self._pieces, self._unanswered.get(number), step)
             self._pieces = bytearray()
             self._answer(number, step)
 
@@ -282,10 +286,10 @@ class FollowerAverager(_RosterAverager):
         data: bytearray = await self._everyone._receive_queued(self._host)
         return data
 
-    def _merge(self, fragment: Fragment, data: bytearray, own: Outgoing | None, step: int) -> None:
+    async def _merge(self, fragment: Fragment, data: bytearray, own: Outgoing | None, step: int) -> None:
         messages = _split(data, [each.template for each in fragment])
-        local = view_unrounded(self.local, self._rounding)
-        fragment.merge_answer(local, self.average, messages, own, self._list_contexts(fragment, step))
+        contexts = self._list_contexts(fragment, step)
+        await self._write_models(partial(fragment.merge_answer, answer=messages, own=own, contexts=contexts))
 
     def _answer(self, number: int, step: int) -> None:
         """Send a change. It stays in this worker's model for a cycle, or the next steps would repeat it."""
@@ -309,6 +313,6 @@ class FollowerAverager(_RosterAverager):
     async def hand_over(self, step: int) -> None:
         """Continue from the leaders' average."""
         for fragment in self._make_final_fragments():
-            self._merge(fragment, await self._receive(), None, step)
-        write_slice(view_unrounded(self.local, self._rounding), slice(0, len(self.average)), self.average)
+            await self._merge(fragment, await self._receive(), None, step)
+        await self._write_models(_take_average)
         self._begin_series()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -183,17 +183,24 @@ class StreamAverager:
         """Merge a fragment; with `resets`, this worker's parameters then take the values of the average."""
         outcome = await self._in_transit.pop(fragment).outcome
 
-        def apply(local: Tensor, average: Tensor, rounding: Tree) -> tuple[Tensor, Tensor, Tree]:
-            unrounded = view_unrounded(local, rounding)
-            outcome.merge(unrounded, average)
+        def merge(local: Tensor, average: Tensor) -> None:
+            outcome.merge(local, average)
             for bucket in self._fragments[fragment] if resets else ():
-                write_slice(unrounded, bucket.place, average[bucket.place])
-            return local, average, rounding
+                write_slice(local, bucket.place, average[bucket.place])
 
-        merged = await self._node.compute(apply, self.local, self.average, self._rounding, donate=True)
-        self.local, self.average, self._rounding = merged
+        await self._write_models(merge)
         self._residuals |= outcome.residuals
         return outcome
+
+    async def _write_models(self, write: Callable[[Tensor, Tensor], object]) -> None:
+        """Let a function change the unrounded parameters and the average in place; simulated ranks may share them."""
+
+        def apply(local: Tensor, average: Tensor, rounding: Tree) -> tuple[Tensor, Tensor, Tree]:
+            write(view_unrounded(local, rounding), average)
+            return local, average, rounding
+
+        written = await self._node.compute(apply, self.local, self.average, self._rounding, donate=True)
+        self.local, self.average, self._rounding = written
 
     async def finish(self, step: int, in_transit: Collection[int]) -> None:
         """Give all workers the same parameters, by one more exchange of each fragment; two are in transit at a time."""
