@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import io
 import warnings
 from collections.abc import Callable, Iterator, Sequence
@@ -79,8 +80,7 @@ class Twin:
         self._steps = 0
         self.groups = self._optimizer.param_groups
         for group in self.groups:
-            # A resumed optimizer may count its steps here.
-            group.update({key: each for key, each in self._optimizer.defaults.items() if _is_zero(each)})
+            group.update(_list_counters(self._optimizer))
         self.set("lr", rate)
         self.set("weight_decay", 0.0)
         if hasattr(self._optimizer, "train"):  # a schedule-free one steps only in this mode
@@ -137,6 +137,20 @@ class Twin:
             for each in filter(_can_train, group["params"]):
                 kinds.setdefault((number, each.dtype, each.dim() > 1), []).append(each)
         return [flatten_tensors(each) for each in kinds.values()]
+
+
+def _list_counters(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the first values of what a resumed optimizer may have counted in its groups.
+
+    An argument of the constructor is a setting instead, such as a momentum that only some groups have.
+    """
+    settings = {name for kind in type(optimizer).__mro__ for name in _list_arguments(kind)}
+    return {key: each for key, each in optimizer.defaults.items() if _is_zero(each) and key not in settings}
+
+
+def _list_arguments(kind: type) -> list[str]:
+    constructor = vars(kind).get("__init__")
+    return list(inspect.signature(constructor).parameters) if inspect.isfunction(constructor) else []
 
 
 def _is_zero(value: Any) -> bool:
