@@ -14,6 +14,8 @@ LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
 RESERVE = 1.15
 """Times a transfer's time that is planned for, since steps and transfers vary."""
+FOLLOWING_MARGIN = 1.06
+"""Times the speed that followers must promise, since their last model costs time."""
 FRESH_AGE = 2.0
 """The age of changes, in steps, below which a clock runs hardly faster."""
 _USUAL_CORRELATION, _USUAL_STEP = 0.08, 300  # of fresh changes, and of the workers, in forecasts

@@ -12,6 +12,7 @@ from statistics import median_low
 from typing import NamedTuple
 
 from quorate.programs._local_steps.planner import (
+    FOLLOWING_MARGIN,
     RESERVE,
     Forecast,
     Link,
@@ -23,7 +24,6 @@ from quorate.programs._local_steps.planner import (
 from quorate.programs._scaling.lateness import Effort, find_efforts, find_trust
 from quorate.programs._scaling.rule import find_gain
 
-_MARGIN = 1.06  # times the speed that followers must promise, since their last model costs time
 _NEAR = 1.15  # the ratio of times up to which machines count as equal
 _JITTER = 0.01  # seconds by which the steps of equal machines may seem to differ
 _LEAST_DELAY = 4.5  # steps from a leader's average to the round that has a follower's answer
@@ -76,7 +76,9 @@ def plan_roster(
             leaders = tuple(number for number, each in enumerate(fits) if each)
             if leaders:
                 rosters.append(_forecast_roster(leaders, machines, links, workers, limits))
-    return max(filter(None, rosters), key=lambda each: each.speed / (_MARGIN if each.followers else 1), default=None)
+    return max(
+        filter(None, rosters), key=lambda each: each.speed / (FOLLOWING_MARGIN if each.followers else 1), default=None
+    )
 
 
 def _list_limits(times: Sequence[float]) -> list[float]:

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.planner import (
+    FOLLOWING_MARGIN,
     WITH_SERVER,
     Forecast,
     Link,
@@ -33,7 +34,6 @@ from quorate.programs._scaling.rule import find_gain
 _FEWEST = 3  # measurements of a link before a choice, and rounds between two choices
 _KEPT = 15
 _WORTH = 1.02  # times the progress that another pace must promise, since a change drops the updates in transit
-_WORTH_FOLLOWING = 1.08  # the same for other followers, each of which needs the whole model at last
 _STEPS_PER_NOISE = 200.0  # with 1 % of noise in the measurements, the second choice must have saved two steps
 _MOST_STEPS = 16.0  # the limit of that, so that a noisy link is followed, too
 _RECOVERED = 1.5  # times the time of a usual leader's link, below which a follower leads again
@@ -219,7 +219,7 @@ class Chooser:
         if len(options) == 1:
             return options[0]
         speeds = [self._forecast_speed(pace, workers, {each: seconds[each] for each in option}) for option in options]
-        speeds[0] *= _WORTH_FOLLOWING
+        speeds[0] *= FOLLOWING_MARGIN
         return options[speeds.index(max(speeds))]
 
     def _forecast_speed(self, pace: Pace, workers: Workers, followers: Mapping[int, float]) -> float:
