@@ -260,7 +260,7 @@ class Work:
         """Yield all items, and return whether each step has taken equally many."""
         clock = self._script.clock
         made = clock.made
-        strides = set()
+        strides: set[int] = set()
         pending = 0
         positions = watched.get_positions()
         for pair in enumerate(data.resume() if isinstance(data, Begun) else data):

@@ -89,7 +89,9 @@ class Rates:
             are_new = 2 * median(own.made for own in updates) < min(record.step, record.pace.cycle)
             rate = 0.0 if are_new else median(own.rate for own in updates)
             self._state = rule.update(self._state, self._conditions, fragment, each, rate)
-        self._follow_optimizers({worker: each.update for worker, each in counted.items()})
+        self._updates |= {worker: each.update for worker, each in counted.items()}
+        if not round.is_final:  # after which the pace stays as it is
+            self._follow_optimizers()
         if self._method.pace is None and not round.is_final:
             if self._method.is_adaptive and record.scripts.clock:  # whose workers should have the same data
                 self.watch.note_ages(round)
@@ -102,11 +104,10 @@ class Rates:
             self._verdict_due = 4 * record.step
             self._name_spare_workers()
 
-    def _follow_optimizers(self, updates: Mapping[int, Update]) -> None:
+    def _follow_optimizers(self) -> None:
         """Take what the workers' trials have shown, which they make only once they have a clock."""
         record = self._record
-        known = self._updates | dict(updates)
-        self._updates = {worker: each for worker, each in known.items() if worker in record.workers}
+        self._updates = {worker: each for worker, each in self._updates.items() if worker in record.workers}
         if not self._updates:
             return
         has_fixed_length = all(each.has_fixed_length for each in self._updates.values())
