@@ -1,4 +1,7 @@
-"""Records in `run.json`, and prints, the training strategy that a program has chosen, whenever it changes."""
+"""Records in `run.json`, and prints, the training strategy that a program has chosen, whenever it changes.
+
+If the program has a clock, its last reading is recorded, too.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +14,7 @@ from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import Recorder
+from quorate.programs._auto.simulated_script import CLOCK
 from quorate.programs._auto.ways import CHOICE, Way
 from quorate.runs import run_folder
 
@@ -22,6 +26,7 @@ class _Observer:
         """Wrap a recorder to record changes of the training strategy in the run folder `where`."""
         self._recorder, self._where = recorder, where
         self._last: Way | None = None
+        self._clock: dict[str, int] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._recorder, name)
@@ -42,7 +47,14 @@ class _Observer:
             if self._last is None or way.should_report_after(self._last):
                 self._record_strategy(step, way)
             self._last = way
+            if metrics and CLOCK in metrics:
+                self._clock = {"step": step, "work": int(metrics[CLOCK])}
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)
+
+    def record_clock(self) -> None:
+        """Write into `run.json` for how many steps of one machine the steps so far have counted."""
+        if self._clock:
+            run_folder.update(self._where, {CLOCK: self._clock})
 
     def _record_strategy(self, step: int, way: Way) -> None:
         """Append a new strategy to `run.json` and print it, unless a resumed run merely continues its last strategy."""
@@ -64,4 +76,6 @@ def _without_forecast(way: str) -> str:
 @contextmanager
 def observing(recorder: Recorder, where: Path, ranks: Sequence[int], size: int) -> Iterator[Recorder]:
     """Yield a recorder that also records the strategies that the program chooses; see `quorate.runs.observers`."""
-    yield _Observer(recorder, where) if 0 in ranks else recorder
+    observer = _Observer(recorder, where)
+    yield observer if 0 in ranks else recorder
+    observer.record_clock()

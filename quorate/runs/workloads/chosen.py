@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
+from quorate.programs._auto.simulated_script import CLOCK
+from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE, SCATTERED, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
 from quorate.runs.recipe.recipe_tables import cluster_table, codec_tables, minimal_tables, with_program
@@ -31,7 +33,7 @@ class Chosen(Replicated):
         """Return a line naming the initial strategy, and a caveat on the forecast if some machines are unused."""
         way, every = initial_strategy(recipe, recipe.workers, training), recipe.record.checkpoint
         lines = [(CHOICE, str(way))]
-        if recipe.tables["program"].get("split_work"):
+        if recipe._has_clock:
             lines.append(("", "the forecast counts all `steps`; only the run itself measures how many its clock skips"))
         if not way.uses_all:
             when = f"every {every} steps (`checkpoint` in [record]) and at the end" if every else "at the end"
@@ -44,9 +46,11 @@ class Chosen(Replicated):
         return ""
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
-        """Return the result's summary lines, preceded by the last training strategy that was chosen."""
-        ways = [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
-        return ways + super().outcome(where, facts)
+        """Return the result's summary lines, preceded by the last strategy that was chosen, and by a clock's gain."""
+        lines = [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
+        if CLOCK in facts:
+            lines.append(f"{facts[CLOCK]['step']} steps did the work of {facts[CLOCK]['work']} steps of one machine")
+        return lines + super().outcome(where, facts)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:
         """Forecast the run's costs from an equivalent recipe whose training strategy is fixed."""
@@ -65,7 +69,16 @@ class _StrategyFound(Exception):
 
 
 class _FirstCommit(NullRecorder):
-    """A recorder that ends a simulation at its first step, when the strategy is known."""
+    """A recorder that ends a simulation at the first step with a chosen strategy.
+
+    Args:
+        has_clock: Whether the program stands for a script, which chooses only after it has timed its first steps.
+        steps: Those of the whole run.
+    """
+
+    def __init__(self, has_clock: bool, steps: int) -> None:
+        self._has_clock = has_clock
+        self._steps = steps
 
     def commit(
         self,
@@ -76,15 +89,19 @@ class _FirstCommit(NullRecorder):
         shared: Tree,
         own: Tree,
         metrics: Mapping[str, float] | None = None,
-    ) -> NoReturn:
+    ) -> None:
         """End the simulation by raising `_StrategyFound` with the strategy in the shared state."""
-        raise _StrategyFound(Way.from_state(branch(shared, CHOICE)))
+        choice = branch(shared, CHOICE)
+        is_timing = self._has_clock and not Timings.from_state(choice).alone
+        if not is_timing or step == self._steps:
+            raise _StrategyFound(Way.from_state(choice))
 
 
 def initial_strategy(recipe: Recipe, size: int, training: PreparedTask) -> Way:
     """Return the strategy that the program would choose at the start, on the machines of the recipe's cluster."""
+    steps = recipe.steps or 1
     try:
-        ShortSimulations(recipe, size, training).run(recipe.steps or 1, recorder=_FirstCommit())
+        ShortSimulations(recipe, size, training).run(steps, recorder=_FirstCommit(recipe._has_clock, steps))
     except _StrategyFound as found:
         return found.way
     raise AssertionError("a program commits its steps")

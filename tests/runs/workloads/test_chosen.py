@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import json
+import math
 
 import pytest
 
@@ -9,6 +10,7 @@ from quorate.analyses.advice.strategies import list_strategies
 from quorate.runs.forecast import forecast, summary
 from quorate.runs.recipe.recipe import parse
 from quorate.runs.run import resume, simulate
+from quorate.runs.workloads.chosen import Chosen
 
 RECIPE = """
 workers = 2
@@ -80,3 +82,36 @@ def test_resumed_run_keeps_its_strategy(tmp_path):
         simulate(found, 2, where, progress=stop)
     assert resume(where)["parameters_sha256"] == whole["parameters_sha256"]
     assert len(json.loads((where / "run.json").read_text())["choice"]) == 1
+
+
+def recipe_with_clock(tmp_path, length="steps = 60"):
+    text = RECIPE.format(rate="10 Mbit/s", slow="1 ms", steps=0).replace("steps = 0", f"{length}\nsplit_work = true")
+    text = text.replace("batch = 64", "batch = 4").replace('"1 ms"', '"100 ms"').replace("0.005", "0.001")
+    return parse(text, "auto", tmp_path)
+
+
+@pytest.mark.integration
+def test_a_run_with_a_clock_streams_as_check_says_resumes_and_tells_its_gain(tmp_path):
+    found = recipe_with_clock(tmp_path)
+    where = tmp_path / "run"
+    (told,) = [text for label, text in summary(found) if label == "choice"]
+    assert told.startswith("streaming_sgd")
+
+    def stop(step, measures):
+        if step == 25:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        simulate(found, 2, where, progress=stop)
+    result = resume(where)
+    facts = json.loads((where / "run.json").read_text())
+    assert facts["choice"][1]["way"] == told
+    assert 30 < result["steps"] < 60
+    line = f"{result['steps']} steps did the work of 60 steps of one machine"
+    assert line in Chosen().outcome(where, facts)
+
+
+def test_the_epochs_of_a_clock_are_those_of_one_machine(tmp_path):
+    found = recipe_with_clock(tmp_path, "epochs = 2")
+    training = found.training(2, None)
+    assert found.with_steps(training).steps == math.ceil(2 * len(training.task.train) / 4)
