@@ -115,6 +115,31 @@ class WithoutRate(OwnAdamW):
         return self.rate
 
 
+class SearchingRate(OwnAdamW):
+    """Like Prodigy, it begins with tiny steps, and lengthens them while its gradients point away from the start."""
+
+    def move(self, parameter, state, change):
+        distance = parameter - state.setdefault("start", parameter.clone())
+        state["size"] = max(state.get("size", 1e-6), float((distance * change.sign()).mean()))
+        parameter.add_(change, alpha=state["size"])
+
+
+class Lion(torch.optim.Optimizer):
+    """Algorithm 2 of Chen et al., "Symbolic discovery of optimization algorithms", 2023, without weight decay."""
+
+    def __init__(self, parameters, lr=0.01, betas=(0.9, 0.99)):
+        super().__init__(parameters, {"lr": lr, "betas": betas})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            first, second = group["betas"]
+            for each in group["params"]:
+                mean = self.state[each].setdefault("mean", torch.zeros_like(each))
+                each.sub_(group["lr"] * (first * mean + (1 - first) * each.grad).sign())
+                mean.copy_(second * mean + (1 - second) * each.grad)
+
+
 class Clamping(OwnAdamW):
     def move(self, parameter, state, change):
         parameter.add_(change).clamp_(-0.4, 0.4)

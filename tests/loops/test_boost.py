@@ -10,7 +10,7 @@ from quorate.loops.script._clock import Clock
 from quorate.training._optimizer_trial import Behaviour
 
 
-@pytest.mark.parametrize(("betas", "plain_steps"), [((0.9, 0.999), 4), ((0.9, 0.95), 1), ((0.99, 0.99), 1)])
+@pytest.mark.parametrize(("betas", "plain_steps"), [((0.9, 0.999), 4), ((0.9, 0.95), 1), ((0.99, 0.99), 4)])
 def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(betas, plain_steps):
     weight = torch.zeros(1, requires_grad=True)
     weight.grad = torch.ones(1)
@@ -18,7 +18,7 @@ def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(betas, p
     for _ in range(plain_steps):
         plain.step()
     with Boost(boosted, Behaviour()).apply(
-        RateFactors(boost=5, gain=5).follow_clock(SimpleNamespace(gain=4, mean_gain=4))
+        RateFactors(boost=5, gain=5).follow_clock(SimpleNamespace(gain=4, forgetting=4))
     ):
         boosted.step()
     torch.testing.assert_close(boosted.state[weight]["exp_avg_sq"], plain.state[weight]["exp_avg_sq"])

@@ -16,7 +16,6 @@ from quorate.programs._local_steps.planner import (
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import find_clock_boost
 
 WORKERS = Workers(8, step_seconds=1.0, is_adaptive=True, adaptive_rate=True, lookahead=1.0)
 
@@ -100,8 +99,9 @@ def test_the_coarse_codec_ages_changes_by_a_quarter():
 
 
 def test_the_forecast_correlation_grows_with_the_age_up_to_one():
-    for age, correlation in ((1.5, 0.05), (64, 0.2), (1e6, 1.0)):  # (64 / 2) ** 0.4 is 4
-        assert forecast_boost(5, age) == pytest.approx(find_clock_boost(correlation, 5, age))
+    for age, correlation in ((1.5, 0.08), (64, 0.32), (1e6, 1.0)):  # (64 / 2) ** 0.4 is 4
+        risk = min(1, correlation + 0.38 * age**0.5 / 301 ** (1 / 3))
+        assert forecast_boost(5, age) == pytest.approx((1 / 25 + 24 / 25 * risk**2) ** -0.5)
 
 
 def test_different_data_limit_the_cycle_to_two_steps_with_adam_and_otherwise_to_one():
@@ -139,3 +139,10 @@ def test_a_clock_limits_the_coarse_codec_to_a_cycle_of_four_steps():
 def test_a_cycle_of_over_32_steps_gets_a_warning():
     assert describe_rare_averages(32) == ""
     assert "every 33 steps, so a run of less than 660 steps" in describe_rare_averages(33)
+
+
+@pytest.mark.parametrize("limits", [IN_GROUP, WITH_SERVER])
+@pytest.mark.parametrize(("size", "has_clock", "fragments"), [(8, True, 2), (8, False, 1), (2, True, 1)])
+def test_many_workers_with_a_clock_keep_two_fragments_on_a_fast_link(limits, size, has_clock, fragments):
+    workers = Workers(size, 1.0, adaptive_rate=True, has_clock=has_clock)
+    assert plan_rounds([Link(0.001, 0.001, 0.0, 0.0)], workers, limits).rounds.fragments == fragments

@@ -26,8 +26,8 @@ from quorate.exchange.codecs.sparse_sign import SparseSign
 from quorate.exchange.codecs.top_k import TopK
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan
-from quorate.programs._local_steps.step_lengths import Effort
 from quorate.programs._local_steps.stream_averager import StreamAverager
+from quorate.programs._scaling.lateness import Effort
 from quorate.programs.streaming_sgd import streaming_sgd
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same, bound
@@ -250,7 +250,7 @@ class Observed(StreamAverager):
         await super().receive(fragment, sent, step)
         self.is_check_due = step == 3
 
-    def hand_over(self, step):
+    async def hand_over(self, step):
         self.handed_over = step
 
 
@@ -279,6 +279,7 @@ class Script(SimpleNamespace):
 
     has_clock = is_uneven = sits_out = False
     followers = ()
+    max_gain = None
     boost = 1.3
     largest_lr = 0.02
 
@@ -332,26 +333,25 @@ def test_a_script_keeps_its_fixed_boost_unless_the_rate_adapts(adaptive_rate, bo
     node = run_chosen(script, adaptive_rate=adaptive_rate, lookahead=0.0 if adaptive_rate else 0.75)
     assert script.factors == (boost, 1 if adaptive_rate else 1 + 0.75 / 1.5, adaptive_rate)
     assert script.offers_mean
-    assert script.worth == node.averager.control.worth
     assert node.averager.rate == script.largest_lr
     assert not node.watched
 
 
 def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
     script = Script(has_clock=True)
-    node = run_chosen(script, interval=3, load_balancing=True)
-    assert script.factors[1] == node.averager.control.stretch > 1  # already for the first step
+    node = run_chosen(script, interval=3, load_balancing=True, adaptive_rate=True)
+    assert script.factors[1] == pytest.approx(1 + 1 / 2.5)  # already for the first step
     assert node.watched == [(1, pytest.approx(2), 3)]
-    assert node.averager.control.efforts == [Effort(), Effort()]
+    assert node.averager.conditions.efforts == (Effort(), Effort())
 
 
 def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_is_not_timed():
-    efforts = [Effort(), Effort(speed=0.5)]
+    efforts = (Effort(), Effort(speed=0.5))
     script = Script(has_clock=True, followers={1: 0.5}, sits_out=True)
     roster = SimpleNamespace(list_efforts=lambda: efforts, spacing=1)
-    node = run_chosen(script, {"roster": roster}, load_balancing=True)
+    node = run_chosen(script, {"roster": roster}, load_balancing=True, adaptive_rate=True)
     assert script.is_behind == node.averager.is_behind
-    assert node.averager.control.efforts == efforts
+    assert node.averager.conditions.efforts == efforts
     assert node.watched == [(1, 0, 1)]
 
 

@@ -25,7 +25,7 @@ from tests.copies import copying
 from tests.loops.federation.machines import find_port
 from tests.released import fleet_script
 from tests.released.fleet_script import DECAY_STEPS, WORKERS, create, draw_batch, take_step
-from tests.released.old_code import ROOT, extract_release, make_environment
+from tests.released.old_code import COMMITS, ROOT, extract_release, make_environment
 
 pytestmark = pytest.mark.processes
 
@@ -166,7 +166,9 @@ def read_old_fields(release):
     return fields
 
 
-@pytest.mark.parametrize("revision", REVISIONS, ids=lambda each: each.release)
+@pytest.mark.parametrize(
+    "revision", [each for each in REVISIONS if each.release in COMMITS], ids=lambda each: each.release
+)
 def test_a_revision_has_exactly_the_messages_and_fields_of_its_release(revision):
     old = read_old_fields(revision.release)
     for module in (messages, wire, setup, naming):

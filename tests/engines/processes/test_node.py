@@ -14,6 +14,7 @@ from quorate.core.errors import RunError
 from quorate.core.node import Departed
 from quorate.engines import PeerError
 from quorate.engines.processes import node as node_module
+from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.launcher import launch
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.process_group import join
@@ -263,7 +264,7 @@ def test_a_node_keeps_its_queues_and_names_the_rank_when_they_are_aborted(alone,
 
     monkeypatch.setattr("quorate.engines.processes.heartbeats._TIMEOUT", 0.0)
     monkeypatch.setattr(node_module, "PeerQueues", Queues)
-    assert [alone._receive_queued(0), alone._receive_queued(0)] == [b"a", b"b"]
+    assert [drive(alone._receive_queued(0)), drive(alone._receive_queued(0))] == [b"a", b"b"]
     alone._abort_hops()
     with pytest.raises(PeerError, match="recv from rank 0 failed"):
-        alone._receive_queued(0)
+        drive(alone._receive_queued(0))

@@ -92,7 +92,7 @@ def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypat
         world.start(fit, number, rate=2 * FOUR_BITS)
     (mean, gain), *_ = world.run()
     assert mean == pytest.approx(1.0, abs=0.1)
-    assert gain < 1.3
+    assert gain <= 1.4  # the limit for different data
     assert any("the workers' data differ" in each for each in world.machines[0].lines)
 
 

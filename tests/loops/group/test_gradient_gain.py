@@ -2,30 +2,30 @@ from __future__ import annotations
 
 import random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.script._boost import RateFactors
-from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl
-from quorate.training._rate_tolerance import Tolerance
+from quorate.programs._scaling import rule
+from quorate.training._step_response import StepResponse
 from tests.loops.group.ranks import run_workers
 from tests.tiny import randn
 
 
-def measure(gradients, optimizer, has_fixed_length=False):
+def measure(gradients, optimizer, max_gain=None):
     """Return boost, stretch and gain after each step, given the gradients (steps, workers, d)."""
 
     def script(worker):
         held = gradients[0, 0].clone()
         loop = SimpleNamespace(
-            optimizer=worker.optimizer,
-            training=SimpleNamespace(_tolerance=Tolerance(True, has_fixed_length=has_fixed_length)),
+            training=SimpleNamespace(max_gain=max_gain),
             layout=SimpleNamespace(parameters=SimpleNamespace(numel=len(held))),
             _gradients=SimpleNamespace(sample=lambda stride, end: held[:end:stride].clone()),
         )
-        gain = GradientGain(loop, worker.node.replicas)
+        gain = GradientGain(loop, worker.node.replicas, StepResponse(normalises=optimizer is torch.optim.Adam))
         factors = []
         for rows in gradients:
             held.copy_(rows[worker.rank])
@@ -58,38 +58,39 @@ def list_lone_steps(gradients, normalises):
 
 
 @pytest.mark.parametrize(
-    ("optimizer", "power", "has_fixed_length", "dtype"),
+    ("optimizer", "power", "dtype"),
     [
-        (torch.optim.SGD, 0.8, False, torch.float32),
-        (torch.optim.Adam, 0.4, False, torch.bfloat16),
-        (torch.optim.Adam, 0.4, True, torch.float32),
+        (torch.optim.SGD, 0.75, torch.float32),
+        (torch.optim.Adam, 0.375, torch.bfloat16),
     ],
 )
-def test_the_gain_follows_the_agreement_of_the_steps_that_each_worker_would_make(
-    monkeypatch, optimizer, power, has_fixed_length, dtype
-):
-    gradients = (1 + randn(4, 3, 20) + randn(3, 20, seed=1)).to(dtype)
+def test_the_gain_follows_the_agreement_of_the_steps_that_each_worker_would_make(monkeypatch, optimizer, power, dtype):
+    gradients = (0.3 + randn(8, 3, 20) + 0.3 * randn(3, 20, seed=1)).to(dtype)
     gradients[:, :, 0] = 0  # an unused entry
-    control = RateControl()
-    control.efforts = [Effort()] * 3
-    control.has_fixed_length = has_fixed_length
+    correlation = 1
+    gain = 1
     expected = []
     squares = []
-    for steps in list_lone_steps(gradients, optimizer is torch.optim.Adam):
+    for done, steps in enumerate(list_lone_steps(gradients, optimizer is torch.optim.Adam), 1):
         lengths = steps.norm(dim=1, keepdim=True)
         agreement = (steps / lengths).mean(0).square().sum().item()
-        squares.append((lengths.mean().item() * control.boost * control.stretch) ** 2)
-        control.add_round(0, Measured(agreement, squares[-1]), 1.0)
-        expected.append(pytest.approx((control.boost**power, 1.5, control.boost**0.8), rel=1e-5))
+        squares.append((lengths.mean().item() * (gain + 1 / 1.5)) ** 2)
+        correlation = 0.8 * correlation + 0.2 * max(0, (3 * agreement - 1) / 2)
+        risk = min(1, correlation + 0.38 * 1.5**0.5 / (done + 1) ** (1 / 3))
+        gain = (1 / 9 + 8 / 9 * risk**2) ** -0.5
+        expected.append(pytest.approx((gain**power, 1.5, gain**0.75), rel=1e-5))
+    assert gain > 1.1
 
-    def add_round(self, fragment, measured, rate, plain=RateControl.add_round):
-        reported.append(measured.square)
-        plain(self, fragment, measured, rate)
+    update = Mock(wraps=rule.update)
+    monkeypatch.setattr(rule, "update", update)
+    assert measure(gradients, optimizer) == expected
+    assert [each.args[3].square for each in update.call_args_list[::3]] == pytest.approx(squares, rel=1e-5)
 
-    reported = []
-    monkeypatch.setattr(RateControl, "add_round", add_round)
-    assert measure(gradients, optimizer, has_fixed_length) == expected
-    assert reported[::3] == pytest.approx(squares, rel=1e-5)
+
+def test_the_gain_of_averaged_gradients_stays_within_the_users_limit():
+    gradients = randn(8, 3, 20)
+    assert measure(gradients, torch.optim.SGD)[-1][2] > 1.2
+    assert 1 < measure(gradients, torch.optim.SGD, max_gain=1.2)[-1][2] <= 1.2
 
 
 def test_a_step_with_an_overflow_counts_as_one_without_gradients():
@@ -101,8 +102,8 @@ def test_a_step_with_an_overflow_counts_as_one_without_gradients():
 
 
 def test_exploding_gradients_end_the_boost_but_do_not_lower_the_scripts_rate():
-    gradients = randn(4, 2, 20)
-    gradients[3] *= 1000
+    gradients = randn(6, 2, 20)
+    gradients[5] *= 1000
     *_, before, after = measure(gradients, torch.optim.SGD)
     assert before[0] > 1
     assert after == (1, 1.5, 1)

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.loops.script._clock import find_gain
 from quorate.training._optimizer_trial import Behaviour
 from tests.loops.group.ranks import average_every, make_program, run_workers
 
@@ -83,12 +82,10 @@ def test_local_steps_are_not_taken_for_replicas_that_have_come_apart():
     assert run_workers(script) == [4, 4]
 
 
-@pytest.mark.parametrize(("worth", "workers"), [(0.0, 2), (6.0, 6)])
-def test_a_measured_boost_sets_the_rate_and_the_gain_also_of_a_skipped_update(worth, workers):
+def test_a_measured_boost_sets_the_rate_and_the_gain_also_of_a_skipped_update():
     def script(worker):
         with worker.open(make_program()) as loop:
             worker.script.clock.is_running = True
-            worker.training.worth = worth
             worker.training.set_factors(1.5, 2.0, adapts_rate=True)
             worker.step()
             assert worker.x == pytest.approx(3 * (1 + 2 * worker.rank))
@@ -101,8 +98,7 @@ def test_a_measured_boost_sets_the_rate_and_the_gain_also_of_a_skipped_update(wo
             worker.step()
             return [*gains, loop.gain]
 
-    expected = [find_gain(1.5, workers), find_gain(4.0, workers), 1]
-    assert run_workers(script)[1] == pytest.approx(expected, abs=1 / 16)  # the clock counts sixteenths
+    assert run_workers(script)[1] == [1.5, 4, 1]
 
 
 def test_rates_are_not_compared_while_some_workers_follow_but_right_afterwards():

@@ -19,6 +19,7 @@ from quorate.loops.group import _collectives, _transport
 from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._outside_state import OPEN_LOOPS
 from quorate.loops.group.program_adapter import LoopTraining
+from quorate.programs._scaling import constants
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training._optimizer_trial import Behaviour, Compensation
 from tests.loops.group.ranks import ROUNDED, Point, average_every, make_program, run_workers
@@ -297,10 +298,11 @@ def test_a_clock_gives_the_workers_one_seed_and_different_random_numbers(capsys)
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize(("program", "momentum"), [(synchronous_sgd, 0.0), (make_program(), 0.9)])
-def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, momentum):
+@pytest.mark.parametrize(("program", "sets_own_rate"), [(synchronous_sgd, True), (make_program(), False)])
+def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, sets_own_rate):
     def script(adapting, worker):
-        optimizers = [torch.optim.SGD([each], momentum=momentum) for each in worker.model.parameters()]
+        optimizers = [torch.optim.SGD([each]) for each in worker.model.parameters()]
+        optimizers[1].behaviour = Behaviour(sets_own_rate=sets_own_rate)
         with worker.open(program, optimizers):
             for loop in worker.transport.loops[:adapting]:
                 loop.training.set_factors(1.0, adapts_rate=True)
@@ -314,7 +316,7 @@ def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, mo
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, is_running):
+def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, monkeypatch, is_running):
     def script(worker):
         with worker.open():
             worker.transport.begin_clock()
@@ -323,8 +325,9 @@ def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, is_runni
             worker.optimizer.step()
         return worker.x
 
-    # The gradients are orthogonal, so the agreement moves halfway from 1 to 1/2.
-    boost = (1 / 0.75) ** 0.8 if is_running else 1
+    # The gradients are orthogonal, so the correlation falls from 1 to 0.8. A young model would add to that risk.
+    monkeypatch.setattr(constants, "FITTED", constants.Constants(drift=0))
+    boost = (1 / 4 + 3 / 4 * 0.8**2) ** (-0.75 / 2) if is_running else 1
     assert run_workers(script, optimizer=WITH_MOMENTUM) == pytest.approx([-0.5 * boost] * 2)
     assert capsys.readouterr().err.count("act like a larger batch") == 1
 

@@ -1,7 +1,6 @@
 from __future__ import annotations
 
 import pickle
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,6 +9,7 @@ from torch import nn
 
 from quorate.core.errors import QuorateError
 from quorate.loops.script._boost import Boost, RateFactors
+from quorate.programs._scaling.clock import WorkClock
 from quorate.training._optimizer_trial import Behaviour, try_optimizer
 from tests.loops import optimizers
 
@@ -79,8 +79,11 @@ def create_groups(kind, rates, decays):
 
 @pytest.mark.parametrize(("mean_gain", "limited"), [(1.5, 3), (2.5, 4)])
 def test_the_clocks_gain_moves_from_the_boost_to_the_stretch_and_is_at_most_twice_its_mean(mean_gain, limited):
-    factors = RateFactors(6, 5, [0.1], 7).follow_clock(SimpleNamespace(gain=4, mean_gain=mean_gain))
-    assert factors == (1.5, 20, [0.1], limited)
+    clock = WorkClock()
+    clock.gain = 4
+    clock.updates = 9
+    clock.surplus = 10 * mean_gain - 9 - 4
+    assert RateFactors(6, 5, [0.1], 7).follow_clock(clock) == (1.5, 20, [0.1], limited, ())
 
 
 @pytest.mark.parametrize(("boost", "stretch"), [(1, 1), (1, 2), (4, 1), (4, 3), (0.5, 2)])
@@ -125,27 +128,31 @@ def test_a_frozen_weight_is_not_stretched():
     assert not weight.any()
 
 
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, torch.optim.NAdam, optimizers.ClippedAdamW])
 @pytest.mark.parametrize(
-    ("betas", "gain", "second"),
-    [((0.9, 0.99), 1.5, 0.99**1.5), ((0.9, 0.98), 4, 0.95), ((0.97, 0.98), 4, 0.97), ((0.5, 0.9), 4, 0.9)],
+    ("betas", "gain", "shortened"),
+    [
+        ((0.9, 0.99), 1.5, (0.9, 0.99**1.5)),
+        ((0.9, 0.98), 4, (0.9, 0.95)),
+        ((0.97, 0.98), 4, (0.95, 0.95)),
+        ((0.5, 0.9), 4, (0.5, 0.9)),
+    ],
 )
-def test_the_second_beta_falls_with_the_gain_but_not_below_its_limits(betas, gain, second):
-    optimizer = torch.optim.AdamW([torch.zeros(1)], betas=betas)
+def test_the_betas_fall_with_the_gain_but_not_below_their_limits(kind, betas, gain, shortened):
+    optimizer = kind([torch.zeros(1)], betas=betas)
     with Boost(optimizer, Behaviour()).apply(RateFactors(gain=gain)):
-        assert optimizer.param_groups[0]["betas"] == (betas[0], second)
+        assert optimizer.param_groups[0]["betas"] == shortened
 
 
 @pytest.mark.parametrize(
     ("kind", "settings", "has_hooks"),
     [
-        (torch.optim.NAdam, {}, False),
-        (optimizers.ClippedAdamW, {}, False),
         (torch.optim.Adam, {}, True),
         (torch.optim.Adam, {"lr": torch.tensor(0.1)}, False),
         (torch.optim.Adam, {"betas": (torch.tensor(0.9), torch.tensor(0.999))}, False),
     ],
 )
-def test_betas_stay_unless_the_step_is_plain_adam_with_numbers(kind, settings, has_hooks):
+def test_betas_stay_if_the_step_has_hooks_or_may_be_compiled(kind, settings, has_hooks):
     optimizer = kind([torch.zeros(1)], **settings)
     with Boost(optimizer, Behaviour()).apply(RateFactors(gain=4), has_hooks):
         assert optimizer.param_groups[0]["betas"][1] == 0.999
@@ -283,3 +290,13 @@ def test_a_subtracted_rate_is_the_scripts_own():
 def test_a_write_that_loses_the_scripts_rate_is_refused(change):
     with pytest.raises(QuorateError, match="no longer known"):
         write_raised_rate(change)
+
+
+def test_the_betas_of_another_librarys_optimizer_are_shortened_only_within_the_step():
+    weight = nn.Parameter(torch.zeros(1))
+    weight.grad = torch.ones(1)
+    optimizer = optimizers.Lion([weight])
+    with Boost(optimizer, Behaviour()).apply(RateFactors(gain=3)):
+        optimizer.step()
+    assert optimizer.state[weight]["mean"].item() == pytest.approx(1 - 0.99**3)
+    assert optimizer.param_groups[0]["betas"] == (0.9, 0.99)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.loops.script._clock import Clock, Place, Share, find_gain
+from quorate.loops.script._clock import Clock, Place, Share
 from quorate.programs._rounds.messages import Cursor
 
 
@@ -15,14 +15,6 @@ def run_clock(*gains):
         clock.set_gain(0, gain)
         clock.count_step()
     return clock
-
-
-def test_the_gain_keeps_a_reserve_of_the_boost_as_far_as_gradients_are_no_noise():
-    assert find_gain(4, workers=4) == 4
-    assert find_gain(3, workers=2) == 3
-    assert find_gain(2, workers=8) == pytest.approx(2 - 2 * 0.18 * 3 / 4)
-    assert find_gain(3, workers=1) == pytest.approx(3 - 3 * 0.18 / 2)  # an unknown number of workers
-    assert find_gain(1.1, workers=8) == 1
 
 
 def test_a_share_starts_at_its_cursor_and_its_turn_rotates_with_the_passes():

@@ -61,10 +61,16 @@ def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one()
     run.train(4)
     assert run.finish() == (  # 20 + 15 * 2 seconds
         "5 steps did the work of 20 in 21 s; this machine alone would need about 50 s: if the model is as good, a"
-        " speed-up of 2.38"
+        " speed-up of 2.38. If the model is worse, limit the gain, as by `max_gain=2.0` in `quorate.distributed`"
     )
     run.report.steps_wait = True
     assert "2.38 at most" in run.finish()
+
+
+def test_no_limit_is_advised_without_a_gain():
+    run = Run(gain=1)
+    run.train(5)
+    assert "max_gain" not in run.finish()
 
 
 def test_what_a_latecomer_skips_is_no_gain():

@@ -167,9 +167,9 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
     model = torch.nn.ParameterList([torch.zeros(4096, 3)])
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     with with_speeds([1, 1, 1], (1, 1, 12), rate=40.0) as (_, read_output), pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.programs._local_steps.step_lengths.find_trust", lambda _, lag: 0.5 if lag else 1.0)
-        patch.setattr("quorate.programs._local_steps.step_lengths.RateControl.boost", 1.0)
-        patch.setattr(roster, "_MARGIN", 0.5)
+        patch.setattr("quorate.programs._scaling.rule.find_trust", lambda _, lag: 0.5 if lag else 1.0)
+        patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.0)
+        patch.setattr(roster, "FOLLOWING_MARGIN", 0.5)
         with distribute(model, optimizer):
             for step in quorate.split_work(range(100)):
                 optimizer.zero_grad()

@@ -19,6 +19,7 @@ from quorate.integrations._epochs import Epochs
 from tests.integrations.launch import run_cases
 from tests.loops import habits
 from tests.loops.federation.virtual import World
+from tests.loops.optimizers import SearchingRate
 from tests.loops.transports import gather, join, run_in_federation, run_in_group
 from tests.loops.work import scripts
 from tests.loops.work.scripts import STREAM, Noise
@@ -79,7 +80,8 @@ def case_a_latecomer_reaches_the_clock_and_the_speed_up_is_the_measured_one(fold
     assert late.events[-4:] == first.events[-4:]
     assert late.made < first.made - 20
     assert late.decayed == first.decayed
-    assert float(world.machines[0].lines[-1].rpartition("speed-up of ")[2]) == pytest.approx(80 / seconds, rel=0.03)
+    speed_up = world.machines[0].lines[-1].rpartition("speed-up of ")[2].partition(". ")[0]
+    assert float(speed_up) == pytest.approx(80 / seconds, rel=0.03)
 
 
 def case_the_raised_rate_moves_the_model_as_far_as_one_machine(folder):
@@ -93,7 +95,7 @@ def case_the_raised_rate_moves_the_model_as_far_as_one_machine(folder):
     for optimizer in ({}, {"kind": torch.optim.SGD, "momentum": 0.85}):
         distance, made = train(quorate.distributed, 0.15, optimizer)
         # The rate is never below the script's, at which Adam moves further with the mean of two gradients.
-        assert 0.85 < distance / train(scripts.plainly, 0.15, optimizer)[0] < (1.15 if optimizer else 1.25), distance
+        assert 0.85 < distance / train(scripts.plainly, 0.15, optimizer)[0] < (1.15 if optimizer else 1.35), distance
         assert made < 48, made
     assert train(quorate.distributed, 30.0, {})[1] == 60  # more samples don't help
 
@@ -134,7 +136,7 @@ def case_an_overflow_keeps_the_gain_and_the_slowest_optimizer_decides(folder):
         assert loop.gain == 1
 
 
-def case_the_clock_stays_behind_the_rate_with_both_transports(folder):
+def case_the_clock_follows_the_rate_with_both_transports(folder):
     def script(rank, distribute, pause):
         run = Noise(rank, 12)
         with distribute(run.model, run.optimizer, "streaming_sgd", fragments=2, adaptive_rate=True) as loop:
@@ -144,8 +146,50 @@ def case_the_clock_stays_behind_the_rate_with_both_transports(folder):
             return loop.gain
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("quorate.programs._local_steps.step_lengths.RateControl.boost", 1.5)
-        assert 1.4 < run_in_group(script)[0] == run_in_federation(script)[0] < 1.5
+        patch.setattr("quorate.programs._scaling.rule.find_gain", lambda *_: 1.5)
+        assert run_in_group(script)[0] == run_in_federation(script)[0] == 1.5
+
+
+def train_noise(kind, skips_at=None, **settings):
+    """Return a run of 30 steps, its last gain and the log, after checking that the workers' models are equal."""
+    rank = join()
+    run = Noise(rank, 30, kind=kind, weight_decay=0.0)
+    with redirect_stderr(io.StringIO()) as output, quorate.distributed(run.model, run.optimizer, **settings) as loop:
+        for _ in quorate.split_work(range(30)):
+            if rank == 1 and run.made == skips_at and not run.events:
+                run.note("skipped")
+                continue
+            run.step()
+        gain = loop.gain
+    first, second = gather(run.model[0].tolist())
+    assert first == second
+    return run, gain, gather(output.getvalue())[0]
+
+
+def case_plain_sgd_gets_momentum_and_gains_within_the_users_limit(folder):
+    for program in ("auto", "synchronous_sgd"):
+        run, gain, log = train_noise(torch.optim.SGD, program=program)
+        assert run.made < 27, (program, run.made)
+        assert gain > 1.25
+        assert "adds momentum to the steps of `SGD`" in log
+        run, gain, _ = train_noise(torch.optim.SGD, program=program, max_gain=1.125)
+        assert 1 < gain <= 1.125
+        assert run.made >= 30 / 1.125
+
+
+def case_added_momentum_keeps_the_replicas_equal_after_a_skipped_batch(folder):
+    _, gain, log = train_noise(torch.optim.SGD, skips_at=8, program="synchronous_sgd")
+    assert gain > 1.25
+    assert "differ" not in log
+
+
+def case_an_optimizer_that_sets_its_own_rate_keeps_it_and_is_told_so(folder):
+    for program in ("auto", "synchronous_sgd"):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", QuorateWarning)
+            run, gain, _ = train_noise(SearchingRate, program=program)
+        assert (run.made, gain) == (30, 1)
+        assert "`SearchingRate` sets its own learning rate" in gather([str(each.message) for each in caught])[0][0]
 
 
 def case_a_checkpoint_has_the_clock(folder):

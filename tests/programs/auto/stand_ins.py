@@ -11,6 +11,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops.group.program_adapter import LoopTraining
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.ways import Way
+from quorate.training._step_response import StepResponse
 
 ENTRIES = 1 << 14
 STREAM = Way(period=4, codec="int2", overlap=1, adaptive_rate=True, seconds=1.0)
@@ -63,12 +64,14 @@ class Script(LoopTraining):
 
     program_seconds = 0.0
 
-    def __init__(self, optimizer=torch.optim.Adam, entries=ENTRIES, **attributes):
+    def __init__(self, optimizer=torch.optim.Adam, entries=ENTRIES, has_clock=False, **attributes):
         super().__init__(optimizer([torch.zeros(1)]), None, Rand(0))
         weight = torch.zeros(128, entries // 128)
         self.begin(bucket_layout([("weight", weight.shape)], weight.dtype), weight.flatten())
         self.lines = []
         self.report = self.lines.append
+        if has_clock:
+            self.response = StepResponse(newest_shares=(0.11,), momentum=0.9)
         vars(self).update(attributes)
 
 

@@ -17,7 +17,8 @@ from quorate.programs._auto.ways import DIFFERENT_DATA, NO_REASON, OWN_WEIGHTS, 
 from quorate.programs._load_balancing import LOAD
 from quorate.programs._local_steps.gpu_costs import GpuSeconds
 from quorate.programs._local_steps.planner import Link, Workers
-from quorate.programs._local_steps.step_lengths import Effort
+from quorate.programs._scaling.lateness import Effort
+from quorate.training._step_response import StepResponse
 from tests.programs.auto.stand_ins import ENTRIES, STREAM, Answers, Recipe, Script, make_policy
 
 TIMED, UNTIMED = Timings((10.0,) * 3, 3.0), Timings((0.0,) * 3, 0.0)
@@ -71,7 +72,8 @@ def test_a_loop_may_stream_at_once_with_a_clock_or_behind_a_larger_stream():
         (Script(), Limits()),
         (Recipe(), Limits()),
         (Script(has_clock=True), FREE),
-        (Script(torch.optim.SGD, has_clock=True), Limits()),
+        (Script(torch.optim.SGD, has_clock=True), FREE),
+        (Script(response=StepResponse("sets its own learning rate")), Limits()),
         (Script(has_clock=True, undoes_merges=True), Limits()),
         (Script(entries=128, all_of_loop=[Script(streams=True)]), FREE),
     ):

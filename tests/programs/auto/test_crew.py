@@ -14,6 +14,7 @@ from quorate.programs._auto.ways import SCATTERED, Way
 from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
 from quorate.programs._local_steps.planner import Link, Workers
 from quorate.programs._local_steps.stream_averager import StreamAverager
+from quorate.programs._scaling.rule import Conditions, Decision
 from quorate.training._script import NOT_YET_KNOWN
 from tests.programs.auto.stand_ins import STREAM, Answers, Node, Script
 
@@ -36,7 +37,9 @@ class Member:
         self.node = Node(rank=rank)
         self.script = Script(**{"has_same_data": True, "why_all_step": "", **attributes})
         self.crew = crew.Crew(self.node, self.script, self.script)
-        self.averager = SimpleNamespace(has_waited=False, is_check_due=False)
+        self.averager = SimpleNamespace(
+            has_waited=False, is_check_due=False, decision=Decision(), conditions=Conditions()
+        )
         self.done = 0
 
     def plan(self, seconds=UNEQUAL, way=STREAM, before=STREAM, rate=1e9, is_free=True):
@@ -79,6 +82,7 @@ def test_a_follower_prints_nothing_and_does_not_mind_late_rounds():
     assert member.crew.get_averager_type() is FollowerAverager
     member.averager = object.__new__(FollowerAverager)
     member.averager.is_check_due = False
+    member.averager.decision = Decision(has_exploded=True)
     assert member.run(20, seconds=4.0, pace=4.0) is None
     assert member.script.lines == []
 
@@ -227,14 +231,26 @@ def test_the_step_time_is_the_median_of_the_last_five_that_a_stream_has_made():
     assert member.crew.step_seconds == 0
 
 
-def test_spare_workers_are_named_at_step_128_and_then_four_times_as_late():
+def test_spare_workers_are_named_at_step_128_and_then_four_times_as_late(monkeypatch):
     member = Member()
-    member.averager.control = SimpleNamespace(list_spare_workers=iter([[2], [], [1]]).__next__)
+    verdicts = iter([[2], [], [1]])
+    monkeypatch.setattr(crew, "list_spare_workers", lambda *_: next(verdicts))
     for step in (127, 128, 511, 512, 2047, 2048):
         member.done = step - 1
         member.run(1)
     beginnings = [each.partition(",")[0] for each in member.script.lines]
     assert beginnings == ["step 129: without rank 2", "step 2049: without rank 1"]
+
+
+def test_an_explosion_is_reported_once_with_the_setting_that_limits_the_gain():
+    member = Member()
+    member.run(1)
+    member.averager.decision = Decision(has_exploded=True)
+    for _ in range(2):
+        member.run(1)
+    (line,) = member.script.lines
+    assert line.startswith("step 3: the workers' steps have suddenly grown")
+    assert "`max_gain=2`" in line
 
 
 def test_links_that_carry_only_the_coarse_codec_are_measured(monkeypatch, links):

@@ -80,7 +80,7 @@ def test_only_adaptive_local_steps_at_a_fixed_rate_are_boosted():
 def test_workers_look_ahead_only_with_an_adaptive_optimizer_or_rate():
     momentum = partial(torch.optim.SGD, momentum=0.9)
     for training, adapts, expected in (
-        (Script(has_clock=True), False, Workers(3, 0.5, is_adaptive=True, lookahead=1.0, has_clock=True)),
+        (Script(has_clock=True), False, Workers(3, 0.5, is_adaptive=True, has_clock=True)),
         (Script(momentum), True, Workers(3, 0.5, has_momentum=True, adaptive_rate=True, lookahead=0.5)),
         (Recipe(momentum), False, Workers(3, 0.5, has_momentum=True)),
     ):

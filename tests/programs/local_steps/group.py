@@ -119,7 +119,7 @@ class Node:
     def has_message(self, rank):
         return bool(self.list_queued(rank)) and not self.is_delayed
 
-    def _receive_queued(self, rank):
+    async def _receive_queued(self, rank):
         return self.list_queued(rank).popleft()
 
     def _open_queues(self):

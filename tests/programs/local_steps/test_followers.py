@@ -14,12 +14,12 @@ from quorate.programs._local_steps.followers import FollowerAverager, LeaderAver
 from quorate.programs._local_steps.remainders import view_unrounded
 from quorate.programs._local_steps.roster import Roster
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.step_lengths import Effort, find_trust
+from quorate.programs._scaling.lateness import Effort, find_trust
 from tests.programs.local_steps.group import Network, make_layout, make_training, run
 from tests.tiny import randn
 
 WHOLE = Rounds(1, adaptive_rate=True)
-HALVES = Rounds(2, lookahead=1.0)  # with a stretch of 1.5
+HALVES = Rounds(2, lookahead=1.0)  # with a stretch of 1.5, since the gain stays 1
 SLOW = Effort(0.5, lag=1.0)
 LAYOUT = make_layout(10)
 
@@ -39,7 +39,7 @@ class Group:
             training = make_training(layout)
             initial = torch.ones(layout.numel, dtype=layout.dtype)
             worker = kind(node, training, exchange or Exchange(), rounds, {"parameters": initial.clone()}, initial)
-            worker.control.efforts = roster.list_efforts()
+            worker.set_conditions(worker.conditions._replace(efforts=roster.list_efforts()))
             self.workers.append(worker)
             self.scripts.append(training.script)
         self.leaders = [self.workers[each] for each in leaders]
@@ -63,9 +63,9 @@ class Group:
             run(*(each.finish(self.step, ()) for each in role))
 
     def record_rounds(self, rank):
-        """Return the list that gets the measurements in place of a worker's rate control."""
+        """Return the list that gets the measurements in place of a worker's rule for the rate."""
         rounds = []
-        self.workers[rank].control.add_round = lambda fragment, measured, rate: rounds.append((*measured, rate))
+        self.workers[rank]._add_round = lambda fragment, measured, rate: rounds.append((*measured, rate))
         return rounds
 
 
@@ -204,7 +204,7 @@ def test_a_handover_drops_the_answers_that_no_round_has_taken():
         group.move([0.0, 50.0])
         group.exchange()
     for each in group.workers:
-        each.hand_over(2)
+        run(each.hand_over(2))
     group.exchange(3)
     assert [each.local.tolist() for each in group.workers] == [[1.0] * 10] * 2
 

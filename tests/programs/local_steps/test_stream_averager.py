@@ -11,6 +11,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.stream_averager import OWN_STATE, StreamAverager
+from quorate.programs._scaling import rule
 from tests.programs.local_steps.group import Network, make_layout, make_training, run
 
 
@@ -51,10 +52,10 @@ def test_scripts_compare_their_rates_and_learn_those_on_a_gpu_from_that():
     assert [each.rate for each in workers] == [1.0, scripts[1].rates.largest]
 
 
-def test_the_rate_control_gets_the_agreement_the_length_and_the_number_of_workers():
+def test_the_rule_gets_the_agreement_the_length_and_the_number_of_workers():
     workers, _ = make_workers(Rounds(1, adaptive_rate=True), torch.tensor([[3.0, 4.0], [5.0, 0.0]]))
     rounds = []
-    workers[0].control.add_round = lambda *arguments: rounds.append(arguments)
+    workers[0]._add_round = lambda *arguments: rounds.append(arguments)
     workers[0].rate = 0.3
     run_round(workers)
     assert rounds == [(0, pytest.approx((0.8, 25, 2)), 0.3)]
@@ -77,7 +78,7 @@ def test_a_round_averages_one_of_48_pieces_of_the_mean_squares(shares_squares):
 def test_the_last_average_has_a_finer_codec():
     rows = torch.tensor([[7.0, 1.0, -2.0, 4.0]])
     (worker,), _ = make_workers(Rounds(1), rows, exchange=Exchange(Int2()))
-    assert worker.control.fidelity == 0.58
+    assert worker.conditions.fidelity == 0.58
     run(worker.finish(1, ()))
     assert_close(worker.local, rows[0], rtol=0, atol=0.1)
 
@@ -85,9 +86,10 @@ def test_the_last_average_has_a_finer_codec():
 @pytest.mark.parametrize(("adaptive_rate", "boost"), [(True, 1.25), (False, 1.0)])
 def test_a_saved_boost_counts_only_with_an_adaptive_rate(adaptive_rate, boost):
     (first,), _ = make_workers(Rounds(1, adaptive_rate=True), torch.ones(1, 2))
-    first.control.assume_boost(1.25)
-    (resumed,), _ = make_workers(Rounds(1, adaptive_rate=adaptive_rate), torch.ones(1, 2), own=first.own_state())
-    assert resumed.control.boost == pytest.approx(boost)
+    saved = rule.write_state(rule.State(agreement=1.25 ** (-1 / 0.7)), first.conditions)
+    own = first.own_state() | {"rate_control": saved}
+    (resumed,), _ = make_workers(Rounds(1, adaptive_rate=adaptive_rate), torch.ones(1, 2), own=own)
+    assert resumed.decision.boost == pytest.approx(boost)
 
 
 def test_a_checkpoint_has_the_exact_factors_of_a_round_in_transit():

@@ -10,12 +10,19 @@ import torch
 
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.planner import WITH_SERVER, Link, Workers, forecast_boost, forecast_rounds
-from quorate.programs._local_steps.step_lengths import find_trust
+from quorate.programs._local_steps.planner import (
+    WITH_SERVER,
+    Link,
+    Workers,
+    forecast_boost,
+    forecast_risk,
+    forecast_rounds,
+)
 from quorate.programs._rounds import choice
 from quorate.programs._rounds.choice import Chooser, _ChangeDetector, describe_pace
 from quorate.programs._rounds.messages import Arrival, Pace, Packet
 from quorate.programs._rounds.method import COARSE
+from quorate.programs._scaling.lateness import find_trust
 from tests.programs.rounds.parts import ROBUST, make_method, make_update, vary
 
 PACE = Pace(number=3, period=2, fragments=8, adaptive_rate=True)
@@ -230,15 +237,17 @@ def test_followers_need_an_adaptive_clock_equal_data_and_a_plain_weighted_mean(p
         assert not find_followers(chooser, [1, 30], **other)
 
 
-@pytest.mark.parametrize(("gain", "followers"), [(1.079, set()), (1.081, {2})])
-def test_a_follower_must_make_the_run_eight_percent_faster(planner, gain, followers):
+@pytest.mark.parametrize(("gain", "followers"), [(1.059, set()), (1.061, {2})])
+def test_a_follower_must_make_the_run_six_percent_faster(planner, gain, followers):
     chooser = make_chooser(may_coarsen=True)
     report(chooser, 0)
     report(chooser, 1, step_seconds=4.0)
     report(chooser, 2, up=4.0, down=2.0, step_seconds=2.5)
-    others = 1 + 0.5 * find_trust(0.05, 2.5)
-    # A speed of 0.8 has a lag of 0.625. A follower adds 3 steps for its exchange, and a cycle.
-    leading, following = (forecast_boost(others + 0.8 * find_trust(0.05, lag), 2, True) for lag in (0.625, 5.625))
+    risk = forecast_risk(2, is_coarse=True)
+    # A speed of 0.8 has a lag of 0.5, and one of 0.5 a lag of 2. A follower's is 3 steps for its exchange, and a cycle.
+    leading = forecast_boost(1 + 0.5 * find_trust(risk, 2) + 0.8 * find_trust(risk, 0.5), 2, True)
+    excess = 1.3**0.5  # the late workers then make more steps than the other one
+    following = forecast_boost(1 + 0.5 * find_trust(risk, 2 * excess) + 0.8 * find_trust(risk, 5 * excess), 2, True)
     planner.slowdown = gain * leading / following
     choose(chooser, 3, has_clock=True)
     assert chooser.followers == followers

@@ -8,11 +8,13 @@ import pytest
 
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.step_lengths import Effort, Measured, RateControl, find_trust
 from quorate.programs._rounds.messages import Schedule
 from quorate.programs._rounds.rates import Rates
 from quorate.programs._rounds.record import Record
 from quorate.programs._rounds.scripts import Scripts
+from quorate.programs._scaling import rule
+from quorate.programs._scaling.lateness import find_trust
+from quorate.programs._scaling.measure import Measured
 from tests.programs.rounds.parts import ADAPTIVE, ROBUST, WHOLE, Observer, contribute, make_method, make_round, vary
 
 UNEQUAL = make_round(weights={3: 0.5, 5: 0.25}, speeds={3: 0.8, 5: 0.4})
@@ -23,14 +25,16 @@ def make_rates(pace=ADAPTIVE, clock=1, step=10, **settings):
     scripts = Scripts(schedule=Schedule(clock=clock))
     record = Record(training=1, version=1, step=step, pace=pace, workers=[1, 2, 3, 4], scripts=scripts)
     observer = Observer()
-    return Rates(make_method(**settings), record, observer), record, observer.lines
+    rates = Rates(make_method(adaptive_rate=pace.adaptive_rate, **settings), record, observer)
+    return rates, record, observer.lines
 
 
 def test_each_step_counts_by_its_samples_and_its_lag():
     rates, _, _ = make_rates()
-    counts = {3: 0.5, 5: 0.25 * find_trust(1, 2.5), 7: 0.25 * find_trust(1, 6)}
+    excess = 1.25**0.5  # late workers make 1.25 times the steps of the timely one
+    counts = {3: 0.5, 5: 0.25 * find_trust(1, 2 * excess), 7: 0.25 * find_trust(1, 6 * excess)}
     total = counts[3] + 0.5 * counts[5] + 0.75 * counts[7]
-    weights = rates.weigh(UNEQUAL, {7: Effort(0.75, lag=6)}).weights
+    weights = rates.weigh(UNEQUAL, {7: (0.75, 6)}).weights
     assert weights == pytest.approx({worker: each / total for worker, each in counts.items()})
 
 
@@ -38,7 +42,7 @@ def test_lags_weigh_more_if_slow_workers_make_most_of_the_steps():
     rates, _, _ = make_rates()
     speeds = dict(enumerate([1.0, 0.75] + [0.5] * 14))  # four times the steps of the first two
     weights = rates.weigh(make_round(weights=dict.fromkeys(speeds, 1.0), speeds=speeds), {}).weights
-    assert weights[2] / weights[0] == pytest.approx(find_trust(1, 2 * 2.5))
+    assert weights[2] / weights[0] == pytest.approx(find_trust(1, 2 * 2))
 
 
 def test_workers_without_steps_have_equal_weights():
@@ -57,9 +61,18 @@ def test_weights_stay_without_an_adaptive_clock_or_if_all_data_must_count(settin
     assert rates.weigh(UNEQUAL, {}) == UNEQUAL
 
 
+RESTARTED = (1 / 16 + 15 / 16 * (1 / 4 + 0.38 * 1.5**0.5 / 11 ** (1 / 3)) ** 2) ** -0.5  # from a correlation of 1 / 4
+
+
 @pytest.mark.parametrize(
     ("settings", "boost", "worth"),
-    [({"clock": 0}, 4, 0), ({"clock": 0, **ROBUST}, 2, 0), ({}, 4**0.98, 4), ({"has_fixed_length": True}, 2, 4)],
+    [
+        ({"clock": 0}, 4, 0),
+        ({"clock": 0, **ROBUST}, 2, 0),
+        ({}, RESTARTED, 4),
+        ({"has_fixed_length": True}, RESTARTED, 4),
+        ({"max_gain": 1.5}, 1.5, 4),
+    ],
 )
 def test_a_restarted_server_continues_with_at_most_the_stored_boost(settings, boost, worth):
     rates, record, _ = make_rates(vary(ADAPTIVE, boost=4.0), **settings)
@@ -76,13 +89,14 @@ def test_the_stretch_follows_the_fixed_or_else_the_measured_overlap():
 
 
 def test_the_rate_is_the_median_unless_most_workers_have_made_under_half_a_cycle(monkeypatch):
-    add_round = Mock()
-    monkeypatch.setattr(RateControl, "add_round", add_round)
+    update = Mock(wraps=rule.update)
+    monkeypatch.setattr(rule, "update", update)
     for step, made, rate in ((50, 4, 0.2), (50, 3, 0.0), (6, 3, 0.2)):
         rates, _, _ = make_rates(vary(ADAPTIVE, period=4, fragments=2), step=step)
+        rates.adapt_pace()
         counted = [contribute(made=1, rate=0.9), contribute(made=made, rate=0.1), contribute(made=50, rate=0.2)]
-        rates.measure(make_round(), {1: Measured(0.5, 2.0)}, counted)
-        add_round.assert_called_with(1, Measured(0.5, 2.0), rate)
+        rates.measure(make_round(), {1: Measured(0.5, 2.0)}, dict(enumerate(counted, 1)))
+        assert update.call_args.args[2:] == (1, Measured(0.5, 2.0), rate)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +111,7 @@ def test_the_watch_gets_readable_regular_rounds_and_the_ages_of_adam_with_a_cloc
     rates, _, _ = make_rates(uplink=Exchange(Int2()), **settings)
     rates.watch = Mock(skew=0.0)
     for is_final in (False, True):
-        rates.measure(make_round(is_final=is_final), {}, [])
+        rates.measure(make_round(is_final=is_final), {}, {})
     assert [each.args[2] for each in rates.watch.add.call_args_list] == fidelities
     assert rates.watch.note_ages.called == notes_ages
 
@@ -106,7 +120,7 @@ def test_the_watch_gets_readable_regular_rounds_and_the_ages_of_adam_with_a_cloc
 def test_a_skew_is_reported_once_and_corrected_unless_workers_may_lie(settings, skew, text):
     rates, record, lines = make_rates(**settings)
     for rates.watch.skew, count in ((0.0, 0), (0.456, 1), (0.456, 1)):
-        rates.measure(make_round(), {}, [])
+        rates.measure(make_round(), {}, {})
         assert len(lines) == count
     assert record.pace.skew == skew
     assert text in lines[0]
@@ -116,7 +130,7 @@ def test_a_fixed_pace_ignores_a_skew():
     record = Record(training=1, version=1, step=1, pace=WHOLE)
     rates = Rates(make_method(pace=WHOLE, lookahead=1.0), record, Observer())
     rates.watch.skew = 0.5
-    rates.measure(make_round(), {}, [])
+    rates.measure(make_round(), {}, {})
     rates.adapt_pace()
     assert record.pace == WHOLE
 
@@ -124,7 +138,7 @@ def test_a_fixed_pace_ignores_a_skew():
 def test_a_warning_says_once_that_the_momentum_of_a_worker_hides_a_skew():
     rates, _, lines = make_rates()
     for momenta, count in (([1.0], 0), ([0.0, 0.9], 0), ([0.9, 0.99], 1), ([1.0, 0.99], 1)):
-        rates.measure(make_round(), {}, [contribute(momentum=each) for each in momenta])
+        rates.measure(make_round(), {}, {worker: contribute(momentum=each) for worker, each in enumerate(momenta, 1)})
         assert len(lines) == count
 
 
@@ -132,14 +146,35 @@ def test_spare_workers_are_named_after_128_steps_and_whenever_the_run_is_four_ti
     rates, record, lines = make_rates(step=10)
     rates.weigh(UNEQUAL, {})
     for record.step in (137, 138, 551, 552):
-        rates.measure(make_round(), {}, [])
+        rates.measure(make_round(), {}, {})
     assert [each.split(",")[0] for each in lines] == ["step 138: without `w5`", "step 552: without `w5`"]
 
 
 def test_nobody_is_named_before_the_first_weights_or_without_a_spare_worker():
     rates, record, lines = make_rates()
     record.step = 500
-    rates.measure(make_round(), {}, [])
+    rates.measure(make_round(), {}, {})
     rates.weigh(make_round(weights={1: 1.0}, speeds={1: 1.0}), {})
-    rates.measure(make_round(), {}, [])
+    rates.measure(make_round(), {}, {})
     assert lines == []
+
+
+def test_the_rate_adapts_while_the_trials_of_all_workers_allow_it():
+    rates, record, _ = make_rates(WHOLE)
+    for updates, adapts in (({1: True, 2: False}, False), ({1: True}, False), ({2: True}, True), ({3: False}, False)):
+        rates.measure(make_round(), {}, {worker: contribute(bears_gain=each) for worker, each in updates.items()})
+        assert record.pace.adaptive_rate == adapts
+    record.workers.remove(3)
+    rates.measure(make_round(is_final=True), {}, {})
+    assert not record.pace.adaptive_rate
+    rates.measure(make_round(), {}, {})
+    assert record.pace.adaptive_rate
+
+
+@pytest.mark.parametrize(("clock", "notes"), [(1, 1), (0, 0)])
+def test_an_explosion_is_reported_once_if_there_is_a_clock(clock, notes):
+    rates, _, lines = make_rates(clock=clock)
+    for square in (1.0, 1.0, 1e6, 1e9):
+        rates.measure(make_round(), {0: Measured(1.0, square)}, {1: contribute(made=10, rate=0.1)})
+        rates.adapt_pace()
+    assert ["`max_gain=2`" in each for each in lines] == [True] * notes

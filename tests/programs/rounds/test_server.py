@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 import torch
 
-from quorate.programs._local_steps.step_lengths import find_trust
 from quorate.programs._rounds.choice import Chooser
 from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.messages import (
@@ -21,6 +20,7 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.programs._rounds.record import Record
 from quorate.programs._rounds.server import Server
+from quorate.programs._scaling.lateness import find_trust
 from tests.programs.rounds.parts import (
     ADAPTIVE,
     HALVES,
@@ -175,7 +175,7 @@ def test_mean_squares_are_averaged_and_other_tensors_refused(monkeypatch):
 
 @pytest.mark.parametrize(("has_ended", "boost"), [(False, 0.75**-0.7), (True, 1.0)])
 def test_only_a_regular_round_changes_the_boost_and_the_pace(monkeypatch, has_ended, boost):
-    run = Run(monkeypatch, pace=vary(ADAPTIVE, period=2), lookahead=1.0)
+    run = Run(monkeypatch, pace=vary(ADAPTIVE, period=2), lookahead=1.0, adaptive_rate=True)
     assert run.record.pace.stretch == 1.5
     for worker, change in ((1, [1.0, 0.0]), (2, [0.0, 1.0])):  # the agreement moves halfway from 1 to 1/2
         run.send(worker, 1 if has_ended else 2, {0: change}, has_ended=has_ended)
@@ -217,7 +217,7 @@ def test_a_follower_gets_one_result_when_rounds_have_taken_all_of_its_answer(mon
 
 
 def test_a_follower_counts_by_its_speed_and_lag_and_does_not_set_the_clock(monkeypatch):
-    run = Run(monkeypatch, pace=ADAPTIVE)
+    run = Run(monkeypatch, pace=ADAPTIVE, adaptive_rate=True)
     run.thin = [2]
     run.send(1, 1)
     run.send(2, 1, schedule=Schedule(clock=2, made=1))
