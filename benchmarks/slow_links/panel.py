@@ -18,8 +18,8 @@ from statistics import geometric_mean, mean
 
 from benchmarks.slow_links.finish_sooner import CASES, ORDINARY, SECONDS
 from benchmarks.support import panel_workloads
-from benchmarks.support.paths import RESULTS
 from benchmarks.support.figures import data_folder, figure, run, skip
+from benchmarks.support.paths import RESULTS
 from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
 from quorate.programs._local_steps.roster import Machine
 
