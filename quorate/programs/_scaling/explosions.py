@@ -19,6 +19,9 @@ ADVICE = (
     " highest that this model bears, so if the model ends worse, set `max_gain=2` or lower that rate"
 )
 """What a script with a clock is told of its first explosion."""
+ROUGH_LIMIT = 9.0
+"""Times the usual squared length, which no ordinary change has even while only a few are known."""
+_FEW_ROUNDS = 10  # of a fragment; with long cycles, the changes still grow for ordinary reasons until then
 _FIRST_STEPS, _FIRST_EXPLOSION = 32, 400.0  # the limit while an optimizer's momentum builds up
 _USUAL_STEPS = 100  # over which lengths are averaged
 _RECOVERY = 200  # steps after which a halved rate has doubled
@@ -67,6 +70,8 @@ def add_length(
     if before.rounds > 1:
         usual = before.usual + 2 * max(0.0, log(rate / before.rate))  # a falling rate shows only later
     share = max(min(rounds.cycle / _USUAL_STEPS, 0.1), 1 / (before.rounds / 2 + 1))
+    if before.rounds < _FEW_ROUNDS:
+        limit = max(limit, ROUGH_LIMIT)
     if before.rounds * rounds.cycle < _FIRST_STEPS:
         limit = max(limit, _FIRST_EXPLOSION)
     explodes = value - usual > log(limit) and square > before.last

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._scaling import constants, without_clock
-from quorate.programs._scaling.explosions import Ceiling, Length, add_length
+from quorate.programs._scaling.explosions import ROUGH_LIMIT, Ceiling, Length, add_length
 from quorate.programs._scaling.lateness import Effort, find_trust
 from quorate.programs._scaling.measure import Measured, find_correlation
 
@@ -161,7 +161,7 @@ def _watch_length(state: State, conditions: Conditions, fragment: int, square: f
     ceiling = state.ceiling.recover(conditions.rounds.interval)
     lengths = list(state.lengths)
     if rate > 0:
-        limit = constants.FITTED.explosion if conditions.efforts else without_clock.EXPLOSION
+        limit = constants.FITTED.explosion if conditions.efforts else ROUGH_LIMIT
         lengths[fragment], explodes = add_length(lengths[fragment], square, factor, rate, conditions.rounds, limit)
         if explodes:
             ceiling = ceiling.halve(factor / _find_shortening(conditions), state.rounds)

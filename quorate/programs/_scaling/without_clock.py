@@ -13,8 +13,6 @@ from quorate.programs._local_steps.settings import Rounds
 
 # With 0.5, the mean is as long as one change; with 1, it is their sum, which long cycles don't survive.
 _POWER, _UNWATCHED_POWER = 0.7, 0.5
-EXPLOSION = 9.0
-"""Times the usual squared length of a change, from which on the rate is halved."""
 _MEMORY = 0.95  # of the agreement, in each step
 # A worker's own model runs at the raised rate, too, which only frequent averages make safe.
 _LOCAL_BOOST, _LOCAL_BOOST_AT_AGE_ONE = 1.5, 10.0
