@@ -26,7 +26,8 @@ class _Observer:
         """Wrap a recorder to record changes of the training strategy in the run folder `where`."""
         self._recorder, self._where = recorder, where
         self._last: Way | None = None
-        self._clock: dict[str, int] = {}
+        self._entries: list[dict[str, Any]] = []
+        self._work = ""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._recorder, name)
@@ -48,22 +49,25 @@ class _Observer:
                 self._record_strategy(step, way)
             self._last = way
             if metrics and CLOCK in metrics:
-                self._clock = {"step": step, "work": int(metrics[CLOCK])}
+                self._work = f"{step} steps did the work of {metrics[CLOCK]:.0f} steps of one machine"
         self._recorder.commit(rank, step, now, loss, shared, own, metrics)
 
     def record_clock(self) -> None:
-        """Write into `run.json` for how many steps of one machine the steps so far have counted."""
-        if self._clock:
-            run_folder.update(self._where, {CLOCK: self._clock})
+        """Add to the last strategy for how many steps of one machine all steps so far have counted."""
+        if self._work:
+            self._entries[-1]["work"] = self._work
+            run_folder.update(self._where, {CHOICE: self._entries})
 
     def _record_strategy(self, step: int, way: Way) -> None:
         """Append a new strategy to `run.json` and print it, unless a resumed run merely continues its last strategy."""
         facts = run_folder.read(self._where)
         before = [each for each in facts[CHOICE] if each["step"] < step]
+        self._entries = before
         entry = {"step": step, "way": str(way), "speedup": way.gain or None}
         if before and self._last is None and _without_forecast(before[-1]["way"]) == _without_forecast(str(way)):
             return  # a resumed run goes on as it was
-        run_folder.update(self._where, {CHOICE: [*before, entry]})
+        self._entries = [*before, entry]
+        run_folder.update(self._where, {CHOICE: self._entries})
         if not facts.get(run_folder.WITHOUT_REPORT):  # a rehearsal is shorter than the run, and chooses otherwise
             print(f"step {step}: {way}", file=sys.stderr, flush=True)
 

@@ -9,7 +9,6 @@ from typing import Any
 
 from quorate.core.trees import Tree, branch
 from quorate.engines import NullRecorder
-from quorate.programs._auto.simulated_script import CLOCK
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE, SCATTERED, Way
 from quorate.runs.recipe.recipe import Recipe, resolve
@@ -47,9 +46,11 @@ class Chosen(Replicated):
 
     def outcome(self, where: Path, facts: Mapping[str, Any]) -> list[str]:
         """Return the result's summary lines, preceded by the last strategy that was chosen, and by a clock's gain."""
-        lines = [f"step {each['step']}: {each['way']}" for each in facts.get(CHOICE, [])[-1:]]
-        if CLOCK in facts:
-            lines.append(f"{facts[CLOCK]['step']} steps did the work of {facts[CLOCK]['work']} steps of one machine")
+        lines = []
+        for last in facts.get(CHOICE, [])[-1:]:
+            lines.append(f"step {last['step']}: {last['way']}")
+            if "work" in last:
+                lines.append(last["work"])
         return lines + super().outcome(where, facts)
 
     def forecast(self, recipe: Recipe, size: int, training: PreparedTask) -> Forecast:

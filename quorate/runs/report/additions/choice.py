@@ -10,5 +10,9 @@ from quorate.runs.report.run_record import RunRecord
 
 def tables(record: RunRecord) -> Iterator[str]:
     """Yield an HTML table of each chosen strategy with the step at which it began."""
-    rows = [[str(each["step"]), each["way"]] for each in record.facts["choice"]]
+    rows = []
+    for each in record.facts["choice"]:
+        rows.append([str(each["step"]), each["way"]])
+        if "work" in each:
+            rows.append(["in all", each["work"]])
     yield str(macros().table_section("Choices of the program", ("from step", "strategy and reason"), rows, kind="text"))
