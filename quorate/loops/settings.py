@@ -68,7 +68,7 @@ class LoopSettings:
         self.steps: int | None = settings.pop("steps", None)
         if self.steps is not None:
             self.steps = registry.convert_value("`steps`", int, self.steps, "steps=1000")
-        self.max_gain = read_max_gain(settings.pop("max_gain", None))
+        self.max_gain = _read_max_gain(settings.pop("max_gain", None))
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
         self._name = program if isinstance(program, str) else ""
@@ -106,7 +106,7 @@ class LoopSettings:
                 )
 
 
-def read_max_gain(value: Any) -> float | None:
+def _read_max_gain(value: Any) -> float | None:
     """Return the setting `max_gain`, or raise a `RecipeError`."""
     if value is None:
         return None

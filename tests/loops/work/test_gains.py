@@ -9,7 +9,7 @@ import quorate
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.loops._federation.revisions import REVISIONS
 from quorate.loops._federation.setup import Settings
-from quorate.loops.settings import read_max_gain
+from quorate.loops.settings import LoopSettings
 from tests.loops.optimizers import SearchingRate
 from tests.loops.transports import run_in_federation
 from tests.loops.work.scripts import Noise
@@ -71,6 +71,6 @@ def test_plain_sgd_keeps_its_rate_with_a_peer_of_0_7(old):
 @pytest.mark.parametrize("value", [0.5, 0, True, "2", float("inf"), float("nan")])
 def test_a_wrong_limit_is_refused_with_both_transports(value):
     with pytest.raises(RecipeError, match="max_gain"):
-        read_max_gain(value)
+        LoopSettings("auto", None, {"max_gain": value})
     with pytest.raises(RecipeError, match="max_gain"):
         Settings.from_arguments("auto", None, {"max_gain": value})
