@@ -47,9 +47,8 @@ def compare_resumed(name, folder, checkpoint):
     resumed = SCRIPTS[name](folder / "resumed", SYNCHRONOUS, checkpoint=str(folder / name / checkpoint))
     expected = [each for each in PLAIN[name].events if each[0] > 17]
     assert [each for each in resumed.events if each[0] > 17] == expected, (resumed.events, expected)
-    taken = whole.samples.index(resumed.samples[0])
-    assert taken >= 17
-    assert resumed.samples[:8] == whole.samples[taken : taken + 8]
+    windows = [whole.samples[taken : taken + 8] for taken in range(len(whole.samples))]
+    assert windows.index(resumed.samples[:8]) >= 17
 
 
 def case_trainer_accumulates_and_resumes(folder):
