@@ -36,3 +36,9 @@ def test_a_halved_rate_is_held_for_four_rounds_and_doubles_in_200_steps():
     assert [halved.halve(3, each).factor for each in (13, 14)] == [3, 1.5]
     assert halved.recover(100).recover(100).factor == pytest.approx(6)
     assert Ceiling().halve(0.3, 0).factor == 0.25
+
+
+@pytest.mark.parametrize(("rounds", "growth", "explodes"), [(9, 2.9, False), (9, 3.1, True), (10, 2.1, True)])
+def test_the_first_ten_changes_of_a_long_cycle_may_triple(rounds, growth, explodes):
+    conditions = with_clock(4, fragments=1, interval=14)
+    assert list_decisions(conditions, 0.25, [1] * rounds + [growth])[-1].has_exploded == explodes
