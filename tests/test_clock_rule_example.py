@@ -20,7 +20,7 @@ from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 from tests.tiny import simulate
 
-FILE = Path(__file__).parent.parent / "examples" / "clock_rule.py"
+FILE = Path(__file__).parent.parent / "examples" / "clock" / "plain_loop.py"
 EXAMPLE = runpy.run_path(str(FILE))
 WORKERS, STEPS, BATCH, LR = 4, 120, 4, 0.01
 

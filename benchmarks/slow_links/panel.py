@@ -16,10 +16,10 @@ from math import inf
 from pathlib import Path
 from statistics import geometric_mean, mean
 
-from benchmarks.slow_links.finish_sooner import CASES, ORDINARY, SECONDS
+from benchmarks.slow_links.finish_sooner import ORDINARY, SECONDS
 from benchmarks.support import panel_workloads
 from benchmarks.support.figures import data_folder, figure, run, skip
-from benchmarks.support.paths import RESULTS
+from benchmarks.support.ordinary_runs import Job, Result
 from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
 from quorate.programs._local_steps.roster import Machine
 
@@ -108,13 +108,15 @@ def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
 
 
 def show_forecasts(runs: SimulatedRuns, options: argparse.Namespace) -> None:
-    """Record how far the simulator is from the last timed runs of `finish_sooner`."""
-    stored = json.loads((RESULTS / "finish_sooner.json").read_text(encoding="utf-8"))
-    timed = {each["figure"]: each for run in stored for each in run["figures"]}
-    for name in ORDINARY:
-        real = timed[f"{CASES['eight'].label}: {name}"]
+    """Record how far the simulator is from the timed runs that `finish_sooner --case eight` has kept in a file."""
+    timed = {}
+    for key, result in map(json.loads, options.real.read_text(encoding="utf-8").splitlines()):
+        job = Job(*json.loads(key))
+        if job.link and (job.way, job.workers, job.share) == ("auto", len(EIGHT), 1.0):
+            timed.setdefault(job.workload, Result(*result))
+    for name, real in timed.items():
         (outcome,) = runs.run(_list_seeds(name, options)[:1])
-        errors = {"steps": outcome.steps / real["steps"][0] - 1, "time": outcome.seconds / real["seconds"][1] - 1}
+        errors = {"steps": outcome.steps / real.steps - 1, "time": outcome.seconds / real.seconds - 1}
         for row, error in errors.items():
             place = {"table": "the simulator's error against real processes", "row": row, "column": name}
             figure(
@@ -131,6 +133,7 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--cores", type=int, default=2)
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    parser.add_argument("--real", type=Path, help="for `forecast`: the --store of `finish_sooner`")
     options = parser.parse_args()
     folder = data_folder()
     if folder is None or not all((folder / each).exists() for each in panel_workloads.FILES):

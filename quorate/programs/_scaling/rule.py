@@ -173,7 +173,7 @@ def assume_boost(boost: float, conditions: Conditions) -> State:
     state = State(ceiling=Ceiling(boost)) if boost < 1 else State()
     if conditions.efforts:
         counted = constants.FITTED.fixed_length if conditions.has_fixed_length else 1.0
-        return state._replace(correlation=min(1.0, 1 / (counted * boost)))
+        return state._replace(correlation=1 / (counted * max(1.0, boost)))
     return state._replace(agreement=min(1.0, boost ** (-1 / without_clock.get_power(conditions.has_fixed_length))))
 
 
