@@ -35,9 +35,9 @@ def train(
         fragment = fragments[step % FRAGMENTS]
         sent = own[:, fragment] - common[fragment]
 
-        # SGD has no momentum, so a seventh of its step is taken at once, and the rest in the next steps.
+        # SGD has no momentum, so only a part of its step is taken at once, and the rest in the next steps.
         update = -lr * torch.stack([find_gradient(worker, step, own[worker]) for worker in range(workers)])
-        taken = update / 7 + 0.1 * waiting
+        taken = max(1 / 7, 1 / gain**2) * update + 0.1 * waiting
         waiting += update - taken
         own += gain * stretch * taken
 

@@ -311,7 +311,8 @@ class Passes:
             self._findings.append(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
         if source.limit:
             self._findings.append(
-                f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}"
+                f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}."
+                " If you can't change that loop, `max_gain=1` in `quorate.distributed` keeps all iterations"
             )
 
     def _check_end(self, position: int, length: int | None, steps: int) -> None:

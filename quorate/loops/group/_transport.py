@@ -219,7 +219,7 @@ class GroupTransport:
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
         # Different processors may round a trial differently, but all must take equal steps.
         responses = [StepResponse(*each) for each in self.gather(self._script.observe_steps())[0]]
-        trials = GainTrials(self._script.optimizers, responses)
+        trials = GainTrials(self._script.optimizers, responses, self.loops[0].training.max_gain)
         self._direct_shares = trials.direct_shares
         for number, loop in enumerate(self.loops):
             loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
@@ -233,8 +233,7 @@ class GroupTransport:
         if not all(each in self._gains or each.training.adapts_rate for each in self.loops):
             self.warn(trials.explain_no_gain())
         else:
-            if note := trials.describe_added_momentum():
-                self.log(note)
+            trials.tell_of_added_momentum(self)
             if self._traits.equal_replicas:
                 self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
         seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]

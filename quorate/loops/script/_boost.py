@@ -22,7 +22,7 @@ from quorate.core.errors import QuorateError
 from quorate.loops.script._added_momentum import get_waiting_step
 from quorate.loops.script._clock import Clock
 from quorate.loops.script.sharding import get_local
-from quorate.programs._scaling.optimizers import shorten_betas, spread_step
+from quorate.programs._scaling.optimizers import find_least_share, shorten_betas, spread_step
 from quorate.training._optimizer_trial import Behaviour
 from quorate.training._rate_tolerance import has_decoupled_decay
 
@@ -36,6 +36,7 @@ class RateFactors(NamedTuple):
         rates: The learning rate of each parameter group, in place of the script's.
         gain: The steps of one machine that the update is worth.
         direct_shares: For each parameter group, the share of the optimizer's step that is taken at once; all if empty.
+        least_share: The share that is taken at once in any case, while the gain is low.
     """
 
     boost: float = 1.0
@@ -43,11 +44,13 @@ class RateFactors(NamedTuple):
     rates: Sequence[float] | None = None
     gain: float = 1.0
     direct_shares: Sequence[float] = ()
+    least_share: float = 0.0
 
     def follow_clock(self, clock: Clock) -> RateFactors:
         """Return the factors with which weights and running means decay by the clock, at the same rate."""
         steps = clock.gain
-        return self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=clock.forgetting)
+        factors = self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=clock.forgetting)
+        return factors._replace(least_share=find_least_share(self.gain)) if self.direct_shares else factors
 
     def get_direct_share(self, group: int) -> float:
         """Return that of a parameter group; one that the script has added since the trial has the first one's."""
@@ -203,7 +206,7 @@ class Boost:
         return any(tried) or has_decoupled_decay(self._optimizer, group)
 
     def _replace_settings(self) -> None:
-        boost, stretch, rates, gain, _ = self._factors
+        boost, stretch, rates, gain, *_ = self._factors
         for number, group in enumerate(self._optimizer.param_groups):
             raises_rate = number not in self._copies
             rate = group.get("lr")
@@ -272,7 +275,8 @@ class Boost:
         share = self._factors.get_direct_share(number)
         for parameter, old in before.items():
             if share < 1:
-                spread_step(parameter, old, get_waiting_step(self._optimizer, parameter), share, boost * stretch)
+                waiting = get_waiting_step(self._optimizer, parameter)
+                spread_step(parameter, old, waiting, max(share, self._factors.least_share), boost * stretch)
             else:
                 get_local(parameter).lerp_(old, 1 - boost * stretch)
             if has_decayed and parameter.grad is not None:  # the decay is to grow by `stretch` alone

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from quorate.loops.script._transport import Transport
 from quorate.programs._scaling.optimizers import find_direct_share, find_momentum
 from quorate.training._step_response import StepResponse
 
@@ -15,7 +16,10 @@ _NO_GAIN = "`quorate.split_work` shortens nothing here, and the passes over the 
 class GainTrials:
     """The responses of a script's optimizers, by their numbers."""
 
-    def __init__(self, optimizers: Sequence[Optimizer], responses: Sequence[StepResponse]) -> None:
+    def __init__(
+        self, optimizers: Sequence[Optimizer], responses: Sequence[StepResponse], max_gain: float | None = None
+    ) -> None:
+        self._max_gain = max_gain
         self._names = [type(each).__name__ for each in optimizers]
         self.responses = responses
         self.direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
@@ -37,11 +41,17 @@ class GainTrials:
                 return f"{_NO_GAIN}, since the optimizer `{name}` {response.obstacle}; use one such as AdamW"
         return f"{_NO_GAIN}, since {otherwise}"
 
-    def describe_added_momentum(self) -> str:
-        """Return a note on the optimizers that get more momentum; "" if none does."""
+    def tell_of_added_momentum(self, transport: Transport) -> None:
+        """Name the optimizers that get more momentum, and warn if these may be adversaries."""
         pairs = zip(self._names, self.direct_shares, strict=True)
-        names = ", ".join(dict.fromkeys(f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1))
-        return names and (
-            f"`split_work` adds momentum to the steps of {names}, so that longer ones stay stable; that takes two more"
-            " copies of the trained weights"
-        )
+        names = [f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1]
+        if names:
+            transport.log(
+                f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, so that longer ones"
+                " stay stable; that takes two more copies of the trained weights"
+            )
+        if len(names) > 1 and self._max_gain != 1:
+            transport.warn(
+                "several optimizers get more momentum. If they work against each other, as in a GAN, the model may end"
+                " worse than one machine's; `max_gain=1` adds none, and makes all steps"
+            )

@@ -21,7 +21,13 @@ from quorate.core.trees import Tree, branch, leaf
 from quorate.programs._auto.handover import LoopLikeTraining
 from quorate.programs._auto.portable_links import PortableLinks
 from quorate.programs._scaling.clock import WorkClock, round_gain
-from quorate.programs._scaling.optimizers import find_direct_share, find_momentum, shorten_betas, spread_step
+from quorate.programs._scaling.optimizers import (
+    find_direct_share,
+    find_least_share,
+    find_momentum,
+    shorten_betas,
+    spread_step,
+)
 from quorate.training._rate_tolerance import Memory, Tolerance
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer, _Factors
@@ -148,7 +154,7 @@ class SimulatedScript:
             leaf(state, "waiting") if "waiting" in state else torch.zeros_like(before, dtype=widen_dtype(before.dtype))
         )
         parameters, own = update._apply(parameters, gradient, own, _Factors(self._scheduled, 1.0, adapt_betas))
-        spread_step(weights, before, waiting, self._direct_share, factor)
+        spread_step(weights, before, waiting, max(self._direct_share, find_least_share(self.boost)), factor)
         return parameters, {"own": own, "waiting": waiting}
 
     def begin_step(self, rank: int) -> None:

@@ -4,12 +4,13 @@ Without momentum, a tuned rate is near the edge of stability, and no longer step
 has. Momentum spreads each gradient over many steps, which moves that edge. It also makes the agreement of all
 optimizers comparable. So only a share p of an optimizer's step u is taken at once, and the rest waits in a buffer b:
 
-    p = min(1, (1 / 7) / the share of the optimizer's step that the newest gradient makes)
+    p = max(1 / g^2, min(1, (1 / 7) / the share of the optimizer's step that the newest gradient makes))
     taken = p u + 0.1 b
     b <- b + u - taken
 
 Each step is taken whole in the end, so the learning rate keeps its meaning. Adam's usual betas have p = 1, and need no
-buffer. The direct share damps an oscillation, as in Nesterov's momentum.
+buffer. The direct share damps an oscillation, as in Nesterov's momentum. At a gain of 1, nothing waits, since
+momentum that no longer step needs only slows the start of a training, and lets the networks of a GAN circle.
 
 A long memory has the opposite fault: with fewer steps, it would cover more of the training. So each of the `betas`
 becomes beta^g, but at least 0.95.
@@ -32,6 +33,11 @@ def find_direct_share(newest_share: float) -> float:
     """Return the share of an optimizer's step that is taken at once; 1 if it has momentum enough."""
     limit = constants.FITTED.newest_share
     return limit / newest_share if newest_share > limit else 1.0
+
+
+def find_least_share(gain: float) -> float:
+    """Return the share of a step that need not wait, whatever the optimizer, since the gain is low."""
+    return 1 / max(1.0, gain) ** 2
 
 
 def find_momentum(own: float, direct_shares: Sequence[float]) -> float:

@@ -426,12 +426,12 @@ class ServerTransport:
                 "iterate over the loader of `make_private` itself, with each worker's own data",
             )
         responses = [StepResponse(*each) for each in self._team.gather(self._script.observe_steps())[0]]
-        self._trials = GainTrials(self._optimizers, responses)
+        self._trials = GainTrials(self._optimizers, responses, self._settings.max_gain)
         self._made_without_clock = self._made
         if not self._state.pace.adaptive_rate and not (self._settings.program == "auto" and self._trials.bear_gain):
             self.warn(self._trials.explain_no_gain())
-        elif note := self._trials.describe_added_momentum():
-            self.log(note)
+        else:
+            self._trials.tell_of_added_momentum(self)
         self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
