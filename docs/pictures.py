@@ -46,9 +46,9 @@ STUDIES = {
 """Pictures of a page's `study.toml`: the page, and the command that puts the study's tables into the folder `all`."""
 
 SPEED_UP = ROOT / "docs" / "diagrams" / "speed-up.svg"
-LINES = {"characters": ("12,000 steps", "#2f6fae"), "ratings": ("700 steps", "#c9682a")}
+LINES = {"ratings": ("700 steps", "#2f6fae")}
 """The workloads of the benchmark `unequal_machines` that the chart shows, with their labels and colours."""
-SIZES = (2, 4, 8, 16, 32, 64)
+SIZES = (2, 4, 8, 16)
 
 BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 WIDTH, HEIGHT = 900, 1600  # of the browser's window, in pixels; the empty rest is cut off
@@ -187,18 +187,18 @@ def read_gains(workload: str, bits: float) -> list[float]:
 
 def draw_speed_up() -> str:
     """Return the chart of the README and the manual as SVG."""
-    left, bottom, unit, pitch = 50, 290, 20, 75  # pixels; `unit` is the height of a speed-up of 1
+    left, bottom, unit, pitch = 50, 290, 50, 112  # pixels; `unit` is the height of a speed-up of 1
     right = left + pitch * len(SIZES)
     shapes = [
         '<rect width="100%" height="100%" fill="white"/>',
         '<text x="12" y="24" font-weight="bold">Speed-up over one machine, with split_work</text>',
-        f'<text x="{right + 20}" y="{bottom + 10}">machines</text>',
+        f'<text x="{right + 20}" y="{bottom - 20}">machines</text>',
     ]
-    for gain in (1, 4, 8, 12):
+    for gain in (1, 2, 3, 4, 5):
         shapes.append(f'<path d="M{left} {bottom - gain * unit}H{right}" stroke="#ddd"/>')
         shapes.append(f'<text x="{left - 10}" y="{bottom - gain * unit + 5}" text-anchor="end">{gain}</text>')
     for column, size in enumerate((1, *SIZES)):
-        shapes.append(f'<text x="{left + column * pitch}" y="{bottom + 10}" text-anchor="middle">{size}</text>')
+        shapes.append(f'<text x="{left + column * pitch}" y="{bottom - 20}" text-anchor="middle">{size}</text>')
     label_y = 0.0
     lines = [(read_gains(workload, bits), workload, bits) for workload in LINES for bits in (4, 0.4)]
     for gains, workload, bits in sorted(lines, key=lambda each: -each[0][-1]):
@@ -208,9 +208,9 @@ def draw_speed_up() -> str:
         label_y = max(label_y + 16, bottom - gains[-1] * unit + 5)
         shapes.append(f'<polyline points="{points}" {style}/>')
         shapes.append(f'<text x="{right + 10}" y="{label_y:.0f}" fill="{colour}">{label}, {bits:g} bits</text>')
-    note = "Two small models, one seed; a few runs ended up to 0.4 % worse. Simulated: real runs gain less."
-    shapes.append(f'<text x="12" y="{bottom + 34}" font-size="12" fill="#555">{note}</text>')
-    size_attributes = f'width="690" height="{bottom + 48}" viewBox="0 0 690 {bottom + 48}"'
+    note = "A small recommender on the simulator, with one seed. Real runs gain less."
+    shapes.append(f'<text x="12" y="{bottom + 6}" font-size="12" fill="#555">{note}</text>')
+    size_attributes = f'width="690" height="{bottom + 20}" viewBox="0 0 690 {bottom + 20}"'
     start = f'<svg xmlns="http://www.w3.org/2000/svg" {size_attributes} font-family="sans-serif" font-size="14">'
     return "\n".join([start, *shapes, "</svg>\n"])
 

@@ -5,7 +5,7 @@ QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.p
 Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 24 small workloads whose rates are tuned
 for one machine. The rule was fitted on one half, and then run once on the other. A lower metric is better; its change
 is over one machine's mean, and the limit is the largest change that still counts as good. A further table
-switches off one constant at a time, on the workload that needs it.
+switches off one constant at a time, on a workload that may need it.
 """
 
 from __future__ import annotations

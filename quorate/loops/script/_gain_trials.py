@@ -45,12 +45,13 @@ class GainTrials:
         """Name the optimizers that get more momentum, and warn if these may be adversaries."""
         pairs = zip(self._names, self.direct_shares, strict=True)
         names = [f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1]
-        if names:
-            transport.log(
-                f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, so that longer ones"
-                " stay stable; that takes two more copies of the trained weights"
-            )
-        if len(names) > 1 and self._max_gain != 1:
+        if not names or self._max_gain == 1:
+            return
+        transport.log(
+            f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, so that longer ones stay"
+            " stable; that takes two more copies of the trained weights"
+        )
+        if len(names) > 1:
             transport.warn(
                 "several optimizers get more momentum. If they work against each other, as in a GAN, the model may end"
                 " worse than one machine's; `max_gain=1` adds none, and makes all steps"

@@ -1,4 +1,4 @@
-"""The fitted numbers of the rule. Each names the workload of `benchmarks.slow_links.panel` that needs it."""
+"""The fitted numbers of the rule; `benchmarks.slow_links.panel` switches them off, on the workloads named here."""
 
 from __future__ import annotations
 
@@ -15,17 +15,19 @@ class Constants:
     """The numbers of the equations in this package's docstring.
 
     Args:
-        memory: The share of the correlation that a round keeps. A single round is too noisy for `inpainter`.
+        memory: The share of the correlation that a round keeps. `inpainter` ends a little worse without it.
         drift: The risk of a change that is one step old, in the first step. Without it, `inpainter` ends worse.
-        lookahead: The steps of one machine by which gradients are computed ahead. `letters` needs that damping.
+        lookahead: The steps of one machine by which gradients are computed ahead. No case needs it clearly.
         newest_share: The most that one gradient may contribute to a step at once. `strips` ends worse with more.
         momentum: The decay of the rest of such a step; that of Adam's default, on which all others were fitted.
-        least_beta: The shortest memory to which the gain cuts `betas`. Lion ends worse if they stay as they are.
+            `classifier` ends worse with 0.5.
+        least_beta: The shortest memory to which the gain cuts `betas`. `lion-classifier` ends later and worse without.
         fixed_length: The share of the correlation that counts for steps of a fixed length. These keep moving weights
             whose gradient has vanished, alike on all workers, so that `spelling` would gain next to nothing.
-        slow_lag: The lag of a slow worker for each step that it misses, since its momentum is older, too.
-        explosion: Times the usual squared length of a change, from which on the rate is halved. SGD with momentum
-            diverges without that, at a rate that one machine just bears.
+        slow_lag: The lag of a slow worker for each step that it misses, since its momentum is older, too. In a
+            process group, the delay of a follower's messages mostly exceeds that.
+        explosion: Times the usual squared length of a change, from which on the rate is halved. Without that,
+            `hot-classifier` diverges.
         averaged_power: The power of the gain that averaged gradients earn, which have no lookahead.
         skewed_gain: The largest gain with different data, whose short local steps damp no oscillation.
         skewed_stretch: The factor of those local steps, which keeps the workers' models close to the common one.
