@@ -12,7 +12,7 @@ SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partitio
 HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
     "eight with `split_work`, 4 bits",
-    "eight at 0.4 bits",
+    "seven, and one at a quarter of the speed",
     "median",
     "all 13 speed-ups, geometric mean",
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
 
@@ -310,7 +311,8 @@ def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, se
             worker.script.clock.is_running = True
             optimizers[1].step()
 
-    run_workers(partial(script, 2), 1)
+    with nullcontext() if sets_own_rate else pytest.warns(QuorateWarning, match="several optimizers get more momentum"):
+        run_workers(partial(script, 2), 1)
     with pytest.warns(QuorateWarning, match="shortens nothing"):
         run_workers(partial(script, 1), 1)
 

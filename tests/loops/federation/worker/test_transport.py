@@ -160,7 +160,7 @@ def test_only_a_new_adam_in_a_running_training_warms_up(make_process, step, warm
 @pytest.mark.parametrize(("boost", "gain"), [(2.0, 2), (0.5, 1)])
 def test_an_update_gets_the_factors_of_the_pace(make_process, boost, gain):
     process = make_process(pace={"boost": boost, "stretch": 1.5}).join(workers=8)
-    assert process.transport.before_update(0) == (boost, 1.5, None, gain, ())
+    assert process.transport.before_update(0) == (boost, 1.5, None, gain, (), 0.0)
 
 
 def test_each_optimizer_gets_its_own_part_of_the_runs_rates(make_process):
@@ -377,7 +377,7 @@ def test_a_latecomer_with_a_clock_has_the_runs_time_and_rate(make_process):
     process = make_process(step=12, pace={"boost": 2.0}, schedule=Schedule(step=10, clock=30, rates=(0.125,)))
     join_with_clock(process, workers=2)
     assert process.script.clock.due == 30 + 2 * 2
-    assert process.step() == pytest.approx(2 * 0.125 / 7)  # the rest of plain SGD's step waits
+    assert process.step() == pytest.approx(2 * 0.125 / 2**2)  # the rest of plain SGD's step waits
     assert process.rounds.updates[0]["schedule"] == Schedule(step=13, made=1, origin=12, rates=(0.125,), clock=34)
 
 
