@@ -208,7 +208,7 @@ def draw_speed_up() -> str:
         label_y = max(label_y + 16, bottom - gains[-1] * unit + 5)
         shapes.append(f'<polyline points="{points}" {style}/>')
         shapes.append(f'<text x="{right + 10}" y="{label_y:.0f}" fill="{colour}">{label}, {bits:g} bits</text>')
-    note = "A small recommender on the simulator, with one seed. Real runs gain less."
+    note = "A small recommender, one seed; some runs ended up to 0.2 % worse. Simulated: real runs gain less."
     shapes.append(f'<text x="12" y="{bottom + 6}" font-size="12" fill="#555">{note}</text>')
     size_attributes = f'width="690" height="{bottom + 20}" viewBox="0 0 690 {bottom + 20}"'
     start = f'<svg xmlns="http://www.w3.org/2000/svg" {size_attributes} font-family="sans-serif" font-size="14">'
