@@ -2,10 +2,11 @@
 
 QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.py` describes each workload.
 
-Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 24 small workloads whose rates are tuned
-for one machine. The rule was fitted on one half, and then run once on the other. A lower metric is better; its change
-is over one machine's mean, and the limit is the largest change that still counts as good. A further table
-switches off one constant at a time, on a workload that may need it.
+Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 30 small workloads whose rates are tuned
+for one machine. The rule was fitted on twelve. The first run of twelve held-out ones gave 10 that were as good, and the
+rule has changed since. Only the six later ones have thus had no influence on it. A lower metric is better; its change
+is over one machine's mean, and the limit is the largest change that still counts as good. A further table switches off
+one constant at a time, on a workload that needs it.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ from quorate.programs._local_steps.roster import Machine
 
 EIGHT = (FAST,) * 8
 MIXED = tuple(map(Machine, (1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 4.0, 4.0)))
-HALVES = {"fitted": panel_workloads.FITTED, "held-out": panel_workloads.HELD_OUT}
+HALVES = {"fitted": panel_workloads.FITTED, "held-out": panel_workloads.HELD_OUT, "later": panel_workloads.LATER}
 SWITCHES = {
     "drift": (0.0, "inpainter", EIGHT),
     "memory": (0.0, "inpainter", EIGHT),
-    "lookahead": (0.0, "letters", EIGHT),
+    "lookahead": (0.0, "quantiles", EIGHT),
     "newest_share": (1.0, "strips", EIGHT),
     "momentum": (0.5, "classifier", EIGHT),
     "least_beta": (1.0, "lion-classifier", EIGHT),
@@ -75,10 +76,9 @@ def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> No
         return
     good = sum(each.is_as_good for each in verdicts)
     steps = geometric_mean(each.fewer_steps for each in verdicts)
-    place = {"table": "the panel", "row": f"{half} half"}
-    figure(
-        f"{half}: as good", good, 11 if half == "held-out" else None, column="as good", text=f"{good} of 12", **place
-    )
+    place = {"table": "the panel", "row": half}
+    goal = None if half == "fitted" else len(names) - 1
+    figure(f"{half}: as good", good, goal, column="as good", text=f"{good} of {len(names)}", **place)
     figure(f"{half}: steps", steps, 3.2, column="times fewer steps, geometric mean", text=f"{steps:.1f}", **place)
     column = "worse than one machine with 80 % of its steps"
     figure(f"{half}: far worse", far_worse, column=column, text=str(far_worse), **place)

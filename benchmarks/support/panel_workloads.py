@@ -1,7 +1,7 @@
-"""The panel on which the rule for rate and clock is judged: 24 small trainings, of which 9 have Adam's usual betas.
+"""The panel on which the rule for rate and clock is judged: 30 small trainings, of which 10 have Adam's usual betas.
 
-The rule is fitted on `FITTED`, and only tested on `HELD_OUT`. Each rate is the best for one machine on a grid of
-factors of two. A lower `metric` is better.
+The rule was fitted on `FITTED`, and tested on `HELD_OUT`, whose results have since shaped it, too. It has never been
+changed for `LATER`. Each rate is the best for one machine on a grid of factors of two. A lower `metric` is better.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LambdaLR, LRScheduler, MultiStepLR
+from torch.optim.lr_scheduler import CosineAnnealingLR, ExponentialLR, LambdaLR, LRScheduler, MultiStepLR, OneCycleLR
 
 from benchmarks.support import ordinary_workloads as ordinary
 from benchmarks.support.figures import data_folder
@@ -252,7 +252,7 @@ class HotClassifier(Classifier):
         return torch.optim.SGD(parameters, rate, momentum=0.9)
 
 
-# The half on which it is tested.
+# The half on which it was tested first.
 
 
 class Income(Tuned):
@@ -483,6 +483,136 @@ class Elman(OfText):
         return nn.ModuleList([nn.Embedding(128, 24), nn.RNN(24, 64, batch_first=True), nn.Linear(64, 128)])
 
 
+# Those that were written after the rule's last change.
+
+
+class Segmenter(OfDigits):
+    """A CNN with GroupNorm finds the strokes in a noisy digit, with a Dice loss; AdamW, and one cycle of its momentum."""
+
+    batch, rows, rate = 16, 12_000, 0.032
+
+    def make_model(self) -> nn.Module:
+        layers = [nn.Unflatten(1, (1, 14, 14)), nn.Conv2d(1, 12, 3, padding=1), nn.GroupNorm(3, 12), nn.ReLU()]
+        return nn.Sequential(*layers, nn.Conv2d(12, 12, 3, padding=1), nn.ReLU(), nn.Conv2d(12, 1, 1), nn.Flatten())
+
+    def make_optimizer(self, parameters, rate: float) -> Optimizer:
+        return torch.optim.AdamW(parameters, rate, betas=(0.9, 0.95))
+
+    def make_schedule(self, optimizer: Optimizer, steps: int) -> LRScheduler:
+        return OneCycleLR(optimizer, optimizer.param_groups[0]["lr"], total_steps=steps)
+
+    def loss(self, rows: Rows) -> Tensor:
+        images = self.images[rows]
+        found = self.model(images + 0.5 * torch.randn_like(images)).sigmoid()
+        strokes = (images > 0.4).float()
+        return (1 - 2 * (found * strokes).sum(1) / (found + strokes).sum(1)).mean()
+
+
+class Counts(OfDigits):
+    """An MLP predicts the ink in each lower row of a digit, with a Poisson loss; SGD with momentum, and a cosine."""
+
+    batch, rate = 48, 0.2
+    make_schedule = CosineAnnealingLR
+
+    def make_model(self) -> nn.Module:
+        return make_mlp(98, 96, 96, 7)
+
+    def make_optimizer(self, parameters, rate: float) -> Optimizer:
+        return torch.optim.SGD(parameters, rate, momentum=0.9, weight_decay=1e-4)
+
+    def loss(self, rows: Rows) -> Tensor:
+        images = self.images[rows]
+        counts = (images[:, 98:] > 0.3).view(-1, 7, 14).sum(2).float()
+        log_means = self.model(images[:, :98])
+        return (log_means.exp() - counts + torch.xlogy(counts, counts) - counts * log_means).mean()
+
+
+class Student(OfDigits):
+    """An MLP learns the probabilities of a fixed random network; RAdam at a constant rate."""
+
+    batch, epochs, rate = 96, 2, 0.016
+    make_optimizer = torch.optim.RAdam
+    make_schedule = staticmethod(keep_constant)
+
+    def read(self) -> None:
+        super().read()
+        generator = torch.Generator().manual_seed(0)
+        hidden = (self.images @ torch.randn(196, 256, generator=generator) / 4).relu()
+        self.targets = (hidden @ torch.randn(256, 20, generator=generator) / 4).softmax(1)
+
+    def make_model(self) -> nn.Module:
+        return make_mlp(196, 96, 64, 20, activation=nn.GELU)
+
+    def loss(self, rows: Rows) -> Tensor:
+        predicted = self.model(self.images[rows]).log_softmax(1)
+        return functional.kl_div(predicted, self.targets[rows], reduction="batchmean")
+
+
+class Flow(OfDigits):
+    """An MLP learns the velocity from noise to a digit's first 16 projections; Adam with a momentum of 0.7."""
+
+    batch, epochs, rate = 128, 3, 0.032
+    make_schedule = CosineAnnealingLR
+
+    def read(self) -> None:
+        super().read()
+        centered = self.images - self.images.mean(0)
+        self.points = centered @ torch.linalg.eigh(centered.T @ centered)[1][:, -16:] * 2
+
+    def make_model(self) -> nn.Module:
+        return make_mlp(17, 96, 96, 16, activation=nn.SiLU)
+
+    def make_optimizer(self, parameters, rate: float) -> Optimizer:
+        return torch.optim.Adam(parameters, rate, betas=(0.7, 0.99))
+
+    def loss(self, rows: Rows) -> Tensor:
+        points = self.points[rows]
+        noise = torch.randn_like(points)
+        time = torch.rand(len(points), 1)
+        return functional.mse_loss(self.model(torch.cat([noise.lerp(points, time), time], 1)), points - noise)
+
+
+class Triplets(OfDigits):
+    """An MLP embeds digits of one class near each other, with a margin; centered RMSprop, and a rate that falls twice."""
+
+    batch, rate = 48, 1e-3
+    make_schedule = staticmethod(fall_twice)
+
+    def make_model(self) -> nn.Module:
+        return make_mlp(196, 128, 64, 16)
+
+    def make_optimizer(self, parameters, rate: float) -> Optimizer:
+        return torch.optim.RMSprop(parameters, rate, centered=True)
+
+    def loss(self, rows: Rows) -> Tensor:
+        points = functional.normalize(self.model(self.images[rows])).view(-1, self.batch, 16)
+        labels = self.labels[rows].view(-1, self.batch)
+        similarities = points @ points.mT
+        are_same = labels[:, :, None] == labels[:, None]
+        counted = are_same[..., None] & ~are_same[:, :, None]
+        return (similarities[:, :, None] - similarities[..., None] + 0.5).relu()[counted].mean()
+
+    def metric(self) -> Tensor:
+        return 100 * self.loss(torch.arange(50_000, 54_800))
+
+
+class Gated(OfText):
+    """Gated causal convolutions predict characters; Adagrad with a warm-up, and clipping."""
+
+    batch, rows, rate, clip = 16, 16_000, 0.2, 1.0
+    length, stride = 13, 33
+    make_optimizer = torch.optim.Adagrad
+
+    def make_model(self) -> nn.Module:
+        layers = []
+        for _ in range(2):
+            layers += [nn.ConstantPad1d((2, 0), 0.0), nn.Conv1d(32, 64, 3), nn.GLU(1)]
+        return nn.ModuleList([nn.Embedding(128, 32), nn.Sequential(*layers, nn.Conv1d(32, 128, 1))])
+
+    def loss(self, rows: Rows) -> Tensor:
+        return functional.cross_entropy(self.model[1](self.model[0](self.text[rows, :-1]).mT), self.text[rows, 1:])
+
+
 FITTED = (
     *(ordinary.Ratings, ordinary.Images, ordinary.Vae, ordinary.Pretraining, ordinary.Finetuning),
     *(Strips, Contrastive, Field, Letters, Inpainter, Classifier, Spelling),
@@ -491,3 +621,4 @@ HELD_OUT = (
     *(Income, Questions, Denoiser, Thumbnails, Convolutions, Cloze),
     *(Ranking, Quantiles, Density, Attention, Autoencoder, Elman),
 )
+LATER = (Segmenter, Counts, Student, Flow, Triplets, Gated)
