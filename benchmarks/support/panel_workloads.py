@@ -487,7 +487,7 @@ class Elman(OfText):
 
 
 class Segmenter(OfDigits):
-    """A CNN with GroupNorm finds the strokes in a noisy digit, with a Dice loss; AdamW, and one cycle of its momentum."""
+    """A CNN with GroupNorm finds the strokes in a noisy digit, with a Dice loss; AdamW, whose momentum cycles."""
 
     batch, rows, rate = 16, 12_000, 0.032
 
@@ -573,7 +573,7 @@ class Flow(OfDigits):
 
 
 class Triplets(OfDigits):
-    """An MLP embeds digits of one class near each other, with a margin; centered RMSprop, and a rate that falls twice."""
+    """An MLP embeds digits by their class, with a margin; centered RMSprop, and a rate that falls twice."""
 
     batch, rate = 48, 1e-3
     make_schedule = staticmethod(fall_twice)

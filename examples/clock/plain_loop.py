@@ -30,7 +30,7 @@ def train(
     while clock < steps:
         risk = min(1.0, correlation + 0.38 * sqrt(AGE) / cbrt(step + 1))
         gain = 1 / sqrt(1 / workers**2 + (1 - 1 / workers**2) * risk**2)
-        stretch = 1 + 1 / (AGE * gain)
+        stretch = 1 + (1 - 0.9**step) / (AGE * gain)
 
         fragment = fragments[step % FRAGMENTS]
         sent = own[:, fragment] - common[fragment]

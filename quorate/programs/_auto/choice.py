@@ -74,7 +74,7 @@ class Chooser(Policy):
     def _must_stream(self) -> bool:
         """Whether to stream on any link: behind another stream, or since a clock gains more by it than by gradients."""
         script = self.training.script
-        if script is None or self.undoes_merges:
+        if script is None or self.undoes_merges or self.node.worker.size == 1:
             return False
         return script.follows_stream or (script.has_clock and self.optimizer._tolerance.adaptive_rate)
 

@@ -13,7 +13,7 @@ and the clock counts g steps. With a clock, each round and step uses these equat
     risk          x = min(1, c + 0.38 sqrt(a) / cbrt(t)), in the workers' step t = 1, 2, ...
     worth         w = the sum over the workers of speed / (1 + (x lag)^2), which is n for equal ones
     gain          g = 1 / sqrt(1 / w^2 + (1 - 1 / w^2) x^2)
-    stretch       s = 1 + 1 / (a g)
+    stretch       s = 1 + (1 - 0.9^(t - 1)) / (a g)
 
 The correlation is the share of a change that all workers have in common. It is high early, with large batches, and
 when the model oscillates. The codec's error hides a part of it, which `fidelity` puts back. The second term of the risk
@@ -21,7 +21,8 @@ stands for what no round can show: the workers' models drift apart with the root
 little of that. The gain is a smooth minimum of two limits: w, where the noise is one machine's again, and 1 / x.
 
 A worker's own steps are g s times as long as the script's, and the mean change is divided by s. So gradients are
-computed one machine's step ahead of the common model, which damps an oscillation.
+computed one machine's step ahead of the common model, which damps an oscillation. That lookahead builds
+up as momentum does, since an optimizer's first steps are its longest, and a tuned rate leaves no room to lengthen them.
 
 Further modules add to that:
 

@@ -99,7 +99,8 @@ def decide(state: State, conditions: Conditions) -> Decision:
         risk = find_risk(counted * state.correlation, rounds.age, conditions.steps)
         worth = sum(each.speed * find_trust(risk, each.lag) for each in conditions.efforts)
         boost = min(find_gain(risk, worth), largest)
-        stretch = 1 + max(rounds.lookahead, fitted.lookahead) / (rounds.age * max(1.0, boost))
+        ahead = max(rounds.lookahead, fitted.lookahead) * (1 - fitted.momentum**conditions.steps)
+        stretch = 1 + ahead / (rounds.age * max(1.0, boost))
     else:
         risk = 1.0
         worth = 0.0
