@@ -7,8 +7,9 @@ workloads, among others; see `panel`. QUORATE_DATA names the folder of the data.
 Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
 held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
 are emulated; their budget is the bits per parameter and step. Steps are padded by sleeping, so that two cores can play
-all machines. The first seed is timed. Further seeds and DDP count their steps, with the rounds and the
-step time of a timed run. DDP has a `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam.
+all machines. The first seed is timed; one machine's padded steps are timed for a part of the run. Further seeds and DDP
+count their steps, with the rounds and the step time of a timed run.
+DDP has a `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam.
 """
 
 from __future__ import annotations
@@ -77,9 +78,16 @@ CASES = {
 def make_timed_job(case: Case, workload: str) -> Job:
     """Return one machine's job with padded steps."""
     share = 1.0 if case.way == "ddp" else case.timed
-    if workload in LONG:  # all of one machine's steps take equally long
-        share = 0.01
+    if workload in SECONDS:  # all of one machine's padded steps take equally long
+        share = min(share, 0.01 if workload in LONG else 0.1)
     return Job(workload, share=share, step=round(SECONDS.get(workload, 0.0) * case.workers, 3))
+
+
+def make_job_of_many(case: Case, workload: str, parameters: int) -> Job:
+    """Return the timed job of all machines, for a model with a number of parameters."""
+    job = make_timed_job(case, workload)
+    link = case.link or (round(4 * parameters / job.step / 1000), "10ms")
+    return job._replace(link=link, share=case.timed, way=case.way, workers=case.workers)
 
 
 def read_rounds(log: str, job: Job) -> str:
@@ -126,11 +134,8 @@ def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> 
     results: list[Result] = []
     log = ""
     if case.timed:
-        job = make_timed_job(case, workload)
-        bits = 4 * sum(each.numel() for each in work.model.parameters())
-        link = case.link or (round(bits / job.step / 1000), "10ms")
-        one = runs.run(job)
-        timed = runs.run(job._replace(link=link, share=case.timed, **many))
+        one = runs.run(make_timed_job(case, workload))
+        timed = runs.run(make_job_of_many(case, workload, sum(each.numel() for each in work.model.parameters())))
         log = timed.log
         if case.timed == share:
             results.append(timed)

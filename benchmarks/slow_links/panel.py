@@ -6,46 +6,56 @@ Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 3
 for one machine. The rule was fitted on twelve. The first run of twelve held-out ones gave 10 that were as good, and the
 rule has changed since. Only the six later ones have thus had no influence on it. A lower metric is better; its change
 is over one machine's mean, and the limit is the largest change that still counts as good. A further table switches off
-one constant at a time, on a workload that needs it.
+one constant at a time, on a workload that needs it; `averaged_power` has real processes and `"synchronous_sgd"`. For
+its forecast of real runs, the simulator gets one machine's measured times of a step and of encoding.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+from functools import partial
 from math import inf
 from pathlib import Path
 from statistics import geometric_mean, mean
 
-from benchmarks.slow_links.finish_sooner import ORDINARY, SECONDS
-from benchmarks.support import panel_workloads
+import torch
+
+from benchmarks.slow_links.finish_sooner import CASES, ORDINARY, SECONDS, make_job_of_many, make_timed_job
+from benchmarks.support import panel_workloads, rented_lab
 from benchmarks.support.figures import data_folder, figure, run, skip
-from benchmarks.support.ordinary_runs import Job, Result
+from benchmarks.support.ordinary_runs import Job, Runs
 from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
+from benchmarks.support.simulated_scripts import Outcome, simulate
 from quorate.programs._local_steps.roster import Machine
+from quorate.runs.machine_speed import encoding_factor
 
 EIGHT = (FAST,) * 8
-MIXED = tuple(map(Machine, (1.0, 1.0, 2.0, 2.0, 4.0, 4.0, 4.0, 4.0)))
 HALVES = {"fitted": panel_workloads.FITTED, "held-out": panel_workloads.HELD_OUT, "later": panel_workloads.LATER}
 SWITCHES = {
-    "drift": (0.0, "inpainter", EIGHT),
-    "memory": (0.0, "inpainter", EIGHT),
-    "lookahead": (0.0, "quantiles", EIGHT),
-    "newest_share": (1.0, "strips", EIGHT),
-    "momentum": (0.5, "classifier", EIGHT),
-    "least_beta": (1.0, "lion-classifier", EIGHT),
-    "fixed_length": (1.0, "spelling", EIGHT),
-    "explosion": (inf, "hot-classifier", EIGHT),
-    "slow_lag": (0.0, "inpainter", MIXED),
+    "drift": (0.0, "inpainter"),
+    "memory": (0.0, "spelling"),
+    "lookahead": (0.0, "quantiles"),
+    "newest_share": (1.0, "strips"),
+    "momentum": (0.5, "classifier"),
+    "least_beta": (1.0, "lion-classifier"),
+    "fixed_length": (1.0, "spelling"),
+    "explosion": (inf, "hot-classifier"),
+    "averaged_power": (1.0, "vae"),
+    "skewed_gain": (inf, "skewed-classifier"),
+    "skewed_stretch": (1.0, "skewed-classifier"),
 }
 """For each constant: the value that switches it off, and its case."""
+OF_AVERAGED_GRADIENTS = "averaged_power"
+"""The constant that only real processes use."""
 
 
 def _describe_change(metric: float, verdict: Verdict) -> str:
     return f"{100 * (metric / verdict.alone - 1):+.1f} %" if metric < inf else "diverges"
 
 
-def _list_seeds(workload: str, options: argparse.Namespace, machines: tuple[Machine, ...] = EIGHT) -> list[Simulated]:
+def _list_seeds(workload: str, options: argparse.Namespace) -> list[Simulated]:
+    machines = EIGHT
     if workload in ORDINARY:  # with the step time of its real runs
         machines = (Machine(round(len(EIGHT) * SECONDS[workload] / STEP_SECONDS, 3)),) * len(machines)
     return [Simulated(workload, seed, 0.1 if options.quick else 1.0, machines) for seed in range(options.seeds)]
@@ -84,17 +94,32 @@ def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> No
     figure(f"{half}: far worse", far_worse, column=column, text=str(far_worse), **place)
 
 
+def _judge_averaged_gradients(runs: SimulatedRuns, jobs: list[Simulated], netlab: str) -> Verdict:
+    """Run the jobs with `synchronous_sgd` on real processes, and count their steps."""
+    first = jobs[0]
+    settings = json.dumps({"program": "synchronous_sgd"})
+    real = Runs(netlab, None, None)
+    with first.change_constants():  # which forked workers inherit
+        results = [
+            real.run(Job(first.workload, "auto", len(EIGHT), each.seed, each.share, settings=settings)) for each in jobs
+        ]
+    return runs.compare(first, [Outcome(each.metric, each.steps, each.seconds) for each in results])
+
+
 def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
     """Record what each constant's case gives with it, and without."""
     pairs = {}
     for name in options.constant:
-        value, workload, machines = SWITCHES[name]
-        jobs = _list_seeds(workload, options, machines)
+        value, workload = SWITCHES[name]
+        jobs = _list_seeds(workload, options)
         pairs[name] = (jobs, [each._replace(changed=((name, value),)) for each in jobs])
-    runs.run([job for pair in pairs.values() for jobs in pair for job in jobs])
+    runs.run([job for name, pair in pairs.items() if name != OF_AVERAGED_GRADIENTS for jobs in pair for job in jobs])
     for name, pair in pairs.items():
-        value, workload, machines = SWITCHES[name]
-        on, off = map(runs.judge, pair)
+        value, workload = SWITCHES[name]
+        judge = runs.judge
+        if name == OF_AVERAGED_GRADIENTS:
+            judge = partial(_judge_averaged_gradients, runs, netlab=rented_lab.require_lab(options.netlab))
+        on, off = map(judge, pair)
         cells = {
             "change of the metric": (on.metric, _describe_change(on.metric, on)),
             "switched off": (min(off.metric, 1e9), _describe_change(off.metric, on)),
@@ -102,26 +127,29 @@ def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
             "times fewer steps": (on.fewer_steps, f"{on.fewer_steps:.1f}"),
             "steps, switched off": (off.fewer_steps, f"{off.fewer_steps:.1f}" if off.metric < inf else ""),
         }
-        row = f"`{name}` set to {value:g}: {workload}{' on unequal machines' * (machines == MIXED)}"
+        row = f"`{name}` set to {value:g}: {workload}"
         for column, (number, text) in cells.items():
             figure(f"{name}: {column}", number, table="constant and its case", row=row, column=column, text=text)
 
 
-def show_forecasts(runs: SimulatedRuns, options: argparse.Namespace) -> None:
+def show_forecasts(options: argparse.Namespace) -> None:
     """Record how far the simulator is from the timed runs that `finish_sooner --case eight` has kept in a file."""
-    timed = {}
-    for key, result in map(json.loads, options.real.read_text(encoding="utf-8").splitlines()):
-        job = Job(*json.loads(key))
-        if job.link and (job.way, job.workers, job.share) == ("auto", len(EIGHT), 1.0):
-            timed.setdefault(job.workload, Result(*result))
-    for name, real in timed.items():
-        (outcome,) = runs.run(_list_seeds(name, options)[:1])
-        errors = {"steps": outcome.steps / real.steps - 1, "time": outcome.seconds / real.seconds - 1}
+    real = Runs(rented_lab.require_lab(options.netlab), options.real, None)
+    case = CASES["eight"]
+    for name in options.workload or ORDINARY:
+        kind = find_workload(name)
+        entries = sum(each.numel() for each in kind().model.parameters())
+        alone = real.run(make_timed_job(case, name))
+        many = real.run(make_job_of_many(case, name, entries))
+        machines = [Machine(alone.step_seconds)] * case.workers
+        bits = 4 * alone.step_seconds / make_timed_job(case, name).step
+        encoding = encoding_factor(entries, torch.device("cpu"), lambda: None)
+        outcome = simulate(kind, machines, bits, seed=0, encoding=encoding)
+        errors = {"steps": outcome.steps / many.steps - 1, "time": outcome.seconds / many.seconds - 1}
         for row, error in errors.items():
             place = {"table": "the simulator's error against real processes", "row": row, "column": name}
-            figure(
-                f"forecast of {row}: {name}", abs(error), 0.15, at_least=False, text=f"{100 * error:+.0f} %", **place
-            )
+            text = f"{round(100 * error):+d} %"
+            figure(f"forecast of {row}: {name}", abs(error), 0.15, at_least=False, text=text, **place)
 
 
 def main() -> None:
@@ -134,6 +162,7 @@ def main() -> None:
     parser.add_argument("--cores", type=int, default=2)
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
     parser.add_argument("--real", type=Path, help="for `forecast`: the --store of `finish_sooner`")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
     options = parser.parse_args()
     folder = data_folder()
     if folder is None or not all((folder / each).exists() for each in panel_workloads.FILES):
@@ -145,7 +174,7 @@ def main() -> None:
     if options.case == "constants":
         show_switches(runs, options)
     elif options.case == "forecast":
-        show_forecasts(runs, options)
+        show_forecasts(options)
     else:
         show_half(runs, options.case, options)
 

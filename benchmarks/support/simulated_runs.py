@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from statistics import mean
@@ -55,8 +56,12 @@ class Simulated(NamedTuple):
         if not self.machines:
             return simulated_scripts.train_alone(kind, self.seed, self.share)
         machines = [each._replace(step_seconds=STEP_SECONDS * each.step_seconds) for each in self.machines]
-        with patch.object(constants, "FITTED", replace(constants.FITTED, **dict(self.changed))):
+        with self.change_constants():
             return simulated_scripts.simulate(kind, machines, self.bits, self.seed, self.share)
+
+    def change_constants(self) -> AbstractContextManager[object]:
+        """Return a context in which the rule has this run's constants."""
+        return patch.object(constants, "FITTED", replace(constants.FITTED, **dict(self.changed)))
 
     def on_one_machine(self, seed: int, share: float = 1.0) -> Simulated:
         """Return the same workload in a plain loop, with a share of these steps."""
@@ -115,15 +120,18 @@ class SimulatedRuns:
         return [each.metric for each in self.run([job.on_one_machine(seed, share) for seed in range(3)])]
 
     def judge(self, jobs: Sequence[Simulated]) -> Verdict:
-        """Compare the seeds of a job with one machine's; its shorter runs are made only if they matter."""
-        outcomes = self.run(jobs)
+        """Run the seeds of a job, and compare them with one machine's."""
+        return self.compare(jobs[0], self.run(jobs))
+
+    def compare(self, job: Simulated, outcomes: Sequence[Outcome]) -> Verdict:
+        """Compare outcomes with one machine's; its shorter runs are made only if they matter."""
         metric = mean(each.metric for each in outcomes)
-        alone = self.measure_alone(jobs[0])
+        alone = self.measure_alone(job)
         limit = max(alone)
         if metric > limit:
-            limit = max(limit, mean(self.measure_alone(jobs[0], 0.9)))
-        steps = simulated_scripts.count_steps(find_workload(jobs[0].workload), jobs[0].share)
+            limit = max(limit, mean(self.measure_alone(job, 0.9)))
+        steps = simulated_scripts.count_steps(find_workload(job.workload), job.share)
         fewer_steps = mean(steps / each.steps for each in outcomes)
-        seconds = steps * STEP_SECONDS * jobs[0].machines[0].step_seconds
+        seconds = steps * STEP_SECONDS * job.machines[0].step_seconds
         speed_up = mean(seconds / each.seconds for each in outcomes)
         return Verdict(metric, limit, mean(alone), max(alone) - min(alone), fewer_steps, speed_up)

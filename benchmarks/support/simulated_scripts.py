@@ -25,6 +25,7 @@ from quorate.programs._auto.ways import CHOICE, Way
 from quorate.programs._local_steps.roster import Machine
 from quorate.programs.auto import auto
 from quorate.tasks import Data, Task
+from quorate.tasks.partitions.dirichlet import dirichlet
 from quorate.tasks.partitions.iid import iid
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
@@ -108,31 +109,48 @@ def _make_optimizer(work: Workload, steps: int) -> Optimizer:
     return OwnOptimizer(kind.__name__, clip_norm=work.clip, make=make)
 
 
-def _make_cluster(work: Workload, machines: Sequence[Machine], bits: float) -> Cluster:
+def _make_cluster(work: Workload, machines: Sequence[Machine], bits: float, encoding: float | None) -> Cluster:
     """Return machines whose links carry `bits` for each parameter during a step of the first one."""
     rate = bits / 8 * sum(each.numel() for each in work.model.parameters()) / machines[0].step_seconds
     nodes = []
     for rank, each in enumerate(machines):
         links = {"uplink": rate / each.slowdown, "downlink": rate / each.slowdown}
         nodes.append({"ranks": [rank], "seconds_per_sample": each.step_seconds / work.batch, **links})
-    return Cluster(uplink=rate, downlink=rate, latency=ROUND_TRIP / 4, node=nodes, transport="gloo")
+    return Cluster(uplink=rate, downlink=rate, latency=ROUND_TRIP / 4, node=nodes, transport="gloo", encoding=encoding)
 
 
-def simulate(kind: type[Workload], machines: Sequence[Machine], bits: float, seed: int, share: float = 1.0) -> Outcome:
-    """Train a workload, or a share of its steps, on several machines."""
+def _make_training(work: Workload, workers: int, seed: int) -> Training:
+    """Return a training whose samples are the numbers of the workload's rows."""
+    rows = torch.arange(work.rows)
+    labels = rows
+    partition = iid
+    if work.concentration is not None:
+        labels = work.labels[: work.rows]
+        partition = partial(dirichlet, alpha=work.concentration)
+    task = Task(lambda: Loss(work), lambda loss, _: loss, Data(rows, labels), Data(rows[:2], labels[:2]))
+    return Training(task, partition, workers, Rand(seed))
+
+
+def simulate(
+    kind: type[Workload],
+    machines: Sequence[Machine],
+    bits: float,
+    seed: int,
+    share: float = 1.0,
+    encoding: float | None = None,
+) -> Outcome:
+    """Train a workload, or a share of its steps, on several machines; `encoding` is that of a `Cluster`."""
     _cpu_kernels.load()  # which give the same bits sooner
     torch.manual_seed(seed)
     work = kind()
     steps = count_steps(kind, share)
-    rows = torch.arange(work.rows)
-    task = Task(lambda: Loss(work), lambda loss, _: loss, Data(rows, rows), Data(rows[:2], rows[:2]))
-    training = Training(task, iid, len(machines), Rand(seed))
+    training = _make_training(work, len(machines), seed)
     settings = {"optimizer": _make_optimizer(work, steps), "steps": steps, "batch": work.batch, "split_work": True}
     recorder = _FirstRank()
-    simulator = Simulator(len(machines), _make_cluster(work, machines, bits), recorder=recorder)
-    program = partial(auto, training=training, exchange=Exchange().laid_out(training.layout), **settings)
+    simulator = Simulator(len(machines), _make_cluster(work, machines, bits, encoding), recorder=recorder)
+    exchange = Exchange().laid_out(training.layout)
     try:
-        parameters = simulator.run(program)[0]
+        parameters = simulator.run(lambda node: auto(node, training, node.timed(exchange), **settings))[0]
     except QuorateError as error:
         if "finite" not in str(error):
             raise

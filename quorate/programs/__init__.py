@@ -137,6 +137,7 @@ class Plan:
         idle_settings: Why settings that the program can use have no effect with this number of ranks and the other
             settings. The keys are tables, such as "codec", or keys, such as "program.barrier". A run notes those that
             its recipe sets.
+        has_clock: Whether `steps` are those of one machine, so that the workers may end after fewer.
     """
 
     trainers: int
@@ -179,6 +180,7 @@ class Plan:
     replaceable: bool = True
     exchange_use: ExchangeUse = ExchangeUse.CALL
     idle_settings: Mapping[str, str] = field(default_factory=dict, hash=False)
+    has_clock: bool = False
 
     def __post_init__(self) -> None:
         """Derive `workload` from the plan's flags if it is not given; the default is "replicated"."""

@@ -93,7 +93,7 @@ def _plan(size: int, *, split_work: bool = False, max_gain: float | None = None,
         raise RecipeError("`max_gain` limits the clock of `split_work`, which this run lacks", "split_work = true")
     if max_gain is not None and not max_gain >= 1:
         raise RecipeError(f"`max_gain` is a number of steps, at least 1; got {max_gain}", "max_gain = 2")
-    return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True)
+    return Plan(size, workload="chosen", sends_gradients=True, recombines_gradients=True, has_clock=split_work)
 
 
 @with_traits(

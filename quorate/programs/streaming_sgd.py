@@ -42,7 +42,7 @@ from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
-from quorate.programs._scaling.constants import LARGEST_BOOST, LONGEST_SKEWED_CYCLE
+from quorate.programs._scaling.constants import LONGEST_SKEWED_CYCLE
 from quorate.programs._scaling.lateness import Effort
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
@@ -181,8 +181,9 @@ async def streaming_sgd(
             efforts=efforts if has_clock else (),
             steps=step,
             has_fixed_length=adaptive_rate and optimizer._tolerance.has_fixed_length,
+            warms_up=has_clock and optimizer._tolerance.warms_up,
             skew=skew,
-            largest=min(LARGEST_BOOST, (script and script.max_gain) or LARGEST_BOOST),
+            max_gain=None if script is None else script.max_gain,
         )
         averager.set_conditions(conditions)
 

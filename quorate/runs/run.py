@@ -468,7 +468,7 @@ def _watch(callback: Callable[[int, dict[str, float]], object] | None, simulated
     last = run.recipe.steps or run.recipe.tables["program"].get("rounds")
     task = run.training.task
     stops_early = getattr(task, "early_stopping", run.recipe.early_stopping) != EarlyStoppingSettings()
-    stops_early |= run.recipe._has_clock
+    stops_early |= run.recipe.plan(run.recipe.workers).has_clock
     with progress_bar(last, label=run.recipe.name) as progress:
         metrics = getattr(task, "metrics", ())
         follower = EvaluationFollower(run.where, callback, metrics, lambda step: stops_early or step == last, progress)

@@ -18,12 +18,14 @@ class Tolerance(NamedTuple):
     Args:
         has_fixed_length: Whether its steps are equally long for all gradients, so that they show no instability.
         undoes_merges: Whether it keeps its own copy of the weights, with which its next step overwrites an average.
+        warms_up: Whether its steps grow by themselves, so that their growth shows no instability.
     """
 
     adaptive_rate: bool = False
     lookahead: float = 0.0
     has_fixed_length: bool = False
     undoes_merges: bool = False
+    warms_up: bool = False
 
 
 def _is_muon(optimizer: torch.optim.Optimizer) -> bool:

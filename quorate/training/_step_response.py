@@ -3,7 +3,7 @@
 Two twins get the same constant gradient, one of them a smaller one. The ratio of their steps shows whether the
 optimizer divides by the gradient's size. Then the second twin's gradient changes its sign for one step. The dent in
 that step is the newest gradient's share, and its decay in the next ones is the momentum. At last, the gradient
-vanishes.
+vanishes. A third twin has a tiny constant gradient, under which the steps of some optimizers grow by themselves.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ _SMALLER = 1 / 8  # the factor of the second twin's gradients
 _VANISHED, _FADING = 1e-6, 8  # the factor of the last gradients, and their number
 _KEPT_LENGTH = 0.95  # of a step after those; Adam keeps at most 0.8, whatever its betas
 _GROWTH = 3.0  # of the step within the second half of the settling; momentum or a warm-up give at most 2
+_FAINT = 1e-3  # the factor of the third twin's gradients, which are then as small as real ones
+_UNEXPLAINED = 1.2  # times the growth by momentum, from which on steps grow by themselves
 _TINY = 1e-4 * _RATE  # the size of a step that has nothing to do with the rate
 _LEAST_DENT = 0.01  # that rounding does not explain
 _MOMENTA = [percent / 100 for percent in range(100)]
@@ -44,6 +46,7 @@ class StepResponse(NamedTuple):
         momentum: The share of a step that the next one repeats; 1 if it is unknown.
         normalises: Whether it divides by the size of the gradients.
         has_fixed_length: Whether its steps stay equally long when the gradients vanish.
+        warms_up: Whether its steps grow by themselves, at a pace that its memory sets, as those of RAdam.
     """
 
     obstacle: str = ""
@@ -51,11 +54,12 @@ class StepResponse(NamedTuple):
     momentum: float = 1.0
     normalises: bool = False
     has_fixed_length: bool = False
+    warms_up: bool = False
 
     @property
     def tolerance(self) -> Tolerance:
         """The settings of a stream with a clock, whose rule has its own lookahead."""
-        return Tolerance(adaptive_rate=not self.obstacle, has_fixed_length=self.has_fixed_length)
+        return Tolerance(not self.obstacle, has_fixed_length=self.has_fixed_length, warms_up=self.warms_up)
 
 
 def observe_steps(optimizer: Optimizer, behaviour: Behaviour) -> StepResponse:
@@ -125,7 +129,17 @@ def _observe(make: Callable[[], Optimizer]) -> StepResponse:
     normalises = _project(torch.cat(smaller), torch.cat(settled)) > sqrt(_SMALLER)
     last = torch.cat(_run(plain, _VANISHED, _FADING))
     has_fixed_length = normalises and bool(last.norm() > _KEPT_LENGTH * length)
-    return StepResponse("", tuple(shares), max(momenta), normalises, has_fixed_length)
+    momentum = max(momenta)
+    return StepResponse("", tuple(shares), momentum, normalises, has_fixed_length, _warms_up(make, momentum))
+
+
+def _warms_up(make: Callable[[], Optimizer], momentum: float) -> bool:
+    """Return whether steps grow more under a constant gradient than their momentum explains."""
+    twin = Twin(make, _RATE)
+    early = torch.cat(_run(twin, _FAINT, _SETTLED // 2))
+    late = torch.cat(_run(twin, _FAINT, _SETTLED // 2))
+    explained = 1 + momentum ** (_SETTLED // 2)
+    return bool(late.norm() > _UNEXPLAINED * explained * early.norm())
 
 
 def _find_momentum(dents: Sequence[float]) -> float:

@@ -7,7 +7,9 @@ import torch
 
 from quorate.loops.script._boost import Boost, RateFactors
 from quorate.loops.script._clock import Clock
+from quorate.loops.script._gain_trials import GainTrials
 from quorate.training._optimizer_trial import Behaviour
+from quorate.training._step_response import observe_steps
 
 
 @pytest.mark.parametrize(("betas", "plain_steps"), [((0.9, 0.999), 4), ((0.9, 0.95), 1), ((0.99, 0.99), 4)])
@@ -23,6 +25,20 @@ def test_adams_mean_square_follows_the_clock_unless_it_is_short_already(betas, p
         boosted.step()
     torch.testing.assert_close(boosted.state[weight]["exp_avg_sq"], plain.state[weight]["exp_avg_sq"])
     assert boosted.param_groups[0]["betas"] == betas
+
+
+def test_radam_warms_up_no_sooner_than_with_its_own_betas():
+    weights = [torch.zeros(1, requires_grad=True) for _ in range(2)]
+    plain, boosted = (torch.optim.RAdam([each], lr=0.1) for each in weights)
+    trials = GainTrials([boosted], [observe_steps(boosted, Behaviour())])
+    factors = trials.complete(0, RateFactors(boost=4, gain=4)).follow_clock(SimpleNamespace(gain=4, forgetting=4))
+    for _ in range(200):
+        for each in weights:
+            each.grad = torch.ones(1)
+        plain.step()
+        with Boost(boosted, Behaviour()).apply(factors):
+            boosted.step()
+    torch.testing.assert_close(weights[1], 4 * weights[0], rtol=1e-4, atol=0)
 
 
 @pytest.mark.parametrize("history", ["plain", "resumed", "resumed from one machine", "latecomer"])

@@ -48,14 +48,33 @@ def test_the_newest_share_and_the_momentum_are_those_of_the_formula(kind, share,
     assert found.momentum == pytest.approx(momentum, abs=0.011)
     assert (found.obstacle, found.normalises, found.has_fixed_length) == ("", normalises, False)
     assert found.tolerance.adaptive_rate
+    assert not found.warms_up
+
+
+class RMSpropFromOne(torch.optim.RMSprop):
+    """Begins with mean squares of 1, as TensorFlow's RMSprop and timm's `RMSpropTF` do."""
+
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            if not self.state[parameter]:
+                self.state[parameter].update(step=torch.zeros(()), square_avg=torch.ones_like(parameter))
+                self.state[parameter]["momentum_buffer"] = torch.zeros_like(parameter)
+        super().step()
+
+
+@pytest.mark.parametrize(
+    "kind", [torch.optim.RAdam, partial(RMSpropFromOne, alpha=0.9), partial(RMSpropFromOne, alpha=0.9, momentum=0.9)]
+)
+def test_steps_that_grow_under_a_constant_gradient_are_a_warm_up(kind):
+    assert observe(kind).tolerance.warms_up
 
 
 def test_weights_of_16_bits_hide_nothing():
-    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False)
+    assert observe(Adam, torch.bfloat16) == ("", (0.11,), 0.9, True, False, False)
 
 
 def test_the_sign_of_a_momentum_has_a_fixed_length_and_an_unknown_memory():
-    assert observe(optimizers.Lion) == ("", (0,), 1, True, True)
+    assert observe(optimizers.Lion) == ("", (0,), 1, True, True, False)
 
 
 def test_muon_has_a_fixed_length():
@@ -67,7 +86,7 @@ def test_muon_has_a_fixed_length():
 def test_the_adamw_of_bitsandbytes_responds_like_pytorchs():
     library = pytest.importorskip("bitsandbytes.optim", reason="needs `pip install -e '.[quantization]'`")
     optimizer = library.AdamW8bit(nn.Linear(80, 80).parameters())
-    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False)
+    assert observe_steps(optimizer, try_optimizer(optimizer)) == ("", (0.11,), 0.9, True, False, False)
 
 
 def test_each_group_has_its_own_share_and_the_longest_memory_counts():

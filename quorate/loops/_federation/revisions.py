@@ -77,7 +77,10 @@ _ADDED = {
         tensors=(SQUARES,),
     ),
     4: _Added(
-        fields={Settings: {"max_gain": "`max_gain`"}, Update: {"bears_gain": None, "has_fixed_length": None}},
+        fields={
+            Settings: {"max_gain": "`max_gain`"},
+            Update: {"bears_gain": None, "has_fixed_length": None, "warms_up": None},
+        },
         messages=(),
         tensors=(),
     ),

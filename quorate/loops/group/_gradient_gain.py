@@ -17,7 +17,6 @@ from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
 from quorate.programs._scaling import rule
-from quorate.programs._scaling.constants import LARGEST_BOOST
 from quorate.programs._scaling.lateness import Effort
 from quorate.programs._scaling.measure import Measured
 from quorate.training._step_response import StepResponse
@@ -34,8 +33,7 @@ class GradientGain:
         self._replicas = replicas
         self._normalises = response.normalises
         self._state = rule.State()
-        largest = min(LARGEST_BOOST, loop.training.max_gain or LARGEST_BOOST)
-        self._conditions = rule.Conditions(efforts=(Effort(),) * replicas.node.size, largest=largest)
+        self._conditions = rule.Conditions(efforts=(Effort(),) * replicas.node.size, max_gain=loop.training.max_gain)
         self._own: Tensor | None = None
         self._moments = torch.zeros(2, 0, device="cpu")
         self._difference = torch.zeros(0, device="cpu")

@@ -88,7 +88,7 @@ class GroupTransport:
         self._began = time.monotonic()
         self._seed = seed
         self._gains: dict[OptimizerLoop, GradientGain] = {}
-        self._direct_shares: Sequence[Sequence[float]] = [()] * len(script.optimizers)
+        self._trials: GainTrials | None = None
         self._streams = ExitStack()
         require_disjoint(script.model, script.optimizers)
         self._script = script
@@ -171,14 +171,17 @@ class GroupTransport:
         loop = self.loops[optimizer]
         factors = loop._begin_update()
         if loop._gain is not None:
-            factors = factors._replace(gain=loop._gain, direct_shares=self._direct_shares[optimizer])
+            factors = self._complete(optimizer, factors._replace(gain=loop._gain))
         elif loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
-            factors = self._gains[loop].apply(factors)._replace(direct_shares=self._direct_shares[optimizer])
+            factors = self._complete(optimizer, self._gains[loop].apply(factors))
         if loop.training.rates.absent and not loop.training.followers:
             # A process that passes steps seems to disagree with the others, but only shortens their mean.
             present = 1 - len(loop.training.rates.absent) / self.workers
             factors = factors._replace(gain=max(1.0, present * factors.gain))
         return factors
+
+    def _complete(self, optimizer: int, factors: RateFactors) -> RateFactors:
+        return factors if self._trials is None else self._trials.complete(optimizer, factors)
 
     def after_update(self, optimizer: int) -> None:
         """Run the optimizer's program until it needs the next gradients."""
@@ -220,7 +223,7 @@ class GroupTransport:
         # Different processors may round a trial differently, but all must take equal steps.
         responses = [StepResponse(*each) for each in self.gather(self._script.observe_steps())[0]]
         trials = GainTrials(self._script.optimizers, responses, self.loops[0].training.max_gain)
-        self._direct_shares = trials.direct_shares
+        self._trials = trials
         for number, loop in enumerate(self.loops):
             loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
             loop.training.rates.patience = _CLOCKS_APART

@@ -37,6 +37,7 @@ class RateFactors(NamedTuple):
         gain: The steps of one machine that the update is worth.
         direct_shares: For each parameter group, the share of the optimizer's step that is taken at once; all if empty.
         least_share: The share that is taken at once in any case, while the gain is low.
+        keeps_betas: Whether the optimizer's memories stay as long as they are.
     """
 
     boost: float = 1.0
@@ -45,11 +46,13 @@ class RateFactors(NamedTuple):
     gain: float = 1.0
     direct_shares: Sequence[float] = ()
     least_share: float = 0.0
+    keeps_betas: bool = False
 
     def follow_clock(self, clock: Clock) -> RateFactors:
         """Return the factors with which weights and running means decay by the clock, at the same rate."""
         steps = clock.gain
-        factors = self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=clock.forgetting)
+        forgetting = 1.0 if self.keeps_betas else clock.forgetting
+        factors = self._replace(boost=self.boost / steps, stretch=self.stretch * steps, gain=forgetting)
         return factors._replace(least_share=find_least_share(self.gain)) if self.direct_shares else factors
 
     def get_direct_share(self, group: int) -> float:

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._transport import Transport
 from quorate.programs._scaling.optimizers import find_direct_share, find_momentum
 from quorate.training._step_response import StepResponse
 
-_NO_GAIN = "`quorate.split_work` shortens nothing here, and the passes over the data multiply"
+_NO_GAIN = "`quorate.split_work` shortens nothing here, and every worker makes all steps"
 
 
 class GainTrials:
@@ -22,17 +23,20 @@ class GainTrials:
         self._max_gain = max_gain
         self._names = [type(each).__name__ for each in optimizers]
         self.responses = responses
-        self.direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
-        """Those of `RateFactors`, for the steps whose gain is measured."""
+        self._direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
 
     @property
     def bear_gain(self) -> bool:
         """Whether the steps of all optimizers may be lengthened."""
         return not any(each.obstacle for each in self.responses)
 
+    def complete(self, number: int, factors: RateFactors) -> RateFactors:
+        """Return the factors of a step whose gain is measured, with what suits an optimizer."""
+        return factors._replace(direct_shares=self._direct_shares[number], keeps_betas=self.responses[number].warms_up)
+
     def find_momentum(self, number: int) -> float:
         """Return the share of an optimizer's step that the next one repeats, with the momentum that is added."""
-        return find_momentum(self.responses[number].momentum, self.direct_shares[number])
+        return find_momentum(self.responses[number].momentum, self._direct_shares[number])
 
     def explain_no_gain(self, otherwise: str = 'this program does not measure the gain; use "auto"') -> str:
         """Return why the clock counts each step once; `otherwise` is the reason if it is no optimizer."""
@@ -43,7 +47,7 @@ class GainTrials:
 
     def tell_of_added_momentum(self, transport: Transport) -> None:
         """Name the optimizers that get more momentum, and warn if these may be adversaries."""
-        pairs = zip(self._names, self.direct_shares, strict=True)
+        pairs = zip(self._names, self._direct_shares, strict=True)
         names = [f"`{name}`" for name, shares in pairs if min(shares, default=1.0) < 1]
         if not names or self._max_gain == 1:
             return

@@ -152,10 +152,10 @@ class Crew:
             return "all workers keep the same pace again"
         shares = ", ".join(f"{each.speed:.0%}" for each in self.roster.followers.values())
         cycle = self.roster.spacing * self.roster.forecast.rounds.cycle
-        assumed = "" if self.has_verdict else "; all data are taken to be alike, since their first samples are"
+        assumed = "" if self.has_verdict else "; all data are taken to be alike, since the first samples are alike"
         return (
             f"the others don't wait for {_name(list(self.roster.followers))}, with {shares} of the steps and the model"
-            f" once in {cycle}{assumed}"
+            f" once in {cycle} steps{assumed}"
         )
 
     def _tell(self, topic: str, text: str, done: int | None = None) -> None:

@@ -143,7 +143,7 @@ class SimulatedScript:
         update = self._update.at(clock.time)
         own = update.state_at_step(branch(state, "own"), clock.time)
         factor = self.boost * self._stretch
-        adapt_betas = partial(shorten_betas, gain=clock.forgetting)
+        adapt_betas = partial(shorten_betas, gain=1.0 if self._response.warms_up else clock.forgetting)
         if not self._adapts_rate or self._direct_share == 1:
             factors = _Factors(factor * self._scheduled, self.boost / clock.gain, adapt_betas)
             parameters, own = update._apply(parameters, gradient, own, factors)

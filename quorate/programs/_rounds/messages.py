@@ -227,6 +227,7 @@ class Update(_Header):
         momentum: The share of its optimizer's step that the next one repeats; 1 if it is unknown.
         bears_gain: Whether it has a clock, and a trial has shown that its optimizers' steps may be lengthened.
         has_fixed_length: Whether that trial has shown them to be equally long for all gradients.
+        warms_up: Whether it has shown some to grow by themselves.
     """
 
     kind: Literal["update"] = "update"
@@ -256,6 +257,7 @@ class Update(_Header):
     scale: Scale | None = None
     bears_gain: bool = False
     has_fixed_length: bool = False
+    warms_up: bool = False
 
 
 class Upload(_Header):

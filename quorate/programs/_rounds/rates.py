@@ -39,11 +39,11 @@ class Rates:
         self._method = method
         self._record = record
         self._observer = observer
-        largest = _LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST
         self._conditions = rule.Conditions(
             efforts=(Effort(),) * len(record.workers) if record.scripts.clock else (),
             has_fixed_length=method.has_fixed_length,
-            largest=min(largest, method.max_gain or largest),
+            largest=_LARGEST_ROBUST_BOOST if method.is_robust else LARGEST_BOOST,
+            max_gain=method.max_gain,
         )
         self._state = rule.assume_boost(record.pace.boost, self._conditions)
         self.watch = SkewWatch(record.pace)
@@ -111,7 +111,10 @@ class Rates:
         if not self._updates:
             return
         has_fixed_length = all(each.has_fixed_length for each in self._updates.values())
-        self._conditions = self._conditions._replace(has_fixed_length=self._method.has_fixed_length or has_fixed_length)
+        self._conditions = self._conditions._replace(
+            has_fixed_length=self._method.has_fixed_length or has_fixed_length,
+            warms_up=all(each.warms_up for each in self._updates.values()),
+        )
         if self._method.pace is not None or self._method.adaptive_rate:
             return
         adapts = all(each.bears_gain for each in self._updates.values())

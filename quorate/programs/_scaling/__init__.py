@@ -8,12 +8,12 @@ as the gradient stays the same along the longer step. The *gain* g is the factor
 and the clock counts g steps. With a clock, each round and step uses these equations, whose numbers are in `constants`:
 
     agreement     A = | mean of the n changes, each divided by its length |^2
-    correlation   c <- 0.8 c + 0.2 clip((n A - 1) / (n - 1) / fidelity, 0, 1), from c = 1
-    age           a = fragments interval / 2 + overlap
-    risk          x = min(1, c + 0.38 sqrt(a) / cbrt(t)), in the workers' step t = 1, 2, ...
-    worth         w = the sum over the workers of speed / (1 + (x lag)^2), which is n for equal ones
-    gain          g = 1 / sqrt(1 / w^2 + (1 - 1 / w^2) x^2)
-    stretch       s = 1 + (1 - 0.9^(t - 1)) / (a g)
+    correlation   c <- 0.8 * c + 0.2 * clip((n * A - 1) / (n - 1) / fidelity, 0, 1), from c = 1
+    age           a = fragments * interval / 2 + overlap
+    risk          x = min(1, c + 0.38 * sqrt(a) / cbrt(t)), in the workers' step t = 1, 2, ...
+    worth         w = the sum over the workers of speed / (1 + (x * lag)^2), which is n for equal ones
+    gain          g = 1 / sqrt(1 / w^2 + (1 - 1 / w^2) * x^2)
+    stretch       s = 1 + (1 - 0.9^(t - 1)) / (a * g)
 
 The correlation is the share of a change that all workers have in common. It is high early, with large batches, and
 when the model oscillates. The codec's error hides a part of it, which `fidelity` puts back. The second term of the risk

@@ -17,15 +17,13 @@ class Constants:
     Args:
         memory: The share of the correlation that a round keeps. `inpainter` ends a little worse without it.
         drift: The risk of a change that is one step old, in the first step. Without it, `inpainter` ends worse.
-        lookahead: The steps of one machine by which gradients are computed ahead. No case needs it clearly.
+        lookahead: The steps of one machine by which gradients are computed ahead. `quantiles` ends worse without.
         newest_share: The most that one gradient may contribute to a step at once. `strips` ends worse with more.
         momentum: The decay of the rest of such a step; that of Adam's default, on which all others were fitted.
             `classifier` ends worse with 0.5.
         least_beta: The shortest memory to which the gain cuts `betas`. `lion-classifier` ends later and worse without.
         fixed_length: The share of the correlation that counts for steps of a fixed length. These keep moving weights
             whose gradient has vanished, alike on all workers, so that `spelling` would gain next to nothing.
-        slow_lag: The lag of a slow worker for each step that it misses, since its momentum is older, too. In a
-            process group, the delay of a follower's messages mostly exceeds that.
         explosion: Times the usual squared length of a change, from which on the rate is halved. Without that,
             `hot-classifier` diverges.
         averaged_power: The power of the gain that averaged gradients earn, which have no lookahead.
@@ -40,7 +38,6 @@ class Constants:
     momentum: float = 0.9
     least_beta: float = 0.95
     fixed_length: float = 0.5
-    slow_lag: float = 2.0
     explosion: float = 4.0
     averaged_power: float = 0.75
     skewed_gain: float = 1.4

@@ -2,7 +2,7 @@
 
 If the common model oscillates, all workers see that alike, and their agreement lowers the rate. If their own models
 oscillate around it, their changes only grow longer and longer. The rate is then halved until that ends, and recovers
-slowly.
+slowly. An optimizer whose steps grow by themselves is not watched, since that growth looks the same.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from quorate.programs._scaling import constants
 NO_CEILING = 4 * constants.LARGEST_BOOST
 ADVICE = (
     "the workers' steps have suddenly grown, so the learning rate is lowered for a while; your rate may be near the"
-    " highest that this model bears, so if the model ends worse, set `max_gain=2` or lower that rate"
+    " highest that this model bears, so if the model ends worse, lower that rate, or limit the gain by `max_gain`"
 )
 """What a script with a clock is told of its first explosion."""
 ROUGH_LIMIT = 9.0

@@ -10,8 +10,6 @@ from collections.abc import Mapping
 from math import sqrt
 from typing import NamedTuple
 
-from quorate.programs._scaling import constants
-
 
 class Effort(NamedTuple):
     """How a worker takes part.
@@ -26,8 +24,8 @@ class Effort(NamedTuple):
 
 
 def find_lag(speed: float, delay: float = 0.0) -> float:
-    """Return a worker's lag: that of its slow steps, or the `delay` of its link in steps, whichever is longer."""
-    return max(delay, constants.FITTED.slow_lag * (1 / speed - 1))
+    """Return a worker's lag: the steps that it misses during one of its own, or its link's `delay` if longer."""
+    return max(delay, 1 / speed - 1)
 
 
 def find_efforts(speeds: Mapping[int, float], delays: Mapping[int, float]) -> dict[int, Effort]:

@@ -5,7 +5,7 @@ has. Momentum spreads each gradient over many steps, which moves that edge. It a
 optimizers comparable. So only a share p of an optimizer's step u is taken at once, and the rest waits in a buffer b:
 
     p = max(1 / g^2, min(1, (1 / 7) / the share of the optimizer's step that the newest gradient makes))
-    taken = p u + 0.1 b
+    taken = p * u + 0.1 * b
     b <- b + u - taken
 
 Each step is taken whole in the end, so the learning rate keeps its meaning. Adam's usual betas have p = 1, and need no
@@ -13,7 +13,8 @@ buffer. The direct share damps an oscillation, as in Nesterov's momentum. At a g
 momentum that no longer step needs only slows the start of a training, and lets the networks of a GAN circle.
 
 A long memory has the opposite fault: with fewer steps, it would cover more of the training. So each of the `betas`
-becomes beta^g, but at least 0.95.
+becomes beta^g, but is not cut below 0.95. An optimizer whose steps grow by themselves keeps its betas, since a shorter
+memory would end that warm-up too soon.
 
 Source: the mix of a direct share and a moving average is from Ma and Yarats, "Quasi-hyperbolic momentum and Adam for
 deep learning", ICLR 2019.

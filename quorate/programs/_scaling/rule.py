@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from math import cbrt, sqrt
+from math import cbrt, inf, sqrt
 from typing import NamedTuple
 
 import torch
@@ -25,18 +25,28 @@ class Conditions(NamedTuple):
         efforts: That of each worker, if their script has a clock; otherwise none.
         steps: Those that the workers have done.
         has_fixed_length: Whether the optimizer's steps are equally long for all gradients.
+        warms_up: Whether they grow by themselves, so that their growth shows no instability.
         fidelity: The share of a correlation that the codec keeps.
         skew: The share of the workers' differences that lasts, since their data differ.
-        largest: The limit of the boost.
+        largest: The transport's limit of the boost.
+        max_gain: The user's limit, if any.
     """
 
     rounds: Rounds = Rounds(fragments=1)
     efforts: tuple[Effort, ...] = ()
     steps: int = 0
     has_fixed_length: bool = False
+    warms_up: bool = False
     fidelity: float = 1.0
     skew: float = 0.0
     largest: float = constants.LARGEST_BOOST
+    max_gain: float | None = None
+
+    @property
+    def limit(self) -> float:
+        """The lowest of the limits of the boost."""
+        skewed = constants.FITTED.skewed_gain if self.skew else inf
+        return min(self.largest, self.max_gain or inf, skewed)
 
 
 class State(NamedTuple):
@@ -92,8 +102,7 @@ def decide(state: State, conditions: Conditions) -> Decision:
     """Return the factors of the next step."""
     fitted = constants.FITTED
     rounds = conditions.rounds
-    largest = min(conditions.largest, fitted.skewed_gain) if conditions.skew else conditions.largest
-    largest = min(largest, state.ceiling.factor)
+    largest = min(conditions.limit, state.ceiling.factor)
     if conditions.efforts:
         counted = fitted.fixed_length if conditions.has_fixed_length else 1.0
         risk = find_risk(counted * state.correlation, rounds.age, conditions.steps)
@@ -161,7 +170,7 @@ def _watch_length(state: State, conditions: Conditions, fragment: int, square: f
     factor = decision.boost * decision.stretch
     ceiling = state.ceiling.recover(conditions.rounds.interval)
     lengths = list(state.lengths)
-    if rate > 0:
+    if rate > 0 and not conditions.warms_up:
         limit = constants.FITTED.explosion if conditions.efforts else ROUGH_LIMIT
         lengths[fragment], explodes = add_length(lengths[fragment], square, factor, rate, conditions.rounds, limit)
         if explodes:

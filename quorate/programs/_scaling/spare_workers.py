@@ -15,7 +15,7 @@ def list_spare_workers(decision: Decision, conditions: Conditions) -> list[int]:
         return []
     worths = [each.speed * decision.trust(each.lag) for each in conditions.efforts]
     left = sum(worths)
-    least = _KEPT * min(find_gain(decision.risk, left), conditions.largest)
+    least = _KEPT * min(find_gain(decision.risk, left), conditions.limit)
     spare = []
     for number in sorted(range(len(worths)), key=lambda each: (worths[each], -each))[:-1]:
         left -= worths[number]

@@ -354,9 +354,10 @@ class Recipe:
             return self
         program = dict(self.tables["program"])
         batch = program.get("batch", 32)
-        if self._has_clock:  # which counts the steps of one machine
+        plan = self.plan(self.workers)
+        if plan.has_clock:  # which counts the steps of one machine
             trainers = 1
-        program["steps"] = count_steps(self.epochs, batch, self.plan(self.workers), training, trainers)
+        program["steps"] = count_steps(self.epochs, batch, plan, training, trainers)
         return replace(self, tables={**self.tables, "program": program}, epochs=None)
 
     def with_task(self, settled: Mapping[str, Any]) -> Recipe:
@@ -555,11 +556,6 @@ class Recipe:
         if self.simulator.batching == "auto":
             return size <= _EXACT_UP_TO or self.needs_bits(size)
         return self.simulator.batching == "exact"
-
-    @property
-    def _has_clock(self) -> bool:
-        """Whether `steps` are those of one machine, so that the workers may end after fewer."""
-        return bool(self.tables["program"].get("split_work")) and self.plan(self.workers).workload == "chosen"
 
     @property
     def steps(self) -> int | None:

@@ -32,7 +32,7 @@ class Chosen(Replicated):
         """Return a line naming the initial strategy, and a caveat on the forecast if some machines are unused."""
         way, every = initial_strategy(recipe, recipe.workers, training), recipe.record.checkpoint
         lines = [(CHOICE, str(way))]
-        if recipe._has_clock:
+        if recipe.plan(recipe.workers).has_clock:
             lines.append(("", "the forecast counts all `steps`; only the run itself measures how many its clock skips"))
         if not way.uses_all:
             when = f"every {every} steps (`checkpoint` in [record]) and at the end" if every else "at the end"
@@ -101,8 +101,9 @@ class _FirstCommit(NullRecorder):
 def initial_strategy(recipe: Recipe, size: int, training: PreparedTask) -> Way:
     """Return the strategy that the program would choose at the start, on the machines of the recipe's cluster."""
     steps = recipe.steps or 1
+    recorder = _FirstCommit(recipe.plan(size).has_clock, steps)
     try:
-        ShortSimulations(recipe, size, training).run(steps, recorder=_FirstCommit(recipe._has_clock, steps))
+        ShortSimulations(recipe, size, training).run(steps, recorder=recorder)
     except _StrategyFound as found:
         return found.way
     raise AssertionError("a program commits its steps")

@@ -121,7 +121,7 @@ def check_schedule(row, name):
     example = example | {key: value for key, value in {"at": [1, 3], "steps": 3}.items() if key in example}
     if row.setup == "leaving" and "scale" in registry.settings(schedule):
         example |= {"scale": "none", "start": 0.25}  # the step in which the size changes depends on the program
-    size = 1 if row.plan.takes_turns or row.plan.replicated_data or row.has_clock else row.plan.trainers
+    size = 1 if row.plan.takes_turns or row.plan.replicated_data or row.plan.has_clock else row.plan.trainers
     loop = PlainLoop(factor=lambda step: schedule(step, size, **example))
     row.assert_equal({"learning_rate": {"name": name, **example}}, loop)
 
@@ -137,7 +137,7 @@ def check_epochs(row):
         # Twice the work at twice the speed, so that a client leaves in the same round.
         row.assert_equal({"program.epochs": 2, "cluster.seconds_per_sample": 0.5 / BATCH}, PlainLoop(repeats=2))
         return
-    batches = 1 if row.plan.takes_turns or row.has_clock else row.plan.trainers - row.plan.dropped_batches
+    batches = 1 if row.plan.takes_turns or row.plan.has_clock else row.plan.trainers - row.plan.dropped_batches
     data = {"task.rows": "equal", "task.count": 3 * BATCH * row.plan.trainers // 2}
     found = row.run(data | {"program.steps": None, "program.epochs": 3})
     expected = row.run(data | {"program.steps": math.ceil(3 * data["task.count"] / (BATCH * batches))})

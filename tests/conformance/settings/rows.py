@@ -93,11 +93,6 @@ class Row:
         return get_traits(registry.find("program", self.program)).evaluates_model
 
     @property
-    def has_clock(self) -> bool:
-        """Whether steps, epochs and schedules are those of one machine."""
-        return bool(self.variant.get("program.split_work"))
-
-    @property
     def length_key(self) -> str:
         """The setting for the length of the run."""
         return "program.rounds" if "rounds" in self.accepted else "program.steps"
@@ -246,7 +241,7 @@ class Row:
         if self.step_weights is not None:
             lr, tolerance, weights = TINY_LR, 0.02, self.step_weights
             settings = settings | {"optimizer.lr": lr}
-        if self.has_clock and self.workers > 1:  # which stream with four bits on any link
+        if self.plan.has_clock and self.workers > 1:  # which stream with four bits on any link
             rounding += 0.05
         outcome = self.run(settings)
         model = tasks.build_model(self.kind, settings.get("task.feature", ""), seed)

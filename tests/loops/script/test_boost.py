@@ -83,7 +83,8 @@ def test_the_clocks_gain_moves_from_the_boost_to_the_stretch_and_is_at_most_twic
     clock.gain = 4
     clock.updates = 9
     clock.surplus = 10 * mean_gain - 9 - 4
-    assert RateFactors(6, 5, [0.1], 7).follow_clock(clock) == (1.5, 20, [0.1], limited, (), 0.0)
+    assert RateFactors(6, 5, [0.1], 7).follow_clock(clock) == (1.5, 20, [0.1], limited, (), 0.0, False)
+    assert RateFactors(6, 5, [0.1], 7, keeps_betas=True).follow_clock(clock).gain == 1
 
 
 @pytest.mark.parametrize(("boost", "stretch"), [(1, 1), (1, 2), (4, 1), (4, 3), (0.5, 2)])

@@ -72,7 +72,9 @@ def test_a_slow_worker_follows_until_it_is_as_fast_as_the_others(links):
     assert member.script.followers == {}
     assert member.crew.get_averager_type() is StreamAverager
     first, second = member.script.lines
-    assert first.startswith("step 1: the others don't wait for rank 2, with 25% of the steps and the model once in 4;")
+    assert first.startswith(
+        "step 1: the others don't wait for rank 2, with 25% of the steps and the model once in 4 steps;"
+    )
     assert second == "step 21: all workers keep the same pace again"
 
 
@@ -250,7 +252,7 @@ def test_an_explosion_is_reported_once_with_the_setting_that_limits_the_gain():
         member.run(1)
     (line,) = member.script.lines
     assert line.startswith("step 3: the workers' steps have suddenly grown")
-    assert "`max_gain=2`" in line
+    assert "`max_gain`" in line
 
 
 def test_links_that_carry_only_the_coarse_codec_are_measured(monkeypatch, links):

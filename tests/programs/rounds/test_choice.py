@@ -244,10 +244,10 @@ def test_a_follower_must_make_the_run_six_percent_faster(planner, gain, follower
     report(chooser, 1, step_seconds=4.0)
     report(chooser, 2, up=4.0, down=2.0, step_seconds=2.5)
     risk = forecast_risk(2, is_coarse=True)
-    # A speed of 0.8 has a lag of 0.5, and one of 0.5 a lag of 2. A follower's is 3 steps for its exchange, and a cycle.
-    leading = forecast_boost(1 + 0.5 * find_trust(risk, 2) + 0.8 * find_trust(risk, 0.5), 2, True)
+    # A speed of 0.8 has a lag of 0.25, and one of 0.5 of 1. A follower's is 3 steps for its exchange, and a cycle.
+    leading = forecast_boost(1 + 0.5 * find_trust(risk, 1) + 0.8 * find_trust(risk, 0.25), 2, True)
     excess = 1.3**0.5  # the late workers then make more steps than the other one
-    following = forecast_boost(1 + 0.5 * find_trust(risk, 2 * excess) + 0.8 * find_trust(risk, 5 * excess), 2, True)
+    following = forecast_boost(1 + 0.5 * find_trust(risk, excess) + 0.8 * find_trust(risk, 5 * excess), 2, True)
     planner.slowdown = gain * leading / following
     choose(chooser, 3, has_clock=True)
     assert chooser.followers == followers

@@ -32,7 +32,7 @@ def make_rates(pace=ADAPTIVE, clock=1, step=10, **settings):
 def test_each_step_counts_by_its_samples_and_its_lag():
     rates, _, _ = make_rates()
     excess = 1.25**0.5  # late workers make 1.25 times the steps of the timely one
-    counts = {3: 0.5, 5: 0.25 * find_trust(1, 2 * excess), 7: 0.25 * find_trust(1, 6 * excess)}
+    counts = {3: 0.5, 5: 0.25 * find_trust(1, excess), 7: 0.25 * find_trust(1, 6 * excess)}
     total = counts[3] + 0.5 * counts[5] + 0.75 * counts[7]
     weights = rates.weigh(UNEQUAL, {7: (0.75, 6)}).weights
     assert weights == pytest.approx({worker: each / total for worker, each in counts.items()})
@@ -42,7 +42,7 @@ def test_lags_weigh_more_if_slow_workers_make_most_of_the_steps():
     rates, _, _ = make_rates()
     speeds = dict(enumerate([1.0, 0.75] + [0.5] * 14))  # four times the steps of the first two
     weights = rates.weigh(make_round(weights=dict.fromkeys(speeds, 1.0), speeds=speeds), {}).weights
-    assert weights[2] / weights[0] == pytest.approx(find_trust(1, 2 * 2))
+    assert weights[2] / weights[0] == pytest.approx(find_trust(1, 2))
 
 
 def test_workers_without_steps_have_equal_weights():
@@ -83,7 +83,7 @@ def test_a_restarted_server_continues_with_at_most_the_stored_boost(settings, bo
 def test_the_stretch_follows_the_fixed_or_else_the_measured_overlap():
     for fixed, measured, overlap in ((2, 4, 2), (None, 4, 4), (None, 9, 6), (None, 0, 1)):
         pace = vary(ADAPTIVE, period=3, fragments=2, overlap=measured)
-        rates, record, _ = make_rates(pace, overlap=fixed, lookahead=2.0)
+        rates, record, _ = make_rates(pace, step=1000, overlap=fixed, lookahead=2.0)
         rates.adapt_pace()
         assert record.pace.stretch == pytest.approx(1 + 2 / (3 + overlap))
 
@@ -177,4 +177,12 @@ def test_an_explosion_is_reported_once_if_there_is_a_clock(clock, notes):
     for square in (1.0, 1.0, 1e6, 1e9):
         rates.measure(make_round(), {0: Measured(1.0, square)}, {1: contribute(made=10, rate=0.1)})
         rates.adapt_pace()
-    assert ["`max_gain=2`" in each for each in lines] == [True] * notes
+    assert ["`max_gain`" in each for each in lines] == [True] * notes
+
+
+def test_no_explosion_is_reported_of_optimizers_that_warm_up_by_themselves():
+    rates, _, lines = make_rates()
+    for square in (1.0, 1.0, 1e6, 1e9):
+        rates.measure(make_round(), {0: Measured(1.0, square)}, {1: contribute(made=10, rate=0.1, warms_up=True)})
+        rates.adapt_pace()
+    assert not lines

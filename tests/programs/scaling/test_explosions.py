@@ -42,3 +42,10 @@ def test_a_halved_rate_is_held_for_four_rounds_and_doubles_in_200_steps():
 def test_the_first_ten_changes_of_a_long_cycle_may_triple(rounds, growth, explodes):
     conditions = with_clock(4, fragments=1, interval=14)
     assert list_decisions(conditions, 0.25, [1] * rounds + [growth])[-1].has_exploded == explodes
+
+
+@pytest.mark.parametrize("warms_up", [False, True])
+def test_the_growth_of_an_optimizers_own_warm_up_is_no_explosion(warms_up):
+    lengths = [0.9 ** (-step / 2) for step in range(100)]  # of RMSprop whose mean squares begin far too large
+    last = list_decisions(with_clock(4, fragments=1, warms_up=warms_up), 0.25, lengths)[-1]
+    assert last.has_exploded != warms_up

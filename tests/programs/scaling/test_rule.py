@@ -38,7 +38,7 @@ def test_the_factors_of_equal_workers_are_those_of_the_equations(workers, fragme
         risk = min(1, correlation + 0.38 * age**0.5 / (step + 1) ** (1 / 3))
         gain = compute_gain(risk, workers)
         found = decide(state, conditions._replace(steps=step))
-        assert found[:4] == pytest.approx((gain, 1 + 1 / (age * gain), workers, risk))
+        assert found[:4] == pytest.approx((gain, 1 + (1 - 0.9**step) / (age * gain), workers, risk))
     assert gain > 1.4
 
 
@@ -72,8 +72,14 @@ def test_the_lookahead_counts_the_steps_of_one_machine_and_is_at_least_one(looka
     assert decide(State(correlation=0), conditions).stretch == pytest.approx(1 + ahead / (2 * 4))
 
 
+@pytest.mark.parametrize(("steps", "built_up"), [(0, 0), (1, 0.1), (2, 0.19)])
+def test_the_first_steps_are_not_lengthened_by_the_whole_lookahead(steps, built_up):
+    conditions = with_clock(4, rounds=Rounds(2, 1, 1, lookahead=1), steps=steps)
+    assert decide(State(), conditions).stretch == pytest.approx(1 + built_up / 2)
+
+
 def test_the_users_limit_holds():
-    found = decide(State(correlation=0), with_clock(steps=FOREVER, largest=2.5))
+    found = decide(State(correlation=0), with_clock(steps=FOREVER, max_gain=2.5))
     assert (found.boost, found.stretch) == pytest.approx((2.5, 1 + 1 / (2 * 2.5)))
 
 

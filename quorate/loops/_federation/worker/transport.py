@@ -300,6 +300,7 @@ class ServerTransport:
             fields["momentum"] = max(map(self._trials.find_momentum, range(len(self._optimizers))))
             fields["bears_gain"] = self._trials.bear_gain
             fields["has_fixed_length"] = all(each.has_fixed_length for each in self._trials.responses)
+            fields["warms_up"] = any(each.warms_up for each in self._trials.responses)
         return self._protections.withhold(fields)
 
     def _take_report(self, has_ended: bool) -> Report | None:
@@ -411,7 +412,7 @@ class ServerTransport:
         factors = RateFactors(boost, self._state.pace.stretch, rates, self._gain)
         if self._trials is None or not self._state.pace.adaptive_rate:
             return factors
-        return factors._replace(direct_shares=self._trials.direct_shares[optimizer])
+        return self._trials.complete(optimizer, factors)
 
     @property
     def _gain(self) -> float:
