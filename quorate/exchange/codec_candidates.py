@@ -36,8 +36,8 @@ def build_candidate(candidate: str) -> Codec:
     name, *numbers = candidate.split() or [""]
     if name == DENSE and not numbers:
         return Identity()
-    known = [each for each in registry.in_recipes("codec") if each not in _NOT_ALONE]
-    if name not in known:
+    if name in (*_NOT_ALONE, *registry.UNNAMED) or not registry.exists("codec", name):
+        known = [each for each in registry.in_recipes("codec") if each not in _NOT_ALONE]  # which parses all codecs
         raise RecipeError(f"`adaptive` has no candidate `{candidate}`", suggestion(name, [DENSE, *known]))
     table: dict[str, Any] = {"name": name}
     if numbers:

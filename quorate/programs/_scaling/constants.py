@@ -15,7 +15,7 @@ class Constants:
     """The numbers of the equations in this package's docstring.
 
     Args:
-        memory: The share of the correlation that a round keeps. `inpainter` ends a little worse without it.
+        memory: The share of the correlation that a round keeps. `spelling` ends worse without it.
         drift: The risk of a change that is one step old, in the first step. Without it, `inpainter` ends worse.
         lookahead: The steps of one machine by which gradients are computed ahead. `quantiles` ends worse without.
         newest_share: The most that one gradient may contribute to a step at once. `strips` ends worse with more.
