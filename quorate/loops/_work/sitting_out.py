@@ -54,8 +54,12 @@ class SittingOut:
             if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
                 self._seen = _COLLECTIVE
                 self._transport.log(f"all wait for the slowest, since {_COLLECTIVE}")
-        self._obstacle = _find_obstacle(source, steps) or observed or self._seen
-        self._transport.note_obstacle(self._obstacle)
+        # The body's verdict comes just after the first plan. That plan expects no obstacle, since a second one would
+        # cost a measurement of all links. Only this process waits for the verdict, before it leaves out an iteration.
+        found = "" if observed == NOT_YET_KNOWN else observed
+        expected = _find_obstacle(source, steps) or found or self._seen
+        self._transport.note_obstacle(expected)
+        self._obstacle = expected or observed
 
 
 def _find_obstacle(source: LoopSource, steps: int) -> str:
