@@ -59,6 +59,15 @@ def test_ordinary_iterations_are_left_out_once_one_has_been_watched():
     assert not process.sitting_out.has_collectives
 
 
+def test_the_plan_does_not_wait_for_the_verdict_on_the_body_but_the_process_does():
+    process = Process()
+    process.iterate(observed=NOT_YET_KNOWN)
+    assert process.link.obstacle == ""
+    assert not process.iterate(observed=NOT_YET_KNOWN)
+    assert not process.iterate()
+    assert process.iterate()
+
+
 def test_a_collective_call_in_a_later_ordinary_iteration_is_an_obstacle_for_good():
     process = Process()
     process.link.behind = False
