@@ -7,9 +7,11 @@ workloads, among others; see `panel`. QUORATE_DATA names the folder of the data.
 Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
 held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
 are emulated; their budget is the bits per parameter and step. Steps are padded by sleeping, so that two cores can play
-all machines. The first seed is timed; one machine's padded steps are timed for a part of the run. Further seeds and DDP
-count their steps, with the rounds and the step time of a timed run.
-DDP has a `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam.
+all machines; on slow cores, the workers still delay each other. The first seed is timed, and one machine for a part of
+its steps. Further seeds and DDP count their steps, with the rounds and the step time of a timed run. DDP has a
+`DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam. Only the two rows of eight machines with
+`split_work` at 4 bits have the present [rule](../details/clock-rule.md); the others have that of version 0.7, on faster
+cores. The next section judges the models of these five workloads by three seeds.
 """
 
 from __future__ import annotations

@@ -3,11 +3,13 @@
 QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.py` describes each workload.
 
 Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 30 small workloads whose rates are tuned
-for one machine. The rule was fitted on twelve. The first run of twelve held-out ones gave 10 that were as good, and the
-rule has changed since. Only the six later ones have thus had no influence on it. A lower metric is better; its change
-is over one machine's mean, and the limit is the largest change that still counts as good. A further table switches off
-one constant at a time, on a workload that needs it; `averaged_power` has real processes and `"synchronous_sgd"`. For
-its forecast of real runs, the simulator gets one machine's measured times of a step and of encoding.
+for one machine. A lower metric is better; its change is over one machine's mean, and the limit is the largest change
+that still counts as good. The rule was fitted on twelve workloads. In their first runs, 10 of the twelve held-out ones
+were as good, and 4 of the six later ones; `autoencoder` and `student` have shaped the rule since. A further table
+switches off one constant at a time, on one workload; `averaged_power` has real processes and `"synchronous_sgd"`. The
+workers of `skewed-classifier` have strongly different data, with which so short a run fails in any case. For its
+forecast of real runs, the simulator gets one machine's measured times of a step and of encoding. It knows neither the
+start of processes, nor that eight of them share two cores.
 """
 
 from __future__ import annotations
@@ -125,7 +127,7 @@ def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
             "switched off": (min(off.metric, 1e9), _describe_change(off.metric, on)),
             "range of one machine's seeds": (on.spread, f"{100 * on.spread / on.alone:.1f} %"),
             "times fewer steps": (on.fewer_steps, f"{on.fewer_steps:.1f}"),
-            "steps, switched off": (off.fewer_steps, f"{off.fewer_steps:.1f}" if off.metric < inf else ""),
+            "steps, switched off": (off.fewer_steps, f"{off.fewer_steps:.1f}" if off.metric < inf else "diverges"),
         }
         row = f"`{name}` set to {value:g}: {workload}"
         for column, (number, text) in cells.items():

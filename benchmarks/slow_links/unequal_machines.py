@@ -5,7 +5,7 @@ QUORATE_DATA names the folder of the data.
 Reading: The speed-up and its condition are those above, over the fastest machine. Simulated runs are those of `auto`
 with `split_work = true`, with steps of 0.2 s and a round trip of 20 ms. They count no time for encoding. Real runs have
 one seed, and the time of a fast worker. In a random cluster, two to eight machines are up to 4 times slower than the
-first, and their links up to 10 times thinner than 4 bits.
+first, and their links up to 10 times thinner than 4 bits. The rows with different classes are those of version 0.7.
 """
 
 from __future__ import annotations

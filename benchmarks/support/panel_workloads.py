@@ -1,7 +1,7 @@
 """The panel on which the rule for rate and clock is judged: 30 small trainings, of which 10 have Adam's usual betas.
 
-The rule was fitted on `FITTED`, and tested on `HELD_OUT`, whose results have since shaped it, too. It has never been
-changed for `LATER`. Each rate is the best for one machine on a grid of factors of two. A lower `metric` is better.
+The rule was fitted on `FITTED`, and tested first on `HELD_OUT`, and then on `LATER`.
+Each rate is the best for one machine on a grid of factors of two. A lower `metric` is better.
 """
 
 from __future__ import annotations
@@ -490,7 +490,7 @@ class Elman(OfText):
         return nn.ModuleList([nn.Embedding(128, 24), nn.RNN(24, 64, batch_first=True), nn.Linear(64, 128)])
 
 
-# Those that were written after the rule's last change.
+# Those that were written after the results of that half had changed the rule.
 
 
 class Segmenter(OfDigits):

@@ -38,7 +38,7 @@ TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "With `split_work`, ordinary scripts end about three times sooner on eight machines with slow links. On the"
+        "With `split_work`, ordinary scripts end two to three times sooner on eight machines with slow links. On the"
         " slowest links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as"
         " DDP, and fixed codecs are slower.",
         (
