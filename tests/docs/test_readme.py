@@ -11,7 +11,7 @@ ROOT = Path(__file__).parents[2]
 SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partition("\n## ")[0]
 HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
-    "eight with `split_work`, 4 bits",
+    "the same with `federation=`",
     "seven, and one at a quarter of the speed",
     "median",
     "all 13 speed-ups, geometric mean",

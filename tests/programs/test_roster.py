@@ -25,7 +25,7 @@ def test_nearly_equal_machines_all_lead():
 
 def test_a_slow_machine_follows_at_its_own_speed():
     roster = plan([Machine(4.0)] + [Machine(1.0)] * 7)
-    assert roster.followers == {0: (0.25, 2 * 3)}  # it misses three steps
+    assert roster.followers == {0: (0.25, 4.5)}  # its messages take longer than the three steps that it misses
     assert roster.forecast.seconds == 1
 
 
@@ -90,9 +90,9 @@ def test_the_slowest_leader_sets_the_times_and_the_thinnest_link_the_spacing():
     assert roster.leaders == (0, 2, 4)
     assert roster.forecast.link == pytest.approx(link._replace(transfer=1.1 * 4 / 3, block=0.02 * 1.1 * 2 / 4))
     assert roster.spacing == 9  # 1.15 * 30 s, in cycles of 4 s
-    assert roster.list_efforts() == ((1, 0), (1, 18), (1, 0), (0.04, 2 * 24), (1, 0))
+    assert roster.list_efforts() == ((1, 0), (1, 18), (1, 0), (0.04, 24), (1, 0))
     risk = forecast_risk(2, is_coarse=True)
-    worth = 3 + find_trust(risk, 18) + 0.04 * find_trust(risk, 48)
+    worth = 3 + find_trust(risk, 18) + 0.04 * find_trust(risk, 24)
     assert roster.speed == pytest.approx(forecast_boost(worth, 2, is_coarse=True) / 2)
 
 
@@ -117,7 +117,7 @@ def test_a_single_leader_needs_no_link_and_one_fragment():
 
 def test_the_lag_grows_if_followers_make_more_steps_than_leaders():
     roster = plan_halves([Machine(1.0)] * 2 + [Machine(4.0)] * 18, Link(0.0, 0.0, 0.0, 0.0))
-    assert set(roster.followers.values()) == {(0.25, 6 * 1.5)}  # the root of 4.5 steps for 2
+    assert set(roster.followers.values()) == {(0.25, 4.5 * 1.5)}  # the root of 4.5 steps for 2
 
 
 def test_a_machine_follows_only_for_a_gain_of_six_percent():

@@ -340,7 +340,7 @@ def test_a_script_keeps_its_fixed_boost_unless_the_rate_adapts(adaptive_rate, bo
 def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
     script = Script(has_clock=True)
     node = run_chosen(script, interval=3, load_balancing=True, adaptive_rate=True)
-    assert script.factors[1] == pytest.approx(1 + 1 / 2.5)  # already for the first step
+    assert script.factors[1] == 1  # the lookahead builds up from the first step on
     assert node.watched == [(1, pytest.approx(2), 3)]
     assert node.averager.conditions.efforts == (Effort(), Effort())
 

@@ -74,7 +74,7 @@ def test_the_gain_follows_the_agreement_of_the_steps_that_each_worker_would_make
     for done, steps in enumerate(list_lone_steps(gradients, optimizer is torch.optim.Adam), 1):
         lengths = steps.norm(dim=1, keepdim=True)
         agreement = (steps / lengths).mean(0).square().sum().item()
-        squares.append((lengths.mean().item() * (gain + 1 / 1.5)) ** 2)
+        squares.append((lengths.mean().item() * (gain + (1 - 0.9 ** (done - 1)) / 1.5)) ** 2)
         correlation = 0.8 * correlation + 0.2 * max(0, (3 * agreement - 1) / 2)
         risk = min(1, correlation + 0.38 * 1.5**0.5 / (done + 1) ** (1 / 3))
         gain = (1 / 9 + 8 / 9 * risk**2) ** -0.5

@@ -23,7 +23,7 @@ def test_a_step_waits_only_as_far_as_the_gain_needs_it(gain, taken):
     clock = Clock()
     clock.is_running = True
     clock.set_gain(0, gain)
-    factors = RateFactors(boost=gain, gain=gain, direct_shares=GainTrials([optimizer], [PLAIN]).direct_shares[0])
+    factors = GainTrials([optimizer], [PLAIN]).complete(0, RateFactors(boost=gain, gain=gain))
     with Boost(optimizer, Behaviour()).apply(factors.follow_clock(clock)):
         optimizer.step()
     assert weights.item() == pytest.approx(taken)

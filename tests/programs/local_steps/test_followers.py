@@ -39,7 +39,8 @@ class Group:
             training = make_training(layout)
             initial = torch.ones(layout.numel, dtype=layout.dtype)
             worker = kind(node, training, exchange or Exchange(), rounds, {"parameters": initial.clone()}, initial)
-            worker.set_conditions(worker.conditions._replace(efforts=roster.list_efforts()))
+            steps = 1000 if rounds.lookahead else 0  # after which it has built up
+            worker.set_conditions(worker.conditions._replace(efforts=roster.list_efforts(), steps=steps))
             self.workers.append(worker)
             self.scripts.append(training.script)
         self.leaders = [self.workers[each] for each in leaders]

@@ -77,7 +77,7 @@ def test_a_change_is_weighted_by_its_samples_or_by_its_slowness():
 
 def test_a_slow_worker_with_a_clock_is_trusted_less():
     update = make_update(samples=48, speed=0.25, schedule=Schedule(clock=9))
-    assert find_weight(make_method(), update) == pytest.approx(1.5 * find_trust(0.3, 2 * (4 - 1)))
+    assert find_weight(make_method(), update) == pytest.approx(1.5 * find_trust(0.3, 4 - 1))
 
 
 @pytest.mark.parametrize("ratio", [10.0, None])

@@ -160,7 +160,7 @@ def test_only_a_new_adam_in_a_running_training_warms_up(make_process, step, warm
 @pytest.mark.parametrize(("boost", "gain"), [(2.0, 2), (0.5, 1)])
 def test_an_update_gets_the_factors_of_the_pace(make_process, boost, gain):
     process = make_process(pace={"boost": boost, "stretch": 1.5}).join(workers=8)
-    assert process.transport.before_update(0) == (boost, 1.5, None, gain, (), 0.0)
+    assert process.transport.before_update(0) == (boost, 1.5, None, gain, (), 0.0, False)
 
 
 def test_each_optimizer_gets_its_own_part_of_the_runs_rates(make_process):
