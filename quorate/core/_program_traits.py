@@ -27,6 +27,7 @@ class Traits:
         saves_messages: The committed state holds the messages in transit, so a checkpoint loses no exchange.
         common_model: The key of the shared state that holds the model from which all workers' local steps began.
         evaluates_model: The program only scores the task's `weights` on a `split`, so its recipe has other defaults.
+        joins_processes: In a loop, the processes of each machine count as one worker, which averages them in each step.
     """
 
     accepts_own_training: bool = False
@@ -42,6 +43,7 @@ class Traits:
     saves_messages: bool = False
     common_model: str = ""
     evaluates_model: bool = False
+    joins_processes: bool = False
 
 
 def get_traits(program: Any) -> Traits:

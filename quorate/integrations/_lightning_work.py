@@ -21,15 +21,20 @@ _WEIGHT_AVERAGING: Any = getattr(callbacks, "WeightAveraging", ())  # new in Lig
 
 
 def keep_training_loader_whole(trainer: Trainer) -> None:
-    """Keep Lightning from adding a `DistributedSampler` to the training loader."""
+    """Keep Lightning from adding a `DistributedSampler` to the training loader, except within a sharded model."""
     require_attributes("lightning", trainer, "_data_connector._prepare_dataloader")
     trainer._data_connector._prepare_dataloader = partial(_prepare_loader, trainer._data_connector)
 
 
 def _prepare_loader(connector: Any, dataloader: Any, shuffle: bool, mode: RunningStage) -> Any:
-    if mode == RunningStage.TRAINING:
+    prepare = partial(type(connector)._prepare_dataloader, connector, dataloader, shuffle, mode)
+    if mode != RunningStage.TRAINING:
+        return prepare()
+    strategy = connector.trainer.strategy
+    if strategy._shards == 1:
         return dataloader
-    return type(connector)._prepare_dataloader(connector, dataloader, shuffle, mode)
+    with replace_attributes(strategy, _divides_within_node=True):
+        return prepare()
 
 
 def require_splittable(trainer: Trainer) -> None:

@@ -72,6 +72,9 @@ class _WholeLoader:
 class TrainerWork:
     """Gives a trainer this worker's batches, and is its `Counters`.
 
+    Args:
+        divide: Returns this process's part of a loader, if several processes together are one machine.
+
     Raises:
         QuorateError: If the trainer's batches can't be skipped.
     """
@@ -79,8 +82,9 @@ class TrainerWork:
     _loader: _WholeLoader
     _epochs: Epochs
 
-    def __init__(self, trainer: Trainer) -> None:
+    def __init__(self, trainer: Trainer, divide: Callable[[Any], Any] | None = None) -> None:
         _require_splittable(trainer)
+        self._divide = divide
         self._trainer = trainer
         self._skipped = 0  # the steps just before the present one
 
@@ -110,7 +114,8 @@ class TrainerWork:
 
     def _make_loader(self, make: Callable[[], Any]) -> _WholeLoader:
         with replace_attributes(self._trainer.accelerator, prepare_data_loader=lambda loader, *_, **__: loader):
-            return _WholeLoader(make())
+            loader = make()
+        return _WholeLoader(loader if self._divide is None else self._divide(loader))
 
     def _take_batches(self, take: Callable[..., Any], epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         self._skipped = 0

@@ -34,9 +34,9 @@ from quorate.loops.script._same_data import is_split
 require("Lightning strategies", "lightning")
 
 from lightning.pytorch import Callback, Trainer, callbacks  # noqa: E402
-from lightning.pytorch.strategies import DDPStrategy  # noqa: E402
 
 from quorate.integrations import _lightning_work  # noqa: E402
+from quorate.integrations._lightning_shards import ShardingStrategy  # noqa: E402
 from quorate.integrations._lightning_sigterm import overlap_sigterm_checks  # noqa: E402
 
 _AVERAGING_CALLBACKS: Any = (callbacks.StochasticWeightAveraging,)
@@ -44,12 +44,16 @@ if not is_older("lightning", "2.6"):
     _AVERAGING_CALLBACKS += (callbacks.WeightAveraging,)
 
 
-class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
+class QuorateStrategy(ShardingStrategy):
     """Trains a `LightningModule` by a Quorate program on all processes of the trainer.
 
     Validation, checkpoints and everything from `on_train_end` on see the average of the workers' models. Validation and
     checkpoints do not change the course of training. A checkpoint holds the state of all workers, so that
     `trainer.fit(ckpt_path=...)` resumes exactly, also in the middle of a period.
+
+    A module may call `fully_shard` in `configure_model`, with `self.device_mesh["data_parallel"]`, which has the
+    processes of its node. The program then runs between the nodes. A checkpoint is a folder with the average model and
+    the first node's optimizer, and any number of nodes can resume from it.
 
     Args:
         program: The name of a program in recipes, or a function like one.
@@ -115,6 +119,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
     def setup_environment(self) -> None:
         """Connect the processes as DDP does. From then on, a hook may ask for the length of the training loader."""
         super().setup_environment()
+        self._offer_mesh(self._kind._has_server)
         if self._follows_clock:
             _lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
 
@@ -170,7 +175,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
 
     def _list_schedulers(self, trainer: Trainer) -> list[Any] | None:
         """Return the schedulers that the loop calls for skipped steps; None lets it search for them."""
-        skips = self._follows_clock and not is_split(trainer.fit_loop._combined_loader.flattened[0])
+        skips = self._follows_clock and not is_split(trainer.fit_loop._combined_loader.flattened[0], self._shards)
         if skips and self.lightning_module.automatic_optimization:
             return []  # Lightning calls them
         return [each.scheduler for each in trainer.lr_scheduler_configs] or None
@@ -184,7 +189,7 @@ class QuorateStrategy(DDPStrategy):  # type: ignore[misc]
                 arguments["steps"] = self._steps or int(trainer.estimated_stepping_batches)
         self._training.enter_context(overlap_sigterm_checks(trainer))
         self.loop = self._training.enter_context(self._distributed(module, self.optimizers, **arguments))
-        self._has_trained = True
+        self._has_trained = self._mesh is None  # shards are saved with one node's optimizer
 
     def _join_federation(self, trainer: Trainer) -> None:
         require_attributes("lightning", trainer, "fit_loop._data_fetcher")

@@ -56,6 +56,9 @@ def distribute(
     checkpoints do not change the course of training. A checkpoint holds the state of all workers, so that
     `trainer.train(resume_from_checkpoint=...)` resumes exactly, also in the middle of a period.
 
+    With FSDP2, the model is sharded within each node, and the program runs between the nodes. A checkpoint then holds
+    the average model and the first node's optimizer, and any number of nodes can resume from it.
+
     Args:
         trainer: A `transformers.Trainer`, or an instance of a subclass such as TRL's `SFTTrainer`. It is changed in
             place. A second call replaces the program of the first.
@@ -71,7 +74,7 @@ def distribute(
 
     Raises:
         QuorateError: If the program, the codec or a setting is wrong. If the trainer divides the model (DeepSpeed,
-            FSDP, tensor parallelism), ignores the other processes, or has an unsupported optimizer or checkpoint mode.
+            FSDP1, tensor parallelism), ignores the other processes, or has an unsupported optimizer or checkpoint mode.
     """
     _require_supported(trainer)
     require_flag(split_work)
@@ -81,9 +84,16 @@ def distribute(
         raise QuorateError(
             "with `load_best_model_at_end`, the workers of a federation would end with different models", "leave it out"
         )
+    is_alone = federation is None and trainer.args.world_size == 1
+    shards = None
+    if _has_fsdp2(trainer):
+        from quorate.integrations._trainer_shards import TrainerShards  # which imports much of torch
+
+        shards = TrainerShards(trainer, federation is not None)
+        is_alone = shards.is_alone
     work = None
-    if split_work and (federation is not None or trainer.args.world_size > 1):
-        work = TrainerWork(trainer)
+    if split_work and not is_alone:
+        work = TrainerWork(trainer, None if shards is None else shards.divide)
     callback = _attach(trainer)
     callback._work = work
     arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings
@@ -91,6 +101,10 @@ def distribute(
     callback._kind = _find_loop_class(federation)
     callback._steps = settings.get("steps")
     return trainer
+
+
+def _has_fsdp2(trainer: Trainer) -> bool:
+    return bool(getattr(trainer.accelerator, "is_fsdp2", False))  # older versions of accelerate lack it
 
 
 def _require_supported(trainer: Trainer) -> None:
@@ -103,18 +117,19 @@ def _require_supported(trainer: Trainer) -> None:
     args, accelerator = trainer.args, trainer.accelerator
     kind = accelerator.distributed_type.value
     parallelism = getattr(accelerator, "parallelism_config", None)  # older versions of accelerate have none
+    has_fsdp2 = _has_fsdp2(trainer)
     dividing = {
         "DeepSpeed": trainer.is_deepspeed_enabled,
-        "FSDP": trainer.is_fsdp_enabled or trainer.is_fsdp_xla_enabled,
+        "FSDP1": (trainer.is_fsdp_enabled and not has_fsdp2) or trainer.is_fsdp_xla_enabled,
         "a model that is sharded at loading": getattr(trainer, "is_distributed_loading_by_transformers", False),
         "tensor parallelism": getattr(trainer, "is_tp_enabled", False),  # of transformers 4
         "`parallelism_config`": parallelism is not None and parallelism.total_size > parallelism.dp_replicate_size,
-        f"the distributed type {kind}": kind not in ("NO", "MULTI_CPU", "MULTI_GPU"),
+        f"the distributed type {kind}": kind not in ("NO", "MULTI_CPU", "MULTI_GPU", "FSDP"),
     }
     for name, is_used in dividing.items():
         if is_used:
             raise QuorateError(
-                f"`distribute` replaces DDP on CPUs and GPUs, but this trainer uses {name}",
+                f"`distribute` replaces DDP, or adds to FSDP2, but this trainer uses {name}",
                 "remove it from the training arguments and from the configuration of `accelerate launch`",
             )
     if args.world_size == 1 and int(os.environ.get("WORLD_SIZE", "1")) > 1:

@@ -19,16 +19,20 @@ from torch import nn
 
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
 from quorate.core.extras import require
+from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._work.work import Work
+from quorate.loops.group._machines import find_machines
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
+from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._script_objects import ScriptObjects
+from quorate.loops.script.sharding import find_mesh, require_fully_sharded
 from quorate.loops.script.wrappers import unwrap_model, wrap_saving
 from quorate.loops.settings import LoopSettings, _count_processes
 
@@ -114,7 +118,7 @@ def distributed(
     `DistributedLoop`, also named `quorate.Driven`, for what a loop may do, and for checkpoints.
 
     Args:
-        model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each site.
+        model: The model, which may be wrapped in `DistributedDataParallel`, compiled, or sharded by FSDP2 in each node.
         optimizer: The optimizer, or a list of optimizers. Each may be wrapped by a framework.
         program: A program's name as in recipes, its table, or a program function. "auto" chooses how often and in which
             form workers synchronise, and prints its choice.
@@ -148,6 +152,7 @@ def distributed(
 
     Yields:
         The `Loop`; None in a single process without a process group or a federation, where the loop runs as it is.
+        That also holds for a single node over whose processes FSDP2 shards the model.
 
     Raises:
         QuorateError: If a setting is wrong, also in a single process; see `DistributedLoop` for other causes.
@@ -178,7 +183,7 @@ def distributed(
     if accelerator is not None and not hasattr(accelerator, "save_state"):
         raise QuorateError(f"`accelerator` must be an `accelerate.Accelerator`, got {accelerator!r}", "leave it out")
     objects = ScriptObjects(scheduler, sampler, scaler)
-    if federation is None and not is_distributed():
+    if federation is None and (not is_distributed() or _is_one_sharded_node(model, timeout)):
         yield None
         return
     knows_torchrun = federation is None and dist.is_initialized()
@@ -189,14 +194,11 @@ def distributed(
         else:
             from quorate.loops._federation.worker.loop import FederatedLoop
 
-            group = None
-            if _count_processes() > 1:
-                synchronous = LoopSettings("synchronous_sgd", None, {})
-                group = stack.enter_context(_run_in_group(model, optimizer, synchronous, device, timeout))
+            team = stack.enter_context(_form_team(model, optimizer, device, timeout))
             offload = settings.get("offload")
             run = settings.get("run")
             loop = FederatedLoop(
-                model, optimizer, chosen, federation, group, timeout or _TIMEOUT, objects, offload, audited, run
+                model, optimizer, chosen, federation, team, timeout or _TIMEOUT, objects, offload, audited, run
             )
             stack.enter_context(loop)
         loop._script.may_repeat_data = True
@@ -211,6 +213,44 @@ def distributed(
             raise
 
 
+def _find_device(model: nn.Module) -> torch.device:
+    return next((each.device for each in unwrap_model(model).parameters()), torch.device("cpu"))
+
+
+def _is_one_sharded_node(model: nn.Module, timeout: float | None) -> bool:
+    """Return whether FSDP2 keeps all processes together, and no link between machines is there to be spared."""
+    mesh = find_mesh(unwrap_model(model))
+    if mesh is None or mesh.ndim > 1 or mesh.size() < dist.get_world_size():
+        return False
+    device = _find_device(model)
+    with join_processes(device, device.type, timeout) as node:
+        is_alone = len(find_machines(Replicas(node, device))) == 1
+    if is_alone and node.rank == 0:
+        print_event(f"the model is sharded over all {node.size} processes of a single node, so the loop runs as it is")
+    return is_alone
+
+
+@contextmanager
+def _form_team(model: nn.Module, optimizer: Any, device: str | None, timeout: float | None) -> Iterator[Any]:
+    """Yield the `Team` of the script's processes, which are one worker of a federation."""
+    from quorate.loops._federation.worker.team import Team
+
+    found = _find_device(model)
+    if shards := require_fully_sharded(unwrap_model(model)):
+        if shards != list(range(dist.get_world_size())):
+            raise QuorateError(
+                "the processes of one process group are one worker, but the model is sharded over only some of them",
+                "start each node by itself, with `torchrun --standalone`, and call `fully_shard` without a mesh",
+            )
+        with join_processes(found, device or found.type, timeout) as node:
+            yield Team(None, node)
+    elif _count_processes() > 1:
+        with _run_in_group(model, optimizer, LoopSettings("synchronous_sgd", None, {}), device, timeout) as group:
+            yield Team(group)
+    else:
+        yield Team(None)
+
+
 def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:
     return wrap_saving(accelerator, loop._save_on_any, for_model=partial(loop._save_on_any, with_state=False))
 
@@ -220,7 +260,7 @@ def _run_in_group(
     model: nn.Module, optimizer: Any, chosen: LoopSettings, device: str | None, timeout: float | None
 ) -> Iterator[DistributedLoop]:
     """Run a program on the processes of the script's process group."""
-    found = next((each.device for each in unwrap_model(model).parameters()), torch.device("cpu"))
+    found = _find_device(model)
     with ExitStack() as stack:
         node = stack.enter_context(join_processes(found, device or found.type, timeout))
         require_same(

@@ -99,10 +99,12 @@ def _plan(size: int, *, split_work: bool = False, max_gain: float | None = None,
 @with_traits(
     Traits(
         resumable_in_loop=True,
+        accepts_sharded_model=True,
         works_in_place=True,
         chooses_strategy=True,
         saves_messages=True,
         common_model="average",
+        joins_processes=True,
     )
 )
 @with_plan(_plan)

@@ -110,6 +110,7 @@ async def _average(
         steps_locally=True,
         saves_messages=True,
         common_model="average",
+        joins_processes=True,
     )
 )
 @with_plan(_plan)
@@ -184,6 +185,7 @@ async def streaming_sgd(
             warms_up=has_clock and optimizer._tolerance.warms_up,
             skew=skew,
             max_gain=None if script is None else script.max_gain,
+            processes=() if script is None else script.processes,
         )
         averager.set_conditions(conditions)
 

@@ -34,6 +34,9 @@ class Rates(Protocol):
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take those of all workers, by rank."""
 
+    def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:
+        """Take all workers' results of `queue`, without the flags."""
+
 
 class Script(Protocol):
     """One optimizer of a script, as a program sees it in `training.script`."""
@@ -58,6 +61,12 @@ class Script(Protocol):
     """The steps whose messages are as long as those of the average that a stream offers; the program sets it."""
     max_gain: float | None
     """The user's limit of a measured boost."""
+    processes: tuple[int, ...]
+    """For each worker, the processes whose own steps it averages; () if each has one."""
+    has_nodes: bool
+    """Whether the workers are the machines of a user's cluster, and not its ranks."""
+    gather_shards: Callable[[Any], list[Any]]
+    """Returns a JSON value of each process that has a shard of this worker's model; all of them must call it."""
 
     @property
     def undoes_merges(self) -> bool:

@@ -24,7 +24,7 @@ from quorate.core.version import VERSION
 from quorate.engines.processes.gpus import choose_gpu
 from quorate.engines.processes.launcher import launch
 
-_MOST_RANKS = 3  # from which on all routes are in use
+_MOST_RANKS = 4  # from which on all routes are in use, and two nodes can shard a model
 _SECONDS = 300.0  # after which the checks hang; compiling the kernels takes most of the usual time
 _INVITATION = "worker.json"
 
@@ -91,6 +91,7 @@ def run_rank(rank: int, size: int, folder: Path) -> None:
         "diloco, int8": partial(trainings.check_program, program="diloco", period=4, codec="int8"),
         "streaming_sgd, int2": stream,
         "streaming_sgd, int2, scatter, offload": partial(stream, scatter=True, offload=True),
+        "streaming_sgd, FSDP2": trainings.check_shards,
         "federation, int2": partial(trainings.check_federation, invitation=folder / _INVITATION),
     }
     for name, check in checks.items():

@@ -14,10 +14,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 from quorate.cli._gpu_check.findings import Mismatch, Skipped
 from quorate.core.extras import install_command
 from quorate.loops.distributed import distributed
+from quorate.loops.script.sharding import is_sharded
 
 _STEPS = 8
 _BATCH = 16
@@ -37,12 +40,18 @@ def _make_model() -> nn.Module:
 
 
 def _flatten(model: nn.Module) -> Tensor:
-    return torch.cat([each.detach().cpu().flatten() for each in model.parameters()])
+    parameters: list[Any] = list(model.parameters())
+    whole = [each.full_tensor() if is_sharded(each) else each for each in parameters]
+    return torch.cat([each.detach().cpu().flatten() for each in whole])
 
 
-def _train(device: torch.device, ranks: Sequence[int], program: str | None = None, **settings: Any) -> Tensor:
+def _train(
+    device: torch.device, ranks: Sequence[int], program: str | None = None, mesh: Any = None, **settings: Any
+) -> Tensor:
     """Return the weights after training on the samples of some ranks; without a program, this process trains alone."""
     model = _make_model().to(device)
+    if mesh is not None:
+        fully_shard(model, mesh=mesh)
     optimizer = torch.optim.SGD(model.parameters(), 0.05)
     with nullcontext() if program is None else distributed(model, optimizer, program, timeout=_TIMEOUT, **settings):
         for step in range(_STEPS):
@@ -96,6 +105,17 @@ def check_federation(device: torch.device, invitation: Path) -> str:
     settings = {"federation": invitation, "fragments": 2, "overlap": 1, "steps": _STEPS}
     found = _train(device, [dist.get_rank()], "streaming_sgd", **settings)
     return _compare(found, _train(_CPU, range(dist.get_world_size())), "plain PyTorch", _ANY_CODEC, device)
+
+
+def check_shards(device: torch.device) -> str:
+    """Train a model that FSDP2 shards within each of two nodes; with fewer than four GPUs, each rank is a node."""
+    size = dist.get_world_size()
+    if dist.get_backend() != "nccl":
+        raise Skipped("FSDP2 needs a GPU for each process")
+    shape = (2, size // 2) if size % 2 == 0 else (size, 1)
+    mesh = init_device_mesh(device.type, shape, mesh_dim_names=("nodes", "shard"))["shard"]
+    found = _train(device, [dist.get_rank()], "streaming_sgd", mesh, fragments=1)
+    return _compare(found, _train(_CPU, range(size)), "plain PyTorch", _ANY_CODEC, device)
 
 
 def _find_port() -> int:

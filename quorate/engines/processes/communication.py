@@ -362,6 +362,19 @@ class Communication:
         work = dist.all_reduce(tensor, group=self._process_group(tensor.device), async_op=True)
         return self._awaitable(work, tensor.device)
 
+    def _broadcast(self, tensor: Tensor) -> Work[Tensor]:
+        """Overwrite a contiguous tensor with that of rank 0."""
+        sent = tensor.cpu() if self._needs_host_copy((tensor,)) else tensor
+
+        def begin() -> Any:
+            group = self._process_group(sent.device)
+            work = dist.broadcast(sent.view(-1).view(torch.uint8), group=group, async_op=True, group_src=0)
+            return self._awaitable(work, sent.device)
+
+        return self._worker.start_call(
+            "broadcast", begin, lambda _: tensor if sent is tensor else tensor.copy_(sent), members=self._members
+        )
+
     def _show_terms(self, tensor: Tensor, count: int) -> Work[list[Tensor]]:
         """Return each worker's tensor from `zeros` without a copy, for a sum of the first `count` entries.
 

@@ -226,6 +226,15 @@ class ProcessNode(RealRank, Communication):
         """Increment this rank's count of communication calls."""
         self._calls += 1
 
+    @contextmanager
+    def _count_calls_as(self, count: int) -> Iterator[None]:
+        """Count all communication calls within this context as a number of calls."""
+        before = self._calls
+        try:
+            yield
+        finally:
+            self._calls = before + count
+
     def connections(self) -> PeerConnections:
         """Return the point-to-point connections to all peers, created at first use; this needs a shared store."""
         if self._peers is None:

@@ -79,7 +79,7 @@ _ADDED = {
     4: _Added(
         fields={
             Settings: {"max_gain": "`max_gain`"},
-            Update: {"bears_gain": None, "has_fixed_length": None, "warms_up": None},
+            Update: {"bears_gain": None, "has_fixed_length": None, "warms_up": None, "processes": None},
         },
         messages=(),
         tensors=(),

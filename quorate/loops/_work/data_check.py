@@ -46,7 +46,7 @@ _SMALLEST = 64  # rows of a variable that may hold data
 
 
 class Verdict(Enum):
-    """How the data of the processes are related."""
+    """How the data of the processes are related; a later one allows less."""
 
     SAME = auto()
     UNKNOWN = auto()  # the samples differ at each read

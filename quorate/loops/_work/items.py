@@ -21,6 +21,7 @@ from quorate.loops._work.common_draws import draw_in_common, find_generators
 from quorate.loops._work.loaders import find_length, get_sampler, has_indices, load_in_order
 from quorate.loops._work.streams import Begun, Marks, Stream
 from quorate.loops.script._clock import Place
+from quorate.loops.script._same_data import is_split
 from quorate.loops.script._script_objects import _list_nested_samplers
 from quorate.loops.script._seeds import list_seeds
 from quorate.programs._rounds.messages import Cursor
@@ -128,7 +129,8 @@ def _load_own_batches(loader: Any, place: Place, number: int, marks: Marks) -> I
         entries = _deal(sampler, place, number, marks)
     else:
         entries = Stream(Begun(sampler), place, number, marks)
-    return load_in_order(loader, entries, Rand(place.seed).fold("loader", number, place.number).seed % (1 << 32))
+    seed = Rand(place.seed).fold("loader", number, place.number + place.shard * place.size).seed % (1 << 32)
+    return load_in_order(loader, entries, seed)
 
 
 class Items:
@@ -151,6 +153,8 @@ class Items:
     ) -> None:
         source = iterable if isinstance(iterable, Begun) else Begun(iterable)
         iterable = source.iterable
+        if place.shard and not is_split(iterable):  # a sampler that divides the data needs one order on all shards
+            place = place._replace(seed=Rand(place.seed).fold("shard", place.shard).seed % (1 << 32))
         self._length = find_length(iterable)
         self._place = place
         self._on_take = on_take

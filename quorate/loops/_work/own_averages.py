@@ -16,25 +16,35 @@ from quorate.loops._work.own_counts import WEIGHT
 from quorate.loops._work.source import LoopCode, describe_node
 from quorate.loops._work.stops import has_weight
 from quorate.loops._work.variables import Variable, read_attributes
+from quorate.loops.script.sharding import get_local, is_sharded
 
 _MOST_ENTRIES = 4096  # of a container that may have a tensor for each parameter
 _NEAR = 0.5  # the distance from a parameter, relative to its length, within which a tensor may be its average
 _CHANGES = 2  # after which a copy counts as following
 
 
+def _is_plain_or_sharded(value: Any) -> bool:
+    return type(value) in (Tensor, nn.Parameter) or (issubclass(type(value), Tensor) and is_sharded(value))
+
+
+def _get_part(tensor: Tensor) -> Tensor:
+    """Return this process's shard of a tensor, or the tensor itself, whose memory a script may replace."""
+    return get_local(tensor) if is_sharded(tensor) else tensor
+
+
 def _list_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
     """Yield the tensors that an object holds; those of an `AveragedModel` are kept right, and so are left out."""
     kind = type(value)
-    if kind in (Tensor, nn.Parameter):
-        yield value
+    if _is_plain_or_sharded(value):
+        yield _get_part(value)
     elif issubclass(kind, Optimizer | AveragedModel) or depth > 2:
         return
     elif issubclass(kind, nn.Module):
         kept = {id(each) for part in value.modules() if isinstance(part, AveragedModel) for each in part.parameters()}
-        yield from (each for each in (*value.parameters(), *value.buffers()) if id(each) not in kept)
+        yield from (_get_part(each) for each in (*value.parameters(), *value.buffers()) if id(each) not in kept)
     elif kind in (list, tuple, dict, OrderedDict):
         for each in (value.values() if isinstance(value, dict) else value) if len(value) <= _MOST_ENTRIES else ():
-            if type(each) in (Tensor, nn.Parameter):
+            if _is_plain_or_sharded(each):
                 yield from _list_tensors(each, depth + 1)
     elif not kind.__module__.startswith("quorate."):
         for each in read_attributes(value).values():
@@ -45,8 +55,9 @@ class CopyWatch:
     """Compares the copies of one trained parameter from step to step."""
 
     def __init__(self, model: nn.Module) -> None:
-        self._own = {each.data_ptr() for each in model.parameters() if type(each) is nn.Parameter}
-        trained = [each for each in model.parameters() if each.requires_grad and type(each) is nn.Parameter]
+        parameters = [each for each in model.parameters() if _is_plain_or_sharded(each)]
+        self._own = {_get_part(each).data_ptr() for each in parameters}
+        trained = [_get_part(each) for each in parameters if each.requires_grad and _get_part(each).numel()]
         matrices = [each for each in trained if each.dim() > 1] or trained
         self._parameter = min(matrices, key=Tensor.numel, default=None)
         self._sums: dict[Variable, float] = {}

@@ -68,6 +68,8 @@ class Passes:
         self._findings: list[str] = []  # which matter only once something is skipped
         self._warned: set[str] = set()
         self._has_advised_weight = False  # to a counter, which may be the one that sets the rate
+        if text := script.describe_lost_clock():
+            transport.log(text)
         self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()

@@ -45,6 +45,11 @@ _NOTES = {
     ),
     Verdict.UNKNOWN: "the samples can't be compared between the processes, so they are assumed to be the same",
 }
+_SPLIT_OVER_NODES = (
+    "each node has its own part of the data, so `split_work` leaves its passes and rates as they are. For the result of"
+    " one node in fewer steps, divide the data only within each node, as by `DistributedSampler(data,"
+    " num_replicas=mesh.size(), rank=mesh.get_local_rank())` with the mesh of `fully_shard`"
+)
 _OWN_GROUP = (
     "the script has its own process group, but with `split_work` the batch of each process counts as one machine's;"
     " don't divide the batch, the accumulation or the steps by the number of processes"
@@ -128,21 +133,28 @@ class Work:
         if not self._has_compared:
             self._has_compared = True
             self._script.may_repeat_data = False
-            verdict = self._compare_workers(iterable, source)
+            verdict = self._compare_shards(self._compare_workers(iterable, source))
             if verdict in _NOTES:
-                self.loop._transport.log(_NOTES[verdict])
+                notes = _NOTES if self.loop._transport.shards == 1 else _NOTES | {Verdict.SPLIT: _SPLIT_OVER_NODES}
+                self.loop._transport.log(notes[verdict])
             if verdict != Verdict.SPLIT:
                 schedulers = self._objects.list_schedulers(self._script.optimizers)
                 self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
                 self.loop._on_finish = self._finish
         return self.passes
 
+    def _compare_shards(self, verdict: Verdict) -> Verdict:
+        """Return one verdict for the processes of a sharded model, which need one clock, or none."""
+        if self.loop._transport.shards == 1:
+            return verdict
+        return Verdict(max(self.loop._transport.gather(verdict.value)))
+
     def _compare_workers(self, iterable: Any, source: LoopSource) -> Verdict:
-        gather = self.loop._transport.gather
+        gather = self.loop._transport.gather_replicas
         plain = iterable.iterable if isinstance(iterable, Begun) else iterable
         first = find_first_count(plain)
         stops = [each._replace(line="") for each in source.stops]
-        own = [is_split(plain), first, [find_length(plain), stops]]
+        own = [is_split(plain, self.loop._transport.shards), first, [find_length(plain), stops]]
         are_split, firsts, shapes = zip(*gather(own), strict=True)
         self._processes = len(shapes)
         self.are_alike = all(each == shapes[0] for each in shapes)
@@ -216,7 +228,7 @@ class Work:
         is_first = not self._has_compared
         passes = self.open_passes(data, source)
         seed = None
-        if passes is None or is_split(iterable):
+        if passes is None or is_split(iterable, self.loop._transport.shards):
             schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
             items = self._run_as_it_is(data, Schedulers(schedulers))
         else:
@@ -253,7 +265,7 @@ class Work:
         if is_counting:
             self._script.same_batch_remedy = _OWN_BATCHES
             shuffle_again(value for each in list_consumers(sys._getframe()) for _, value in list_variables(each))
-        if self._knows_torchrun:
+        if self._knows_torchrun and self.loop._transport.shards == 1:
             self.loop._transport.log(_OWN_GROUP)
 
     def _run_as_it_is(self, data: Any, watched: Schedulers) -> Any:

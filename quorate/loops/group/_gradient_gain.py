@@ -66,7 +66,8 @@ class GradientGain:
         # The rule expects the squared length of changes that were made with its factors.
         decision = rule.decide(self._state, self._conditions)
         square = (float(total[-1]) * decision.boost * decision.stretch) ** 2
-        measured = Measured.add_up([total.new_tensor([agreement * square, square])])
+        agreements, squares_of_shards = zip(*self._loop.training.gather_shards([agreement, square]), strict=True)
+        measured = Measured.join(agreements, squares_of_shards)
         self._state = rule.update(self._state, self._conditions, 0, measured, 1.0)
         self._conditions = self._conditions._replace(steps=self._steps)
 

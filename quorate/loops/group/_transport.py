@@ -18,6 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core._program_traits import get_traits
 from quorate.core.errors import QuorateError
+from quorate.engines.processes._machine_node import MachineNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops.group._attendance import Attendance, Meeting
@@ -25,6 +26,7 @@ from quorate.loops.group._catching_up import CatchingUp, describe_passed_steps
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._loads import LoadAdoption
+from quorate.loops.group._machines import describe_machines, find_machines
 from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
 from quorate.loops.group._uneven_inputs import Event, UnevenInputs
 from quorate.loops.group._whole_saves import save_whole_files
@@ -37,6 +39,7 @@ from quorate.loops.group.replicated_model import ReplicatedModel, assign_statist
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import Place
 from quorate.loops.script._gain_trials import GainTrials
+from quorate.loops.script._hooks import replace_attributes
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import find_ddp_wrappers, silence_ddp
@@ -69,6 +72,14 @@ def _choose_program(script: WatchedScript, program: Program, everyone: Replicas)
     return synchronous_sgd, True
 
 
+def _join_machines(program: Program, model: ReplicatedModel) -> MachineNode | None:
+    """Return the node of the machines, if there are several, and if any has more than one copy of the model."""
+    if not get_traits(program).joins_processes or model.is_sharded:
+        return None
+    machines = find_machines(model.everyone)
+    return MachineNode(model.everyone.node, machines) if 1 < len(machines) < model.everyone.node.size else None
+
+
 class GroupTransport:
     """See `Transport` for its methods, and `DistributedLoop` for its arguments."""
 
@@ -97,11 +108,13 @@ class GroupTransport:
         replicas = self.model.replicas
         self.workers: int = replicas.node.size
         program, undoes_merges = _choose_program(script, program, self.model.everyone)
+        self.shards = node.size // self.workers
+        self._machine = _join_machines(program, self.model)
         statistics = assign_statistics(script.model, script.optimizers)
         self.loops = [
             OptimizerLoop(
                 *(script.model, optimizer, statistics[number], program, exchange, node, replicas.node),
-                *(weights, seed + number, self._prepare_exchange),
+                *(weights, seed + number, self._prepare_exchange, self._machine),
             )
             for number, optimizer in enumerate(script.optimizers)
         ]
@@ -111,12 +124,14 @@ class GroupTransport:
             loop.training.undoes_merges = undoes_merges
             loop.training.layers = layers
             loop.training.max_gain = max_gain
+            loop.training.has_nodes = self.model.is_sharded or self._machine is not None
+            loop.training.gather_shards = self.model.gather_shards
             if not self._traits.equal_replicas:
                 loop._view_compensation = script.view_compensation
         if self.model.is_sharded and not self._traits.accepts_sharded_model:
             raise QuorateError(
                 f"`{self.loops[0].name or 'this program'}` can't train a sharded model",
-                'use "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
+                'use "auto", "diloco", "local_sgd", "streaming_sgd" or "synchronous_sgd"',
             )
         self.steps_locally = not self._traits.equal_replicas
         self.exchanges_gradients = not self._traits.steps_locally
@@ -134,6 +149,9 @@ class GroupTransport:
 
     def start(self, stack: ExitStack) -> None:
         """Start the programs from the model of rank 0, and silence DDP."""
+        if self._machine is not None:
+            self.log(describe_machines(self._machine.machines))
+            stack.enter_context(replace_attributes(self._node, _sum_by_machines=self._machine.sum_over_processes))
         self.buffers = BufferSync(self.model.outside, follows_ddp=self._traits.equal_replicas)
         stack.callback(self.buffers.close)
         for loop in self.loops:
@@ -213,10 +231,6 @@ class GroupTransport:
 
     def begin_clock(self) -> Place:
         """Give the processes different random numbers, and measure the gain of averaged gradients."""
-        if self.model.is_sharded:
-            raise QuorateError(
-                "`quorate.split_work` can't measure the gain of a sharded model", "use a `DistributedSampler` instead"
-            )
         self._streams.enter_context(separate_streams(self._node))
         save_whole_files()
         may_average = self._traits.equal_replicas or self._traits.chooses_strategy
@@ -240,7 +254,8 @@ class GroupTransport:
             if self._traits.equal_replicas:
                 self.log('averaged gradients act like a larger batch, which may end a little worse; "auto" gains more')
         seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
-        return Place(self._node.rank, self._node.size, seed, get_speeds=lambda: self.loops[0].training.followers)
+        place = Place(self.model.replicas.node.rank, self.workers, seed, shard=self.model.shard)
+        return place._replace(get_speeds=lambda: self.loops[0].training.followers)
 
     def begin_pass(self) -> None:
         """Begin a section of the script."""
@@ -252,6 +267,8 @@ class GroupTransport:
 
     def end_pass(self, is_regular: bool) -> None:
         """Catch up with the others, and average the models if that is cheap, or if there is no common one."""
+        if self.model.is_sharded:
+            self._end_sharded_pass()
         if not self._can_pass_steps:
             return
         with self.time_communication():
@@ -264,6 +281,13 @@ class GroupTransport:
             meeting = self._attend(partial(self._attendance.meet, _END_OF_PASS, waits=waits))
             if meeting.is_complete and self._is_average_due():
                 self._give_all_one_model(is_last=False)
+
+    def _end_sharded_pass(self) -> None:
+        """Average if that is cheap; all processes have made the same steps, as FSDP2 needs."""
+        with self.time_communication():
+            self._finish_steps()
+        if self.model.gather_shards(self._is_average_due())[0]:
+            self.synchronize(reason=_END_OF_PASS)
 
     def leave_pass(self) -> None:
         """Let the others know that this process does not come to the end of the pass."""
@@ -290,9 +314,10 @@ class GroupTransport:
     def show_between_passes(self, is_together: bool) -> Iterator[None]:
         """Show the last common model, unless all have the same one."""
         loops = [each for each in self.loops if each._find_common_model() is not None]
-        if not loops or self.model.is_sharded:
+        if not loops:
             yield
             return
+        reshard(self.model.module)
         values = []
         for loop in loops:
             if not loop.is_averaged:
@@ -307,6 +332,8 @@ class GroupTransport:
     def _explain_why_all_lead(self) -> str:
         if len(self.loops) > 1:
             return "the loop has several optimizers"
+        if self.loops[0].training.has_nodes:
+            return "some nodes have several processes; with `federation=`, nobody waits"
         if self.loops[0].training.weights is not None or self._uneven.is_joining:
             return "the loop has `weights`, `split_batches` or `join()`"
         if self.buffers.are_changing:
@@ -339,6 +366,10 @@ class GroupTransport:
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each rank."""
         return self.model.everyone.gather_json(value)
+
+    def gather_replicas(self, value: Any) -> list[Any]:
+        """Return a JSON value of each rank that has the same shard."""
+        return self.model.replicas.gather_json(value)
 
     def now(self) -> float:
         """Return the seconds since the loop has begun."""

@@ -20,11 +20,12 @@ from quorate.loops.group.loop_state import RESUMABLE, SavedState, State, warn
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
 from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.script._distributed_checkpoints import PROGRAM_KEY
 from quorate.loops.script._hooks import LoadHook
 from quorate.loops.script.sharding import get_local, reshard
 from quorate.loops.script.wrappers import _count_optimizer_steps
 
-KEY = "quorate"
+KEY = PROGRAM_KEY
 """The key of the state in the optimizer's first parameter group."""
 _OTHER_MODEL = "the model's parameters are not those that it was saved with"
 
@@ -245,7 +246,7 @@ class LoopCheckpoints:
         if not self._is_worth_keeping(loop):
             return
         if self._model.is_sharded:  # `torch.distributed.checkpoint` would take one process's state for that of all
-            self._was_saved = True
+            self._was_saved |= self.has_memory(loop) and not loop.traits.saves_messages  # a stream loses nothing
         else:
             state_dict["param_groups"][0][KEY] = self._capture(loop, with_optimizer=False)
 

@@ -28,6 +28,7 @@ from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
+from quorate.engines.processes._machine_node import MachineNode
 from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._named_buckets import bucket_layout
@@ -36,6 +37,8 @@ from quorate.loops.group._common_draws import CommonDraws
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_exchange import GradientExchange
 from quorate.loops.group._gradients_view import GradientsView, Marks, Placeholders
+from quorate.loops.group._machines import MachineGradients, MachineRates, MachineTraining, find_share_within
+from quorate.loops.group._step_mean import StepMean
 from quorate.loops.group.local_gradients import LocalGradients
 from quorate.loops.group.program_adapter import UNLIMITED, LoopNode, LoopRequest, LoopTraining, ProgramState
 from quorate.loops.group.replicas import Replicas
@@ -73,6 +76,7 @@ class OptimizerLoop:
         process: The node of all processes.
         node: The node of the processes that hold the same parameters.
         before_exchange: Called with this object before it exchanges gradients.
+        machine: The node of the machines, if they are the program's workers.
     """
 
     def __init__(
@@ -87,6 +91,7 @@ class OptimizerLoop:
         weights: Sequence[float] | None,
         seed: int,
         before_exchange: Callable[[OptimizerLoop], None],
+        machine: MachineNode | None = None,
     ) -> None:
         """Bind a distributed training program to one optimizer, without registering any hooks yet."""
         self.model = model
@@ -103,6 +108,12 @@ class OptimizerLoop:
         self.given_exchange = exchange
         self._process = process
         self._replicas = node
+        self._machine = machine
+        self.training._is_reporting = process.rank == 0
+        if machine is not None:
+            self.training.rates = MachineRates(optimizer, machine)
+            self.training.processes = tuple(map(len, machine.machines))
+        self._keeps_gradients = False
         self._before_exchange = before_exchange
         self.after_step: list[Callable[[bool], None]] = []
         """Called at the end of each step, with whether the workers have synchronised in it."""
@@ -214,18 +225,26 @@ class OptimizerLoop:
         self._gradients = GradientsView(
             self.layout, self._parameters, self._get_buffer, self._placeholders, self._exchange_in_place
         )
-        self._sender = GradientExchange(self._gradients, self._process, self._replicas)
+        workers = self._replicas
+        training: Any = self.training
+        if self._machine is None:
+            self._sender = GradientExchange(self._gradients, self._process, self._replicas)
+        else:
+            workers = self._machine
+            training = MachineTraining(self.training, self._machine.machines)
+            self._sender = MachineGradients(self._gradients, self._machine, self.layout, self.training)
+            self._step_mean = StepMean(self._machine.inside, self._process.device)
         self.flat: Tensor = self._view
         """The program's parameters (d,): a view of the model, or a copy."""
         if _works_in_place(self.program):
-            self.training.announce_exchange = self._sender.announce
+            self.training.announce_exchange = self._announce_exchange
         else:
             self.flat = materialize(self._view)
         self.training.begin(self.layout, self.flat)
         self.training._trained = list(self.trained.values())
-        self.node = LoopNode(self._process, self._replicas, self.training, state)
+        self.node = LoopNode(self._process, workers, self.training, state)
         exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
-        self._coroutine = self.program(self.node, self.training, exchange, optimizer=self.training, steps=UNLIMITED)
+        self._coroutine = self.program(self.node, training, exchange, optimizer=self.training, steps=UNLIMITED)
         self._advance()
         self.copy_from_model(statistics=True)
         self._add_hooks(held.values())
@@ -477,10 +496,21 @@ class OptimizerLoop:
         self._replace_gradients(unless=own if is_unchanged else None)
         self._copy_to_model()
 
-    def _exchange_in_place(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
+    def _keep_gradients(self) -> None:
+        """Leave each process its own gradients from now on, since the caller averages the models; all call this."""
+        self._keeps_gradients = True
+        self._sender.cancel()
+
+    def _announce_exchange(self, *arguments: Any) -> None:
+        if not self._keeps_gradients:
+            self._sender.announce(*arguments)
+
+    async def _exchange_in_place(self, exchange: Exchange, state: Tree, *arguments: Any) -> tuple[Tensor, Tree]:
         """Exchange the gradients for a program that has a view of them."""
+        if self._keeps_gradients:
+            return self._gradients, state
         self._has_synchronised = True
-        return self._sender.run(*arguments)
+        return await self._sender.run(exchange, state, *arguments)
 
     def _warn_of_skipped_step(self) -> None:
         """Warn once if the loop often reads gradients, and then computes new ones instead of making a step."""
@@ -544,6 +574,8 @@ class OptimizerLoop:
         """Run the program with the model's parameters up to its next request."""
         self.announce(True, False)
         self._exchanged = False
+        if self._machine is not None and not self._has_synchronised:
+            self._average_within(self._machine)
         self.copy_from_model()
         is_copy = self.flat is not self._view
         buffers = self.layout.buffers
@@ -559,3 +591,10 @@ class OptimizerLoop:
             self._last_synchronised_step = self._begun
         for callback in self.after_step:
             callback(self._has_synchronised)
+
+    def _average_within(self, machine: MachineNode) -> None:
+        """Give the processes of this machine the mean of their steps."""
+        tensors = [get_local(each) for each in (self.trained | self.find_statistics()).values()]
+        share = find_share_within(machine, self.training.weights)[machine.inside.rank]
+        with machine.count_calls_within():
+            self._step_mean.average(tensors, share)

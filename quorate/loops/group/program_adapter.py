@@ -23,6 +23,7 @@ from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
+from quorate.loops.script.sharding import get_local
 from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
@@ -219,6 +220,10 @@ class LoopTraining:
         self.cycle = 0
         self.average_cost = 0.0
         self.max_gain: float | None = None
+        self.processes: tuple[int, ...] = ()
+        self.has_nodes = False
+        self.gather_shards: Callable[[Any], list[Any]] = lambda value: [value]
+        self._is_reporting = True
         self._trained: Sequence[Tensor] = ()
         self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()
@@ -293,14 +298,17 @@ class LoopTraining:
 
     async def average_optimizer(self, node: Node) -> None:
         """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
-        equalize_optimizer(self.layers, Replicas(node, self._initial.device), self.written_keys)
+        processes = node.process if self.processes else node  # type: ignore[attr-defined]
+        equalize_optimizer(self.layers, Replicas(processes, self._initial.device), self.written_keys)
 
     def list_squares(self) -> list[Square]:
         """See `Script`."""
-        return list_squares(self._optimizer, self._trained)
+        return list_squares(self._optimizer, self._trained, get_local)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""
+        if not self._is_reporting:  # the first worker has several processes
+            return
         if len(self.all_of_loop) > 1:
             text = f"optimizer {self.all_of_loop.index(self) + 1}, {text}"
         print(text, file=sys.stderr, flush=True)

@@ -9,6 +9,7 @@ import torch
 
 from quorate.engines.processes.node import ProcessNode
 from quorate.loops.group.replicas import Replicas, compute_checksum
+from quorate.loops.script._checksums import compute_checksums
 from quorate.loops.script._generators import GENERATORS, TORCH, Generator
 
 
@@ -17,14 +18,17 @@ def separate_streams(node: ProcessNode) -> Iterator[None]:
     """Reseed processes with identical generator states so that they differ within this context; all must enter it.
 
     They would otherwise shuffle alike, and compute the same batches. Rank 0 keeps its streams. Afterwards all have the
-    states of rank 0, so they are equal again. Generators that differ already are left alone.
+    states of rank 0, so they are equal again. A generator that differs from those of all lower ranks is left
+    alone; a seed from the local rank is repeated on each machine.
     """
     everyone = Replicas(node, node.device)
     states = [each.read() for each in GENERATORS]
-    different = {id(each) for each in everyone.find_different(states)}
-    equal = [(each, state) for each, state in zip(GENERATORS, states, strict=True) if id(state) not in different]
-    if node.rank:
-        for generator, state in equal:
+    equal = []
+    gathered = zip(*everyone.gather_numbers(compute_checksums(states)), strict=True)
+    for generator, state, checksums in zip(GENERATORS, states, gathered, strict=True):
+        if len(set(checksums)) == 1:
+            equal.append((generator, state))
+        if checksums[node.rank] in checksums[: node.rank]:
             seed = compute_checksum([state, torch.tensor(node.rank, device="cpu")])
             generator.seed(seed if generator is TORCH else seed % (1 << 32))
     yield

@@ -26,12 +26,18 @@ class Replicas:
     Args:
         node: The node of these workers.
         device: The device on which tensors are summed. Gathering uses host memory.
+        piece: The bytes that one call sums.
     """
 
-    def __init__(self, node: Any, device: torch.device) -> None:
+    def __init__(self, node: Any, device: torch.device, piece: int = _MESSAGE) -> None:
         """Store the node of the workers that hold copies of the same tensors, and the device to use."""
         self.node = node
         self._device = device
+        self._piece = piece
+
+    def _start_sum(self, flat: Tensor, scale: float = 1.0) -> Any:
+        """Start an all-reduce; a loop that knows the machines has given the node one that crosses each link once."""
+        return getattr(self.node, "_sum_by_machines", self.node.all_reduce)(flat, scale)
 
     def gather_numbers(self, numbers: Sequence[int]) -> list[list[int]]:
         """All-gather a list of integers, and return each worker's list, by rank."""
@@ -92,7 +98,7 @@ class Replicas:
         def start(flat: Tensor) -> Any:
             if self.node.rank != source:
                 flat.zero_()
-            return self.node.all_reduce(flat.view(torch.uint8))  # a sum of bytes keeps every bit
+            return self._start_sum(flat.view(torch.uint8))  # a sum of bytes keeps every bit
 
         for dtype, group in _group_by_dtype(tensors).items():
             self._reduce(group, dtype, start)
@@ -104,13 +110,11 @@ class Replicas:
             weight: This worker's weight in the mean.
         """
         for dtype, group in _group_by_dtype(tensors).items():
-            self._reduce(
-                group, torch.promote_types(dtype, torch.float32), lambda flat: self.node.all_reduce(flat, weight)
-            )
+            self._reduce(group, torch.promote_types(dtype, torch.float32), lambda flat: self._start_sum(flat, weight))
 
     def _reduce(self, tensors: Sequence[Tensor], dtype: torch.dtype, start: Callable[[Tensor], Any]) -> None:
         """Pass tensors piece by piece, as flat copies of a dtype, through an in-place collective."""
-        length = min(_MESSAGE // dtype.itemsize, sum(each.numel() for each in tensors))
+        length = min(self._piece // dtype.itemsize, sum(each.numel() for each in tensors))
         in_flight: deque[tuple[Any, list[Tensor], Tensor]] = deque()
 
         def finish_oldest() -> Tensor:

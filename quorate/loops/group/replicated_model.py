@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import cached_property, partial
+from typing import Any
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -15,7 +16,7 @@ from quorate.engines.processes.same_on_all import require_same_model
 from quorate.loops.group._outside_state import OPEN_LOOPS, OutsideState, is_statistic
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shown_model import ShownModel
-from quorate.loops.script.sharding import find_replicas, get_local, is_sharded, reshard
+from quorate.loops.script.sharding import find_replicas, get_local, is_sharded, require_fully_sharded, reshard
 from quorate.loops.script.wrappers import _list_unoptimized, _require_own_optimizers
 from quorate.training._miniature import list_parameters
 
@@ -73,6 +74,21 @@ class ReplicatedModel:
         """The processes that hold the same parameters, or the same shards of them."""
         self.outside = OutsideState(module, self.everyone, self.replicas)
         self._shown = shown or ShownModel(module)
+        self._site = require_fully_sharded(module) or [node.rank]
+        self.shard = self._site.index(node.rank)
+        """The number of this process's shard; 0 for a whole model."""
+
+    @cached_property
+    def _shards(self) -> Replicas:
+        node = self.everyone.node
+        return Replicas(node.among(self._site), node.device)
+
+    def gather_shards(self, value: Any) -> list[Any]:
+        """Return a JSON value of each process that has a part of this copy of the model."""
+        if len(self._site) == 1:
+            return [value]
+        with self.everyone.node._count_calls_as(0):  # the length of a value decides on their number
+            return self._shards.gather_json(value)
 
     @property
     def shows_average(self) -> bool:

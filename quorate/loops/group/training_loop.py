@@ -21,6 +21,7 @@ from quorate.loops.group._transport import GroupTransport
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
 from quorate.loops.group.loop_state import warn
 from quorate.loops.group.optimizer_loop import Program
+from quorate.loops.script._clock import CLOCK_KEY
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._watched import WatchedScript
 
@@ -52,7 +53,7 @@ class DistributedLoop(Loop):
 
     Args:
         model: The model. All workers start from rank 0's. A `DistributedDataParallel` around it does not communicate
-            within the context. FSDP2 may shard it over the processes of each site.
+            within the context. FSDP2 may shard it over the processes of each node.
         optimizer: The optimizer, or a list of optimizers with different parameters.
         program: A function (node, training, exchange, *, optimizer, steps) -> coroutine with its other settings bound,
             such as `functools.partial(local_sgd, period=functools.partial(every, tau=8))`.
@@ -125,7 +126,7 @@ class DistributedLoop(Loop):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether FSDP2 shards the model over the processes of each site."""
+        """Whether FSDP2 shards the model over the processes of each node."""
         return self._model.is_sharded
 
     @property
@@ -255,12 +256,15 @@ class DistributedLoop(Loop):
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of this process's state: its own parameters, and the states of optimizer, program and codec.
 
-        It needs no communication. `torch.load` reads it with `weights_only=True`.
+        It has the clock of `split_work`, too, and needs no communication. `torch.load` reads it with
+        `weights_only=True`.
 
         Raises:
             QuorateError: If the program can't be resumed in a loop.
         """
-        return self._group.checkpoints.state_dict()
+        state = self._group.checkpoints.state_dict()
+        self._script.clock.save(state)
+        return state
 
     def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
         """Continue from the result of `state_dict`. All processes must call this, after they have loaded the model.
@@ -275,7 +279,10 @@ class DistributedLoop(Loop):
                 raise QuorateError(
                     "all processes must call `loop.load_state_dict()`", "call it outside `if rank == 0:`"
                 )
-            self._group.checkpoints.load_state_dict(state_dict)
+            states = dict(state_dict) if isinstance(state_dict, Mapping) else {}
+            clock = {CLOCK_KEY: states.pop(CLOCK_KEY, {})}
+            self._group.checkpoints.load_state_dict(states)
+            self._script.clock.restore(clock, self._script.optimizers[0])
 
     def begin_batch(self) -> None:
         """Broadcast changed buffers as a call of the model does, in a loop that calls only parts of the model."""

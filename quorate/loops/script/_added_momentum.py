@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core._precision import widen_dtype
+from quorate.loops.script.sharding import get_local
 
 # Not in `optimizer.state`, which optimizers expect to be empty before their first step, and which scripts save.
 _WAITING: WeakKeyDictionary[Optimizer, dict[Tensor, Tensor]] = WeakKeyDictionary()
@@ -18,7 +19,7 @@ def get_waiting_step(optimizer: Optimizer, parameter: Tensor) -> Tensor:
     """Return a parameter's buffer, which is 0 at first."""
     buffers = _WAITING.setdefault(optimizer, {})
     if parameter not in buffers or buffers[parameter].device != parameter.device:
-        buffers[parameter] = torch.zeros_like(parameter, dtype=widen_dtype(parameter.dtype))
+        buffers[parameter] = torch.zeros_like(get_local(parameter), dtype=widen_dtype(parameter.dtype))
     return buffers[parameter]
 
 

@@ -279,7 +279,7 @@ class Boost:
         for parameter, old in before.items():
             if share < 1:
                 waiting = get_waiting_step(self._optimizer, parameter)
-                spread_step(parameter, old, waiting, max(share, self._factors.least_share), boost * stretch)
+                spread_step(get_local(parameter), old, waiting, max(share, self._factors.least_share), boost * stretch)
             else:
                 get_local(parameter).lerp_(old, 1 - boost * stretch)
             if has_decayed and parameter.grad is not None:  # the decay is to grow by `stretch` alone

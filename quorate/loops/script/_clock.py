@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from quorate.programs._rounds.messages import Cursor
 from quorate.programs._scaling.clock import WorkClock, round_gain
 
-_KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
+CLOCK_KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes", "surplus")
 
 
@@ -34,10 +34,13 @@ class Share:
         cursor = self.cursor
         if cursor.share >= self._count or cursor.passes > passes:
             return None
-        return cursor.share * self._processes + self._rank + passes, cursor.taken if cursor.passes == passes else 0
+        # The shares don't depend on the number of processes, which may differ between the workers.
+        turn = (cursor.share + passes) % self._count + self._count * self._rank
+        return turn, cursor.taken // self._processes if cursor.passes == passes else 0
 
     def advance(self, cursor: Cursor) -> None:
-        """Note that an item has trained, unless it is of a share that this worker no longer has."""
+        """Note that an item of each process has trained, unless it is of a share that this worker no longer has."""
+        cursor = cursor._replace(taken=cursor.taken * self._processes)
         if cursor.share == self.cursor.share:
             self.cursor = max(cursor, self.cursor)
 
@@ -50,6 +53,7 @@ class Place(NamedTuple):
         is_fixed: Whether there are no others, and all pass each step.
         get_speeds: Returns the share of the steps that each process makes, for those that the others don't wait for.
         share: In a federation, its part of the first lap over the data.
+        shard: Its number among the processes of a sharded model, which have one place, but different data.
     """
 
     number: int
@@ -58,6 +62,7 @@ class Place(NamedTuple):
     is_fixed: bool = True
     get_speeds: Callable[[], Mapping[int, float]] = dict
     share: Share | None = None
+    shard: int = 0
 
     @property
     def is_known(self) -> bool:
@@ -85,6 +90,8 @@ class Clock(WorkClock):
         """Called after each step that the script makes."""
         self.missed = 0
         """The steps by which the clock was put forward to another process's, unknown to the script's schedulers."""
+        self.was_loaded = False
+        """Whether it continues from a checkpoint."""
         self.was_read = False
         self.was_gain_read = False
         self.cursor: list[int] = []
@@ -109,13 +116,18 @@ class Clock(WorkClock):
     def save(self, group: dict[str, Any]) -> None:
         """Write the state into an optimizer's first parameter group, or into its copy in a `state_dict`."""
         if self.is_used:
-            group[_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self.updates}
+            group[CLOCK_KEY] = {name: getattr(self, name) for name in _STATE} | {"updates": self.updates}
             if self.cursor:
-                group[_KEY]["cursor"] = list(self.cursor)
+                group[CLOCK_KEY]["cursor"] = list(self.cursor)
 
     def load(self, optimizer: Optimizer) -> None:
         """Continue from the state in an optimizer, if it has one."""
-        state = optimizer.param_groups[0].pop(_KEY, {})
+        self.restore(optimizer.param_groups[0], optimizer)
+
+    def restore(self, holder: dict[str, Any], optimizer: Optimizer) -> None:
+        """Take the result of `save` out of a dictionary, and continue from it."""
+        state = holder.pop(CLOCK_KEY, {})
+        self.was_loaded |= bool(state)
         self.surplus = 0.0
         self.cursor = list(state.get("cursor", ()))
         # The optimizer's own count comes first, since its bias correction depends on that.

@@ -20,6 +20,7 @@ from quorate.loops.script._step_ends import StepEnds
 from quorate.loops.script._step_hooks import Closure, Step, StepHooks
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
+from quorate.loops.script.sharding import reshard
 from quorate.training._optimizer_trial import Behaviour
 
 _NOTICEABLE_LAG = 0.1  # of the steps; a model that lacks more counts as worse than one machine's
@@ -200,6 +201,7 @@ class Loop(ABC):
     def _begin_pass(self) -> None:
         """Give the worker its own model and random numbers for a pass of `split_work`."""
         self._script.between_passes.close()
+        reshard(self._script.model)  # after a validation, the model shows whole copies of its parameters
         self._transport.begin_pass()
 
     def _end_pass(self, is_regular: bool, seed: int | None) -> None:
@@ -229,7 +231,7 @@ class Loop(ABC):
         script.meets_condition = False
         if all(each.are_unchanged() for each in script.writes):
             with torch.inference_mode(False):
-                self._pause(None, is_together=False)
+                self._pause(None, is_together=self.is_sharded)  # which no process can use alone
 
     @contextmanager
     def _show_between_passes(self, is_together: bool) -> Iterator[None]:

@@ -15,13 +15,13 @@ _SIZES = ("num_replicas", "num_processes", "world_size")
 _FIRST, _DEEPEST = 2, 5  # entries of a container, and levels of containers
 
 
-def is_split(iterable: Any) -> bool:
-    """Return whether an iterable says that it gives each process its own part."""
+def is_split(iterable: Any, shards: int = 1) -> bool:
+    """Return whether an iterable says that it has a part for more processes than the `shards` of one model."""
     parts = [iterable]
     for name in ("base_dataloader", "batch_sampler", "sampler", "dataset", "_distributed"):  # the last is of `datasets`
         parts += [getattr(each, name) for each in parts if hasattr(each, name)]
     sizes = [getattr(each, name, None) for each in parts for name in _SIZES]
-    return any(isinstance(each, int) and each > 1 for each in sizes)
+    return any(isinstance(each, int) and each > shards for each in sizes)
 
 
 def summarize_contents(data: Any, depth: int = 0) -> int:

@@ -189,6 +189,10 @@ class SharedRates:
                 stacklevel=2,
             )
 
+    def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:
+        """Take all workers' results of `queue`, without the flags."""
+        self.compare(gathered, rank)
+
     def is_due(self, has_synchronised: bool, is_exchanging: bool) -> bool:
         """Return whether the workers should compare their rates by a message of its own."""
         if is_exchanging:

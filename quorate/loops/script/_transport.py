@@ -25,6 +25,8 @@ class Transport(Protocol):
     """Whether an outer optimizer continues each change of the weights."""
     workers: int
     """The number of workers; in a federation, that for which the run has waited."""
+    shards: int
+    """The processes over which FSDP2 shards the model, and which together are one machine; 1 without it."""
 
     def start(self, stack: ExitStack) -> None:
         """Give this worker the common model; closing `stack` disconnects it."""
@@ -64,6 +66,9 @@ class Transport(Protocol):
 
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each process that waits for this one; all of them must call this."""
+
+    def gather_replicas(self, value: Any) -> list[Any]:
+        """Do the same among those of them that have the same shard of the model."""
 
     def now(self) -> float:
         """Return the seconds since the workers have met."""

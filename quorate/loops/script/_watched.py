@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
-from quorate.loops.script import _search
+from quorate.loops.script import _distributed_checkpoints, _search
 from quorate.loops.script._added_momentum import drop_waiting_steps
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock
@@ -130,13 +130,26 @@ class WatchedScript:
         optimizer = self.optimizers[0]
         clock.load(optimizer)
         stack.enter_context(optimizer.register_load_state_dict_post_hook(clock.load))
-        stack.enter_context(
-            optimizer.register_state_dict_post_hook(lambda _, state: clock.save(state["param_groups"][0]))
-        )
+        stack.enter_context(optimizer.register_state_dict_post_hook(self._save_clock))
+        stack.callback(_distributed_checkpoints.adapt_planners)
         stack.callback(lambda: clock.save(optimizer.param_groups[0]))
         for each in self.optimizers:
             stack.enter_context(each.register_load_state_dict_post_hook(drop_waiting_steps))
             stack.callback(drop_waiting_steps, each)
+
+    def _save_clock(self, _: Any, state: dict[str, Any]) -> None:
+        self.clock.save(state["param_groups"][0])
+        _distributed_checkpoints.adapt_planners()  # which also take this state when they load
+
+    def describe_lost_clock(self) -> str:
+        """Return what a script should know whose clock begins with a trained optimizer; "" if there is nothing."""
+        clock = self.clock
+        if clock.was_loaded or clock.time or not clock.updates or not _distributed_checkpoints.is_in_use():
+            return ""
+        return (
+            f"the optimizer has made {clock.updates} steps, but holds no clock, so `loop.steps` and `steps=` count from"
+            " here; `torch.distributed.checkpoint` restores the clock only if it loads within the `with`"
+        )
 
     def describe_data(self) -> list[int]:
         """Return a checksum of the data of each loader that this process passes over whole, without `split_work`."""

@@ -15,9 +15,10 @@ from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 
 _HINT = (
-    "shard within each site only: mesh = init_device_mesh(device, (sites, processes),"
-    ' mesh_dim_names=("sites", "shard")), then fully_shard(model, mesh=mesh["shard"])'
+    "shard within each node only: mesh = init_device_mesh(device, (nodes, processes),"
+    ' mesh_dim_names=("nodes", "shard")), then fully_shard(model, mesh=mesh["shard"])'
 )
+_UNEQUAL = "nodes of different sizes need `federation=`"
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -51,20 +52,27 @@ def _correct_gloo_average(model: nn.Module) -> None:
             module.set_force_sum_reduction_for_comms(True)
 
 
-def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
-    """Return the ranks that hold the same part of a model as this process; all must call this.
+def find_mesh(model: nn.Module) -> Any:
+    """Return the `DeviceMesh` over which FSDP2 shards a model; None for a whole model."""
+    reshard(model)
+    return next((each.device_mesh for each in model.parameters() if is_sharded(each)), None)  # type: ignore[attr-defined]
 
-    With an older torch, this also corrects the average of gradients within a site of CPUs.
+
+def require_fully_sharded(model: nn.Module) -> list[int]:
+    """Return the ranks over which a model is sharded; [] if it is not.
+
+    With an older torch, this also corrects the average of their gradients on CPUs.
 
     Raises:
-        QuorateError: If the model is sharded over all processes, only in part, or differently at the sites.
+        QuorateError: If the model is sharded only in part, or over different meshes.
     """
     if any(type(each).__name__ == "FullyShardedDataParallel" for each in model.modules()):
         raise QuorateError("the model uses `FullyShardedDataParallel` (FSDP1), which is not supported", _HINT)
+    reshard(model)  # after a forward pass, the model shows whole copies of its parameters
     sharded: list[Any] = [each for each in model.parameters() if is_sharded(each)]
     if not sharded:
-        return list(range(node.size))
-    site = sharded[0].device_mesh.mesh.flatten().tolist()
+        return []
+    site: list[int] = sharded[0].device_mesh.mesh.flatten().tolist()
     for name, parameter in model.named_parameters():
         if parameter.requires_grad and not is_sharded(parameter):
             raise QuorateError(
@@ -73,15 +81,27 @@ def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
             )
     if any(each.device_mesh.mesh.flatten().tolist() != site for each in sharded):
         raise QuorateError("the parameters are sharded over different device meshes", _HINT)
+    if sharded[0].device_mesh.device_type == "cpu":
+        _correct_gloo_average(model)
+    return site
+
+
+def find_replicas(model: nn.Module, node: ProcessNode) -> list[int]:
+    """Return the ranks that hold the same part of a model as this process; all must call this.
+
+    Raises:
+        QuorateError: If the model is sharded over all processes, only in part, or differently at the sites.
+    """
+    site = require_fully_sharded(model)
+    if not site:
+        return list(range(node.size))
     if len(site) == node.size:
         raise QuorateError(
             f"the model's device mesh has all {node.size} processes, so FSDP2 itself synchronises them in every step",
             _HINT,
         )
-    if sharded[0].device_mesh.device_type == "cpu":
-        _correct_gloo_average(model)
     own = torch.tensor([site.index(node.rank), len(site)], device=node.device)
     places = [each.tolist() for (each,) in node.all_gather((own,)).wait()]
     if len({size for _, size in places}) > 1:
-        raise QuorateError("the sites shard the model over different numbers of processes", _HINT)
+        raise QuorateError("the nodes shard the model over different numbers of processes", f"{_HINT}; {_UNEQUAL}")
     return [rank for rank, place in enumerate(places) if place == own.tolist()]

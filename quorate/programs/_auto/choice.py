@@ -12,6 +12,7 @@ from quorate.exchange.codecs.identity import Identity
 from quorate.programs._auto.drift import SKETCH_BYTES, Drift, Limits, longest_period
 from quorate.programs._auto.policy import DIFFERS, Choice, Policy
 from quorate.programs._auto.script_links import measure_links
+from quorate.programs._auto.shards import follow_first_shard
 from quorate.programs._auto.timings import (
     _ONE_PASS,
     Forecaster,
@@ -89,17 +90,19 @@ class Chooser(Policy):
         training = self.training
         until = self.node.done + _TIMED
         timings = await measure_links(node, training, Timings((0.0,) * node.size, 0.0))
+        timings = follow_first_shard(training, timings)
         choice = replace(first, way=Way(until=until), timings=timings)
-        exchanging = self.exchange.message_bytes(training.initial()) / timings.rate
+        exchanging = follow_first_shard(training, self.exchange.message_bytes(training.initial()) / timings.rate)
         has_alternative = self.undoes_merges or forecast_streams(training, self.exchange, timings)
         if exchanging <= _AFFORDABLE or not has_alternative:
             return choice
         computing = min(await gather_scalar(node, training, await self.node.time_next_gradient()))
+        computing = follow_first_shard(training, computing)
         if exchanging <= computing / 2:
             return choice
         if self.undoes_merges:
             forecaster = Forecaster(training, self.exchange, Workers(node.size, computing), timings)
-            way = forecaster.best(longest=1, compression=0)
+            way = follow_first_shard(training, forecaster.best(longest=1, compression=0))
             return replace(choice, way=replace(way, until=until, reason=OWN_WEIGHTS))
         rounds = Rounds(fragments=1, interval=_FIRST_PERIOD, adaptive_rate=self.optimizer._tolerance.adaptive_rate)
         way = Way.from_rounds(rounds, node.size)

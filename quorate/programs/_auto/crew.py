@@ -13,10 +13,11 @@ from quorate.programs._auto.script_links import measure_each_link
 from quorate.programs._auto.timings import Timings, _gather_rows, forecast_streams
 from quorate.programs._auto.ways import Way
 from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
-from quorate.programs._local_steps.planner import FRESH_AGE, IN_GROUP, Workers, describe_rare_averages, plan_rounds
+from quorate.programs._local_steps.planner import IN_GROUP, Workers, describe_rare_averages, plan_rounds
 from quorate.programs._local_steps.roster import Machine, Roster, differ_clearly, plan_roster
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._scaling import explosions
+from quorate.programs._scaling.constants import FRESH_AGE
 from quorate.programs._scaling.spare_workers import FIRST_VERDICT, list_spare_workers
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training.training import Training
@@ -25,10 +26,6 @@ _TIMED = 5  # steps whose median time counts
 _CHANGED = 1.4  # times the planned time, or its inverse, from which on a worker asks for a check
 _WATCHED, _MOST_DELAYED = 16, 6  # rounds
 _FIRST_PAUSE = 16  # steps without such a request, after one that has changed nothing
-
-
-def _name(ranks: list[int]) -> str:
-    return f"rank{'s' * (len(ranks) > 1)} {format_ranks(ranks)}"
 
 
 class Crew:
@@ -134,7 +131,7 @@ class Crew:
             self._planned_obstacle = obstacle
         slow = [rank for rank, each in enumerate(seconds) if differ_clearly(each, min(seconds), _CHANGED)]
         if slow and obstacle not in ("", NOT_YET_KNOWN):
-            self._tell("obstacle", f"the others wait for the slower steps of {_name(slow)}, since {obstacle}")
+            self._tell("obstacle", f"the others wait for the slower steps of {self._name(slow)}, since {obstacle}")
         if all_lead:
             return None
         if all_step:
@@ -147,6 +144,10 @@ class Crew:
             links = forecast_streams(self._training, exchange, timings)
         return plan_roster(list(map(Machine, seconds, slowdowns)), links, workers, IN_GROUP)
 
+    def _name(self, workers: list[int]) -> str:
+        kind = "node" if self._script.has_nodes else "rank"
+        return f"{kind}{'s' * (len(workers) > 1)} {format_ranks(workers)}"
+
     def _describe_roster(self) -> str:
         if self.roster is None:
             return "all workers keep the same pace again"
@@ -154,8 +155,8 @@ class Crew:
         cycle = self.roster.spacing * self.roster.forecast.rounds.cycle
         assumed = "" if self.has_verdict else "; all data are taken to be alike, since the first samples are alike"
         return (
-            f"the others don't wait for {_name(list(self.roster.followers))}, with {shares} of the steps and the model"
-            f" once in {cycle} steps{assumed}"
+            f"the others don't wait for {self._name(list(self.roster.followers))}, with {shares} of the steps and the"
+            f" model once in {cycle} steps{assumed}"
         )
 
     def _tell(self, topic: str, text: str, done: int | None = None) -> None:
@@ -189,4 +190,4 @@ class Crew:
         if done >= self._verdict_due:
             self._verdict_due = 4 * done
             if spare := list_spare_workers(averager.decision, averager.conditions):
-                self._tell("spare", f"without {_name(spare)}, the run would now be about as fast", done)
+                self._tell("spare", f"without {self._name(spare)}, the run would now be about as fast", done)

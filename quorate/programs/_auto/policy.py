@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
 from functools import cached_property
 from math import ceil
+from statistics import fmean
 from typing import Self
 
 import torch
@@ -18,6 +19,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs._auto.drift import Drift, Limits, needed_boost
 from quorate.programs._auto.gpu_rounds import GpuRounds
 from quorate.programs._auto.handover import HandoverNode
+from quorate.programs._auto.shards import follow_first_shard
 from quorate.programs._auto.timings import (
     Forecaster,
     Timings,
@@ -164,6 +166,7 @@ class Policy(ABC):
 
     def _describe_workers(self, timings: Timings, adaptive_rate: bool) -> Workers:
         optimizer = self.optimizer
+        script = self.training.script
         return Workers(
             size=len(timings.members),
             step_seconds=timings.step_seconds(self.total, self.training.smallest_batch),
@@ -171,7 +174,8 @@ class Policy(ABC):
             has_momentum=optimizer.has_momentum(self.training.layout),
             adaptive_rate=adaptive_rate,
             lookahead=optimizer._tolerance.lookahead if adaptive_rate or optimizer.adaptive else 0.0,
-            has_clock=self.training.script is not None and self.training.script.has_clock,
+            has_clock=script is not None and script.has_clock,
+            processes=fmean(script.processes) if script is not None and script.processes else 1,
         )
 
     def _limit_period(self, period: int) -> int:
@@ -189,10 +193,13 @@ class Policy(ABC):
         if node.watches_updates:
             settings = (before.way.drift_period, self.optimizer._memory.momentum)
             drift, taken = await node.monitor.measure_updates(node.worker, node.weight, node.step_seconds(), *settings)
+            drift = follow_first_shard(self.training, drift)
             roster = node.crew and node.crew.roster
             drift, limits = limits.weigh_skew(drift, len(roster.leaders) if roster else node.size)
         elif before.way.alone < 0:
             drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
+            drift = follow_first_shard(self.training, drift)
+        taken = follow_first_shard(self.training, taken)
         return drift, taken, limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
 
     async def _choose(
@@ -209,7 +216,10 @@ class Policy(ABC):
         began = node.worker.now()
         if timings is None or measures:
             timings = await self._measure(timings, limits, replace(way, seconds=taken))
+            timings = follow_first_shard(self.training, timings)
         way, timings = await self._pick_strategy(timings, limits, before)
+        way = follow_first_shard(self.training, way)
+        timings = follow_first_shard(self.training, timings)
         if limits.compression < before.limits.compression and before.way.codec in LOW_RANK:
             way = replace(way, reason=COMPRESSION_ERROR, evidence=limits.lag)
         changes = not done or not way.is_equivalent_to(before.way)

@@ -56,6 +56,8 @@ class _EqualRates:
     def compare(self, gathered: Sequence[Tensor], rank: int) -> None:
         pass
 
+    compare_queued = compare
+
 
 class SimulatedScript:
     """One worker's `Script`, which describes most members; it is also the `Optimizer` of the program.
@@ -69,6 +71,8 @@ class SimulatedScript:
     is_uneven = False
     why_all_step = ""
     program_seconds = 0.0
+    processes = ()
+    has_nodes = False
 
     def __init__(
         self, training: Training, optimizer: Optimizer, learning_rate: LearningRate, steps: int, max_gain: float | None
@@ -89,6 +93,7 @@ class SimulatedScript:
         self.is_behind: Callable[[], bool] = bool
         self.why_all_lead: Callable[[], str] = str
         self.announce_exchange: Callable[..., None] = lambda *_: None
+        self.gather_shards: Callable[[Any], list[Any]] = lambda value: [value]
         self.sits_out = False
         self.cycle = 0
         self.average_cost = 0.0

@@ -11,7 +11,7 @@ from Chen, Li and Li, "Toward communication efficient adaptive gradient method",
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -43,15 +43,20 @@ class Square(NamedTuple):
         return cls(offset, state["exp_avg_sq"], state["step"], beta)
 
 
-def list_squares(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor]) -> list[Square]:
-    """Return the mean squares of an optimizer that is like Adam, given all parameters in their flat order."""
+def list_squares(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor], get_part: Callable[[Tensor], Tensor] = lambda whole: whole) -> list[Square]:
+    """Return the mean squares of an optimizer that is like Adam, given all parameters in their flat order.
+
+    Args:
+        get_part: Returns this process's part of a tensor.
+    """
     beta = find_memory(optimizer).squares
     squares = []
     offset = 0
     for each in parameters:
         if beta is not None and "exp_avg_sq" in optimizer.state.get(each, {}):
-            squares.append(Square.from_state(offset, optimizer.state[each], beta))
-        offset += each.numel()
+            square = Square.from_state(offset, optimizer.state[each], beta)
+            squares.append(square._replace(values=get_part(square.values)))
+        offset += get_part(each).numel()
     return squares
 
 

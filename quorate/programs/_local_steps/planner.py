@@ -7,8 +7,8 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._scaling.constants import LONGEST_SKEWED_CYCLE
-from quorate.programs._scaling.rule import find_gain, find_risk
+from quorate.programs._scaling.constants import FRESH_AGE, LONGEST_SKEWED_CYCLE
+from quorate.programs._scaling.rule import find_drift_age, find_gain, find_risk
 
 LOOP_STEPS = 1000
 """The steps that a user's own loop is assumed to have left, when one-off costs are weighed against savings."""
@@ -16,8 +16,6 @@ RESERVE = 1.15
 """Times a transfer's time that is planned for, since steps and transfers vary."""
 FOLLOWING_MARGIN = 1.06
 """Times the speed that followers must promise, since their last model costs time."""
-FRESH_AGE = 2.0
-"""The age of changes, in steps, below which a clock runs hardly faster."""
 _USUAL_CORRELATION, _USUAL_STEP = 0.08, 300  # of fresh changes, and of the workers, in forecasts
 _RARE, _FEWEST_CYCLES = 32, 20  # the steps of a cycle, and the cycles that a run then needs
 _CORRELATION_GROWTH = 0.4  # the power of the age by which it grows
@@ -92,6 +90,7 @@ class Workers(NamedTuple):
         has_momentum: Whether it has a `momentum`, with which late averages cause oscillation.
         adaptive_rate: The setting of `streaming_sgd` that suits it; likewise `lookahead`.
         has_clock: Whether their script skips the steps that the raised rate saves.
+        processes: Those of a typical one that take steps of their own.
     """
 
     size: int
@@ -101,6 +100,7 @@ class Workers(NamedTuple):
     adaptive_rate: bool = False
     lookahead: float = 0.0
     has_clock: bool = False
+    processes: float = 1
 
 
 class Link(NamedTuple):
@@ -164,7 +164,7 @@ def plan_rounds(links: Sequence[Link], workers: Workers, limits: RoundLimits) ->
 def _list_candidates(link: Link, workers: Workers, limits: RoundLimits) -> Iterator[tuple[int, int]]:
     """Yield the numbers of fragments and the intervals that the limits allow."""
     fewest = 1 if workers.adaptive_rate else limits.fewest_at_fixed_rate
-    if workers.has_clock and workers.size > 2:  # with one fragment, the rate rises further than some models bear
+    if workers.has_clock and workers.size * workers.processes > 2:  # one fragment raises the rate too far for some
         fewest = max(fewest, 2)
     for fragments in _CLOCK_FRAGMENTS if workers.has_clock else _FRAGMENTS:
         if not fewest <= fragments <= limits.most_fragments:
@@ -232,7 +232,8 @@ def count_streamed_steps(rounds: Rounds, is_coarse: bool, workers: Workers, limi
         overhead *= limits.coarse_steps
     steps = count_stale_steps(age, workers)
     if rounds.adaptive_rate and workers.has_clock:
-        steps = forecast_boost(workers.size, FRESH_AGE) / forecast_boost(workers.size, age)
+        worth = workers.size * workers.processes
+        steps = forecast_boost(worth, FRESH_AGE) / forecast_boost(worth, find_drift_age(age, workers.processes))
     elif rounds.adaptive_rate:
         stale = max(0.0, age - _FRESH)
         steps = workers.size ** (stale / (stale + _HALF_AGE_WITH_RATE))

@@ -166,16 +166,30 @@ class StreamAverager:
             load_squares(self._script.list_squares(), self._find_piece(sent), outcome.squares)
         if self.rate is not None:
             self._read_notes(outcome)
-            self._add_round(fragment, self._measure(outcome), self.rate)
+            self._add_round(fragment, *self._combine_shards(self._measure(outcome), self.rate))
 
     def _measure(self, outcome: Outcome) -> Measured:
-        return Measured.add_up(outcome.agreement, self._node.size)
+        workers: float = self._node.size
+        if self.weights is not None and self.conditions.processes:
+            workers = 1 / sum(each**2 for each in self.weights)
+        return Measured.add_up(outcome.agreement, workers)
+
+    def _combine_shards(self, measured: Measured, rate: float) -> tuple[Measured, float]:
+        """Return the round of the whole model, so that the processes with its shards have one rate and one clock."""
+        if self._script is None:
+            return measured, rate
+        shards = self._script.gather_shards([measured.agreement, measured.square, rate, self.is_check_due])
+        if len(shards) == 1:
+            return measured, rate
+        agreements, squares, rates, are_checks_due = zip(*shards, strict=True)
+        self.is_check_due = any(are_checks_due)
+        return Measured.join(agreements, squares, measured.workers), rates[0]
 
     def _read_notes(self, outcome: Outcome) -> None:
         if self._script is not None and outcome.notes:
             notes = torch.stack(outcome.notes).cpu()
             self.is_check_due |= bool(notes[:, -1].any())
-            self._script.rates.compare(notes[:, :-1].unbind(), self._node.rank)
+            self._script.rates.compare_queued(notes[:, :-1].unbind(), self._node.rank)
             if self._script.rates.are_on_gpu:
                 self.rate = self._script.rates.largest
 

@@ -180,6 +180,7 @@ class Chooser:
             adaptive_rate=pace.adaptive_rate,
             lookahead=method.lookahead,
             has_clock=has_clock,
+            processes=median_low(each.last.processes for each in self._links.values()),
         )
         may_follow = has_clock and pace.adaptive_rate and not pace.skew
         may_follow &= method.takes_single_updates and method.weighting != "equal"

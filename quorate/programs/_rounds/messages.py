@@ -228,6 +228,7 @@ class Update(_Header):
         bears_gain: Whether it has a clock, and a trial has shown that its optimizers' steps may be lengthened.
         has_fixed_length: Whether that trial has shown them to be equally long for all gradients.
         warms_up: Whether it has shown some to grow by themselves.
+        processes: Those of its processes whose own steps it averages, as it does with a clock.
     """
 
     kind: Literal["update"] = "update"
@@ -258,6 +259,7 @@ class Update(_Header):
     bears_gain: bool = False
     has_fixed_length: bool = False
     warms_up: bool = False
+    processes: Annotated[int, Field(ge=1, le=MOST_CALLS)] = 1
 
 
 class Upload(_Header):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from statistics import median
+from collections.abc import Iterable, Mapping
+from statistics import harmonic_mean, median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
@@ -67,7 +67,9 @@ class Rates:
             {worker: max(_SLOWEST, each) for worker, each in speeds.items()},
             {worker: delay for worker, (_, delay) in followers.items()},
         )
-        self._conditions = self._conditions._replace(efforts=tuple(efforts.values()))
+        self._conditions = self._conditions._replace(
+            efforts=tuple(efforts.values()), processes=self._count_processes(efforts)
+        )
         self._workers = list(efforts)
         if self._method.weighting != "samples" or self._conditions.skew:  # no worker's data may count less
             return round
@@ -77,6 +79,15 @@ class Rates:
         counts = {worker: samples[worker] * decision.trust(each.lag) for worker, each in efforts.items()}
         total = sum(counts[worker] * each.speed for worker, each in efforts.items())
         return round._replace(weights={worker: each / total for worker, each in counts.items()})
+
+    def _count_processes(self, workers: Iterable[int]) -> tuple[float, ...]:
+        """Return the processes that each worker stands for; with equal weights, the small ones decide on the noise."""
+        counts = [self._updates[each].processes if each in self._updates else 1 for each in workers]
+        if self._method.is_robust:  # a liar could raise the rate of all
+            return (min(counts),) * len(counts)
+        if self._method.weighting != "samples" or self._method.summed:
+            return (harmonic_mean(counts),) * len(counts)
+        return tuple(counts)
 
     def measure(self, round: Round, measured: Mapping[int, Measured], counted: Mapping[int, Contribution]) -> None:
         """Take a round, with the agreement of each fragment, and a contribution of each worker that has counted."""

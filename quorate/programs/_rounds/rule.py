@@ -380,11 +380,11 @@ class RoundRule:
         for worker, standing in self._present.items():
             last = standing.last
             if last is not None and not last.has_ended and self._is_training(standing, last):
-                efforts[worker] = Effort(last.speed, last.samples)
+                efforts[worker] = Effort(last.speed, last.samples, last.processes)
         for of_fragment in contributions.values():
             for worker, each in of_fragment.items():
                 if each.change is not None:
-                    efforts[worker] = Effort(each.update.speed, each.update.samples)
+                    efforts[worker] = Effort(each.update.speed, each.update.samples, each.update.processes)
         if not efforts:
             return {}, {}
         efforts = dict(sorted(efforts.items()))

@@ -26,10 +26,12 @@ class Effort(NamedTuple):
     Args:
         speed: The share of the run's steps that it makes.
         samples: The number of samples of a step; 0 if it is unknown.
+        processes: Those whose own steps it averages; they stand for its samples unless all of these are known.
     """
 
     speed: float = 1.0
     samples: int = 0
+    processes: int = 1
 
 
 def compute_weights(efforts: Mapping[int, Effort], weighting: Weighting) -> dict[int, float]:
@@ -39,7 +41,8 @@ def compute_weights(efforts: Mapping[int, Effort], weighting: Weighting) -> dict
     counts = dict.fromkeys(efforts, 1.0)
     if weighting == "samples":
         knows_batches = all(each.samples for each in efforts.values())
-        counts = {worker: speeds[worker] * (each.samples if knows_batches else 1) for worker, each in efforts.items()}
+        batches = {worker: each.samples if knows_batches else each.processes for worker, each in efforts.items()}
+        counts = {worker: speeds[worker] * batches[worker] for worker in efforts}
     total = sum(counts.values())
     length = sum(counts[worker] * speeds[worker] for worker in efforts) / total
     weights = {worker: counts[worker] / total * length / speeds[worker] for worker in efforts}

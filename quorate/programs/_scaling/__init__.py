@@ -24,6 +24,11 @@ A worker's own steps are g s times as long as the script's, and the mean change 
 computed one machine's step ahead of the common model, which damps an oscillation. That lookahead builds
 up as momentum does, since an optimizer's first steps are its longest, and a tuned rate leaves no room to lengthen them.
 
+A worker may be a node of k processes, which average their own steps after each step. It adds k to the worth. Its
+changes have a kth of the noise, so the correlation C that is measured between nodes stands for c = C / (k - (k - 1) C)
+between processes. Its model also drifts k times more slowly, so the risk has the age 2 + (a - 2) / k. However slow the
+link is, the gain thus hardly falls below that of one such node.
+
 Further modules add to that:
 
 - `optimizers`: a step that is g times as long is stable only if it averages many gradients, so an optimizer with

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 LARGEST_BOOST = 32.0
 """The limit of any factor of the learning rate, which a server's messages also have."""
+FRESH_AGE = 2.0
+"""The age of changes, in steps, on a fast link: two fragments, each merged after one step."""
 LONGEST_SKEWED_CYCLE = 2
 """The longest cycle in which the drift of different data can be corrected."""
 

@@ -32,6 +32,13 @@ class Measured(NamedTuple):
             return cls(1.0, 0.0, workers)
         return cls(sum(each[0] for each in pairs) / square, square, workers)
 
+    @classmethod
+    def join(cls, agreements: Sequence[float], squares: Sequence[float], workers: float = 0.0) -> Measured:
+        """Combine the measurements of several parts of the model."""
+        pairs = zip(agreements, squares, strict=True)
+        rows = torch.tensor([[each * square, square] for each, square in pairs], dtype=torch.float64, device="cpu")
+        return cls.add_up(rows.unbind(), workers)
+
 
 def measure_samples(rows: Tensor, weights: Sequence[float], stride: int) -> Tensor:
     """Return the weighted agreement of a part of the model and its weight (2,), which add up over parts.
@@ -53,11 +60,13 @@ def measure_samples(rows: Tensor, weights: Sequence[float], stride: int) -> Tens
     return torch.stack([agreement * weight, weight])
 
 
-def find_correlation(agreement: float, workers: float, fidelity: float) -> float:
-    """Return the correlation of two workers' exact changes, given the agreement of more than one decoded change.
+def find_correlation(agreement: float, workers: float, fidelity: float, processes: float = 1) -> float:
+    """Return the correlation of two processes' exact changes, given the agreement of more than one decoded change.
 
     Args:
         fidelity: The share of a correlation that the codec keeps.
+        processes: Those of which each worker's change is the mean. It has less noise, and so a higher correlation.
     """
     decoded = (agreement * workers - 1) / (workers - 1)
-    return min(1.0, max(0.0, decoded / fidelity))
+    of_workers = min(1.0, max(0.0, decoded / fidelity))
+    return of_workers / (processes - (processes - 1) * of_workers)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import cbrt, inf, sqrt
+from statistics import fmean
 from typing import NamedTuple
 
 import torch
@@ -30,6 +31,7 @@ class Conditions(NamedTuple):
         skew: The share of the workers' differences that lasts, since their data differ.
         largest: The transport's limit of the boost.
         max_gain: The user's limit, if any.
+        processes: For each worker, the processes whose own steps it averages after each step; () if each has one.
     """
 
     rounds: Rounds = Rounds(fragments=1)
@@ -41,6 +43,18 @@ class Conditions(NamedTuple):
     skew: float = 0.0
     largest: float = constants.LARGEST_BOOST
     max_gain: float | None = None
+    processes: tuple[float, ...] = ()
+
+    @property
+    def mean_processes(self) -> float:
+        """The processes of a typical worker."""
+        return fmean(self.processes or (1,))
+
+    def list_worths(self, risk: float) -> list[float]:
+        """Return the fast processes that each worker stands for."""
+        counts = self.processes or (1,) * len(self.efforts)
+        pairs = zip(counts, self.efforts, strict=True)
+        return [count * each.speed * find_trust(risk, each.lag) for count, each in pairs]
 
     @property
     def limit(self) -> float:
@@ -87,6 +101,11 @@ class Decision(NamedTuple):
         return find_trust(self.risk, lag)
 
 
+def find_drift_age(age: float, processes: float) -> float:
+    """Return the age at which the models of single processes would have drifted as far as the means of several."""
+    return min(age, constants.FRESH_AGE + (age - constants.FRESH_AGE) / processes)
+
+
 def find_risk(correlation: float, age: float, steps: float) -> float:
     """Return the risk of the step that follows a number of steps."""
     return min(1.0, correlation + constants.FITTED.drift * sqrt(age) / cbrt(steps + 1))
@@ -105,8 +124,9 @@ def decide(state: State, conditions: Conditions) -> Decision:
     largest = min(conditions.limit, state.ceiling.factor)
     if conditions.efforts:
         counted = fitted.fixed_length if conditions.has_fixed_length else 1.0
-        risk = find_risk(counted * state.correlation, rounds.age, conditions.steps)
-        worth = sum(each.speed * find_trust(risk, each.lag) for each in conditions.efforts)
+        age = find_drift_age(rounds.age, conditions.mean_processes)
+        risk = find_risk(counted * state.correlation, age, conditions.steps)
+        worth = sum(conditions.list_worths(risk))
         boost = min(find_gain(risk, worth), largest)
         ahead = max(rounds.lookahead, fitted.lookahead) * (1 - fitted.momentum**conditions.steps)
         stretch = 1 + ahead / (rounds.age * max(1.0, boost))
@@ -149,12 +169,22 @@ def update(state: State, conditions: Conditions, fragment: int, measured: Measur
     agreement = state.agreement
     workers = measured.workers or sum(each.speed for each in conditions.efforts)
     if not conditions.efforts:
-        agreement = without_clock.follow_agreement(agreement, measured.agreement, state.rounds, rounds.interval)
+        latest = _find_agreement_of_processes(measured, conditions)
+        agreement = without_clock.follow_agreement(agreement, latest, state.rounds, rounds.interval)
     elif workers >= _FEWEST_COMPARED:
         memory = constants.FITTED.memory
-        latest = find_correlation(measured.agreement, workers, conditions.fidelity)
+        latest = find_correlation(measured.agreement, workers, conditions.fidelity, conditions.mean_processes)
         correlation = memory * correlation + (1 - memory) * latest
     return state._replace(correlation=correlation, agreement=agreement, rounds=state.rounds + 1)
+
+
+def _find_agreement_of_processes(measured: Measured, conditions: Conditions) -> float:
+    """Return the agreement that the changes of single processes would have had."""
+    if not conditions.processes or measured.workers < _FEWEST_COMPARED:
+        return measured.agreement
+    correlation = find_correlation(measured.agreement, measured.workers, conditions.fidelity, conditions.mean_processes)
+    decoded = correlation * conditions.fidelity
+    return decoded + (1 - decoded) / sum(conditions.processes)
 
 
 def _adapt_to_rounds(state: State, rounds: Rounds) -> State:

@@ -13,7 +13,7 @@ def list_spare_workers(decision: Decision, conditions: Conditions) -> list[int]:
     """Return the positions in `efforts` of the weakest workers, if together they add next to nothing."""
     if conditions.skew:  # different data are needed in any case
         return []
-    worths = [each.speed * decision.trust(each.lag) for each in conditions.efforts]
+    worths = conditions.list_worths(decision.risk)
     left = sum(worths)
     least = _KEPT * min(find_gain(decision.risk, left), conditions.limit)
     spare = []

@@ -19,8 +19,8 @@ def run_clock(*gains):
 
 def test_a_share_starts_at_its_cursor_and_its_turn_rotates_with_the_passes():
     share = Share(Cursor(2, passes=4, taken=9), count=3, rank=1, processes=5, clock=Clock())
-    # This is process 2 * 5 + 1 of all.
-    assert [share.find_start(passes) for passes in (3, 4, 5)] == [None, (11 + 4, 9), (11 + 5, 0)]
+    # The worker has every third item, and this process the second of each five of them. Each process has had one of 9.
+    assert [share.find_start(passes) for passes in (3, 4, 5)] == [None, (0 + 3, 1), (1 + 3, 0)]
     share.cursor = Cursor(3)
     assert share.find_start(4) is None
 

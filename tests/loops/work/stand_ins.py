@@ -38,6 +38,11 @@ class Link(Transport):
     def begin_clock(self):
         return self.place
 
+    shards = 1
+
+    def gather_replicas(self, value):
+        return self.gather(value)
+
     def gather(self, value):
         self.sent.append(value)
         return [value]

@@ -12,10 +12,12 @@ from math import exp, log
 from statistics import fmean
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core._host_copies import copy_to_host, mark_copies
 from quorate.loops.group.program_adapter import _is_adaptive
+from quorate.loops.script.sharding import is_sharded
 from quorate.training._rate_tolerance import find_memory
 
 _WARM_UP = 10  # steps
@@ -84,6 +86,14 @@ class FreshOptimizers:
         self.scale = round(scale, 2)
 
 
+def _compute_mean(values: Tensor) -> Tensor:
+    """Return the mean of all entries; those of a sharded tensor are summed over its processes."""
+    if not is_sharded(values):
+        return values.mean()
+    total: Tensor = values.sum().full_tensor()  # type: ignore[attr-defined]
+    return total / values.numel()
+
+
 @torch.no_grad()
 def _add_prior(adam: Optimizer) -> None:
     """Add the mean of each tensor's first squares to all of them.
@@ -92,7 +102,7 @@ def _add_prior(adam: Optimizer) -> None:
     """
     for state in adam.state.values():
         if "exp_avg_sq" in state:
-            state["exp_avg_sq"] += state["exp_avg_sq"].mean()
+            state["exp_avg_sq"] += _compute_mean(state["exp_avg_sq"])
 
 
 @torch.no_grad()
@@ -105,7 +115,7 @@ def _queue_scale(adam: Optimizer, beta: float) -> Callable[[], float | None]:
     device = states[0]["exp_avg_sq"].device
     chosen = states[:: len(states) // _TENSORS | 1]  # odd, so that it has weights and biases
     means = torch.stack(
-        [(each["exp_avg_sq"].mean().float() / (1 - beta ** each["step"])).to(device) for each in chosen]
+        [(_compute_mean(each["exp_avg_sq"]).float() / (1 - beta ** each["step"])).to(device) for each in chosen]
     )
     wait = None
     if means.is_cuda:

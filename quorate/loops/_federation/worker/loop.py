@@ -14,7 +14,6 @@ from quorate.core.errors import QuorateError
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._federation.worker.transport import ServerTransport
-from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
@@ -24,7 +23,6 @@ class FederatedLoop(Loop):
     """Trains a model with the other workers of a federation; a context manager.
 
     Args:
-        group: The loop that keeps this worker's processes equal, if it has several. The first one talks to the server.
         timeout: The seconds without a server after which to give up.
         run: The name of the only run that it may join.
         offload: See `WorkerGpu`.
@@ -38,7 +36,7 @@ class FederatedLoop(Loop):
         optimizer: Any,
         settings: Settings,
         invitation: str | os.PathLike[str],
-        group: DistributedLoop | None,
+        team: Team,
         timeout: float,
         objects: ScriptObjects,
         offload: bool | None = None,
@@ -47,7 +45,7 @@ class FederatedLoop(Loop):
     ) -> None:
         script = WatchedScript(model, optimizer, sends_gradients=False)
         self._is_audited = audited is not None
-        self._team = Team(group)
+        self._team = team
         self._server = ServerTransport(
             script, settings, invitation, self._team, timeout, objects, offload, audited, run
         )
@@ -66,13 +64,13 @@ class FederatedLoop(Loop):
 
     @property
     def is_sharded(self) -> bool:
-        """False, since a federation refuses sharded models."""
-        return False
+        """Whether FSDP2 shards the model over this worker's processes."""
+        return self._team.is_sharded
 
     @property
     def shares(self) -> Sequence[int]:
         """How much of a batch each of this worker's processes should get, relative to the others."""
-        return [1] if self._team.loop is None else self._team.loop.shares
+        return [1] * self._team.size if self._team.loop is None else self._team.loop.shares
 
     def set_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Weight this worker's processes by their numbers of samples, and the worker by their sum."""
@@ -112,8 +110,8 @@ class FederatedLoop(Loop):
         return self.averaged()
 
     def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
-        """Return `common` on the first process, which writes the model."""
-        return self.common() if self._team.is_first else nullcontext()
+        """Return `common` on the first process, which writes the model, or on all that have a shard of it."""
+        return self.common() if self._team.is_first or self.is_sharded else nullcontext()
 
     def begin_batch(self) -> None:
         """See `DistributedLoop.begin_batch`."""

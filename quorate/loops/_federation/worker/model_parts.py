@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from quorate.core._flat_views import FlatView
 from quorate.core._host_copies import copy_to_device
 from quorate.core.arithmetic import arithmetic_class
 from quorate.core.errors import QuorateError
@@ -14,36 +16,48 @@ from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.loops._federation.naming import describe_naming
 from quorate.loops._federation.optimizers import describe_optimizers
 from quorate.loops._federation.setup import Settings, Setup
+from quorate.loops._federation.worker.sharded_parameters import ShardedParameters
+from quorate.loops._federation.worker.team import Team
 from quorate.loops.group._outside_state import Slot, is_statistic
 from quorate.loops.group.program_adapter import _is_adaptive
-from quorate.loops.group.replicas import compute_checksum
 from quorate.loops.script._added_momentum import drop_waiting_steps
+from quorate.loops.script._checksums import hash_sums, sum_blocks
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
-from quorate.loops.script.sharding import is_sharded
+from quorate.loops.script.sharding import get_local, is_sharded, reshard
 from quorate.loops.script.wrappers import _name_parameters
 from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
+_SAMPLED = 4096  # parameters by which a worker's model is told from the server's
+
 
 class ModelParts:
     """Reads and writes a model, whose tensors keep their devices and dtypes."""
 
-    def __init__(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], settings: Settings) -> None:
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[torch.optim.Optimizer],
+        settings: Settings,
+        team: Team | None = None,
+    ) -> None:
+        team = team or Team(None)
+        reshard(model)
         self._model = model
         self._optimizers = optimizers
-        self.is_replicated = False
-        """Whether further processes have the same optimizer, whose state must stay equal."""
+        self.is_replicated = team.size > 1
+        """Whether further processes have their own optimizers, which the server's messages don't reach."""
         self._fixed: dict[str, Tensor] | None = None
         self.trained = self.find_trained(self._optimizers)
         if not self.trained:
             raise QuorateError("the optimizer has no trainable parameter", "unfreeze them before the `with`")
         for name, each in self.trained.items():
-            if is_sharded(each) or each.is_complex() or nn.parameter.is_lazy(each):
+            if each.is_complex() or nn.parameter.is_lazy(each):
                 raise QuorateError(
-                    f"`{name}` is sharded, complex or not initialised, which a loop in a federation does not support",
-                    "use DDP in place of FSDP, real parameters, and one forward pass before the `with`",
+                    f"`{name}` is complex or not initialised, which a loop in a federation does not support",
+                    "use real parameters, and one forward pass before the `with`",
                 )
         statistics, buffers = self._find_buffers()
         chooses = settings.program == "auto"
@@ -65,8 +79,14 @@ class ModelParts:
             arithmetic=_describe_arithmetic(next(iter(self.trained.values())).device) if settings.audits else "",
         )
         self._templates = self.setup.make_templates()
-        self.parameters = ParametersView(self.setup.make_layout(), list(self.trained.values()), statistics.__getitem__)
+        layout = self.setup.make_layout()
+        self.parameters: FlatView
         """The trained parameters as one vector (d,), without a copy."""
+        if team.is_sharded:
+            self.parameters = ShardedParameters(layout, list(self.trained.values()), team)
+        else:
+            self.parameters = ParametersView(layout, list(self.trained.values()), statistics.__getitem__)
+        self._device = next(iter(self.trained.values())).device
         self.precision = max(torch.finfo(each.dtype).eps for each in self.trained.values())
 
     def find_trained(self, optimizers: Sequence[torch.optim.Optimizer]) -> dict[str, Tensor]:
@@ -89,16 +109,45 @@ class ModelParts:
         return statistics, others
 
     def compute_frozen_checksum(self) -> int:
-        """Return the checksum of the parameters that are not sent."""
+        """Return the checksum of the parameters that are not sent; with a sharded model, all processes call this."""
+        reshard(self._model)
         trained = {id(each) for each in self.trained.values()}
-        return compute_checksum(each for each in self._model.parameters() if id(each) not in trained)
+        frozen: list[Any] = [each for each in self._model.parameters() if id(each) not in trained]
+        groups: Iterable[list[Tensor]] = [frozen]
+        if any(map(is_sharded, frozen)):  # one whole tensor at a time
+            groups = ([each.full_tensor() if is_sharded(each) else each] for each in frozen)
+        return hash_sums([sums for group in groups for blocks in sum_blocks(group) for sums in blocks])
 
     def list_tensors(self, places: Sequence[slice]) -> list[Tensor]:
-        """Return the parameters that overlap with some slices of (d,), and all buffers that are sent."""
-        positions = sorted({piece.position for place in places for piece in self.parameters.find_pieces(place)})
+        """Return the whole parameters that overlap with some slices of (d,), and all buffers that are sent."""
         statistics, buffers = self._find_buffers()
-        parameters = [self.parameters.parameters[each] for each in positions]
+        parameters = []
+        if isinstance(view := self.parameters, ParametersView):
+            positions = sorted({piece.position for place in places for piece in view.find_pieces(place)})
+            parameters = [view.parameters[each] for each in positions]
         return [each.data for each in (*parameters, *statistics.values(), *buffers.values())]
+
+    def list_shards(self) -> list[Tensor]:
+        """Return this process's parts of the trained parameters that are sharded."""
+        reshard(self._model)
+        return [get_local(each) for each in self.trained.values() if is_sharded(each)]
+
+    def list_averaged(self) -> list[Tensor]:
+        """Return the trained parameters, and the running statistics that are no counts."""
+        statistics, _ = self._find_buffers()
+        return [each.data for each in (*self.trained.values(), *statistics.values()) if each.is_floating_point()]
+
+    def differs_from(self, common: Tensor) -> bool:
+        """Compare a sample of this process's parameters with the common ones (d,), without communication."""
+        if isinstance(self.parameters, ShardedParameters):
+            shards = [get_local(each).flatten() for each in self.trained.values()]
+            own = torch.stack([each[0].to(common.dtype) for each in shards if len(each)])
+            expected = self.parameters.select_own(common)
+        else:
+            stride = len(common) // _SAMPLED | 1
+            own = self.parameters.sample(stride, len(common))
+            expected = common[::stride]
+        return not torch.allclose(own.to(common.device), expected, rtol=self.precision, atol=0)
 
     def read(self) -> dict[str, Tensor]:
         """Return a flat copy of each part in host memory."""
@@ -123,7 +172,7 @@ class ModelParts:
         if sum(each.nbytes for each in buffers) != self.setup.buffer_bytes:
             raise QuorateError("a buffer of the model has changed its size", "register it with `persistent=False`")
         # They are joined on the model's device, since the host waits for each copy from or to a GPU.
-        device = self.parameters.device
+        device = self._device
         flat = {name: torch.empty_like(self._templates[name], device=device) for name in (STATISTICS, BUFFERS)}
         for tensor, piece in _pair(statistics, flat[STATISTICS]):
             piece.copy_(tensor)
@@ -154,7 +203,7 @@ class ModelParts:
         statistics, others = self._find_buffers()
         buffers = list(others.values())
         if STATISTICS in extras:
-            for buffer, piece in _pair(statistics, copy_to_device(extras[STATISTICS], self.parameters.device)):
+            for buffer, piece in _pair(statistics, copy_to_device(extras[STATISTICS], self._device)):
                 buffer.copy_(piece if buffer.is_floating_point() else piece.round())
         if BUFFERS not in extras:
             return

@@ -39,6 +39,7 @@ from quorate.loops.script._gain_trials import GainTrials
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._seeds import Seed, list_seeds
 from quorate.loops.script._watched import WatchedScript
+from quorate.loops.script.sharding import reshard
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.programs._local_steps.planner import describe_rare_averages
 from quorate.programs._rounds import messages
@@ -52,7 +53,6 @@ from quorate.training._step_response import StepResponse
 
 _SLOW = 0.7  # the share of the run's steps below which a worker says how its data count
 _FIRST_STEPS = 16  # of a worker, after which its speed is known
-_SAMPLED = 4096  # parameters by which a worker's model is told from the server's
 _EARLIER_RELEASE = "the server or a worker has a release before 0.8, or no `split_work`; update them"
 
 
@@ -107,10 +107,12 @@ class ServerTransport:
         self._share: Share | None = None
         self._fresh = FreshOptimizers(() if settings.audits else self._optimizers)  # whose steps must be the script's
         self._team = team
-        self._parts = ModelParts(self._model, self._optimizers, settings)
-        self._parts.is_replicated = team.size > 1
-        view = self._parts.parameters
-        view.compensation = script.view_compensation(self._parts.setup.make_layout(), view.parameters)
+        self.shards = team.size if team.is_sharded else 1
+        self._parts = ModelParts(self._model, self._optimizers, settings, team)
+        if not team.is_sharded:
+            trained = list(self._parts.trained.values())
+            self._parts.parameters.compensation = script.view_compensation(self._parts.setup.make_layout(), trained)
+        self._draws = ExitStack()
         self._gpu = WorkerGpu(self._parts.parameters.device, offload)
         self._worker: PacedWorker | None = None
         self._now: Callable[[], float] | None = None
@@ -273,6 +275,9 @@ class ServerTransport:
             error.code = STATUS
         if self._worker is None or self.is_over or self._has_left:
             return
+        if self._team.is_sharded:
+            self.log("this worker ends between two steps, so the unsent steps of its sharded model are lost")
+            return
         if self._is_exchanging:
             self.log("this worker ends within an exchange, so its unsent steps are lost")
             return
@@ -300,6 +305,7 @@ class ServerTransport:
             fields["momentum"] = max(map(self._trials.find_momentum, range(len(self._optimizers))))
             fields["bears_gain"] = self._trials.bear_gain
             fields["has_fixed_length"] = all(each.has_fixed_length for each in self._trials.responses)
+            fields["processes"] = self._team.stepping
             fields["warms_up"] = any(each.warms_up for each in self._trials.responses)
         return self._protections.withhold(fields)
 
@@ -353,7 +359,7 @@ class ServerTransport:
             self._counted_from = (self._made, self.step)
             if self._worker is not None:
                 self._reports.begin()
-        if news != self._news and self._team.loop is not None:
+        if news != self._news and self._team.size > 1:
             self._share_news(places)
         self._news = news
         if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
@@ -389,10 +395,13 @@ class ServerTransport:
         self._team.follow_tensors(self._parts.list_tensors([slice(*each) for each in ends]))
 
     def _follow_model(self) -> None:
-        if self._team.loop is not None:
+        if self._team.is_sharded:  # the first process may be writing to the others' shards
+            self._team.wait_for_numbers([])
+        if self._team.size > 1:
             self._team.follow_tensors(self._parts.list_tensors([slice(0, len(self._parts.parameters))]))
 
     def _load_servers_model(self) -> None:
+        reshard(self._model)
         if self._worker is not None:
             self._parts.write(self._worker.averager.common)
         self._follow_model()
@@ -436,14 +445,21 @@ class ServerTransport:
         self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
-        team = self._team
+        self._team.separate_draws(self._draws)
+        if self._trials.bear_gain and (self._state.pace.adaptive_rate or self._settings.program == "auto"):
+            self._team.begin_own_steps()
         number = self._number
         if self._first_step:  # an earlier process may have had this number, and so its order
             number += self.workers + self._first_step
-        self._share = Share(Cursor(min(number, self.workers)), self.workers, team.rank, team.size, clock)
+        shard = self._team.rank % self.shards
+        rank = self._team.rank // self.shards
+        processes = self._team.size // self.shards
+        self._share = Share(Cursor(min(number, self.workers)), self.workers, rank, processes, clock)
         self._follow_clock()
-        size = self.workers * team.size
-        return Place(number * team.size + team.rank, size, self._settings.seed, is_fixed=False, share=self._share)
+        # The first workers' places don't depend on their numbers of processes, which may differ.
+        place = number + self.workers * rank if number < self.workers else number * processes + rank
+        size = self.workers * processes
+        return Place(place, size, self._settings.seed, is_fixed=False, share=self._share, shard=shard)
 
     def _follow_clock(self) -> None:
         """End the run at its last step; after the end, the script only stops where it validates and saves."""
@@ -503,6 +519,10 @@ class ServerTransport:
     def gather(self, value: Any) -> list[Any]:
         """Return a JSON value of each of this worker's processes."""
         return self._team.gather(value)
+
+    def gather_replicas(self, value: Any) -> list[Any]:
+        """Do the same, unless each has its own shard."""
+        return [value] if self._team.is_sharded else self.gather(value)
 
     def now(self) -> float:
         """Return the seconds since this worker has got the run's model; only its first process counts them."""
@@ -589,6 +609,7 @@ class ServerTransport:
         self._end.count_step()
         if self.is_over:
             return
+        self._team.average_steps(self._parts.list_averaged)
         self._fresh.end_step(self._script.clock.gain)
         if self._worker is not None:
             if self._made == 1:
@@ -671,13 +692,12 @@ class ServerTransport:
         """Compare a sample of the parameters with the server's."""
         if self._worker is None or not self._made or self.is_over or self._has_left:
             return False
-        common = self._worker.averager.common[PARAMETERS]
-        stride = len(common) // _SAMPLED | 1
-        own = self._parts.parameters.sample(stride, len(common)).to(common.device)
-        return not torch.allclose(own, common[::stride], rtol=self._parts.precision, atol=0)
+        return self._parts.differs_from(self._worker.averager.common[PARAMETERS])
 
     def show_common(self) -> AbstractContextManager[None]:
         """Return a context with the server's last model, which only the first process of a worker has."""
+        if self._team.is_sharded:  # which no process can use alone
+            return self.show_on_all()
         if self._worker is None:
             warnings.warn(
                 "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
@@ -696,7 +716,7 @@ class ServerTransport:
         self._follow_model()
 
     def _set_own_model_aside(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
-        tensors = self._parts.list_tensors([slice(0, len(self._parts.parameters))])
+        tensors = self._parts.list_tensors([slice(0, len(self._parts.parameters))]) + self._parts.list_shards()
         # An expanded tensor is a constant, and can't be written.
         own_values += [(each, each.to("cpu", copy=True)) for each in tensors if 0 not in each.stride()]
         if self._worker is not None:
@@ -715,6 +735,7 @@ class ServerTransport:
     def _send_last_steps(self, has_stepped: bool = False) -> None:
         """Leave the run, or end it, and load its last model; `has_stepped`: the script has not run since its step."""
         self._has_left = True
+        reshard(self._model)
         if not self.is_over and not has_stepped:
             self._check_last_weights()
         clock = self._script.clock.time if self._by_clock else 0
@@ -734,6 +755,7 @@ class ServerTransport:
         """Send the last steps, and say what the script has missed."""
         if not self._has_left:
             self._send_last_steps()
+        self._draws.close()
         if any(len(each) > 1 for each in self._script.layers):  # Lookahead writes after the step that ends the run
             self._load_servers_model()
         if self._end.cut_passes and not self._script.was_interrupted:

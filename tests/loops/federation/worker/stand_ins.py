@@ -14,6 +14,7 @@ from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._federation.worker.loop import FederatedLoop
+from quorate.loops._federation.worker.team import Team
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.programs._rounds.messages import PARAMETERS, Pace, Welcome
 
@@ -207,7 +208,7 @@ class Process:
         settings = Settings(**{"program": "local_sgd", "steps": 1000} | settings)
         objects = ScriptObjects(scheduler, sampler, ())
         self.loop = FederatedLoop(
-            self.model, self.optimizers, settings, "", group, 45.0, objects, None, audited, "mine"
+            self.model, self.optimizers, settings, "", Team(group), 45.0, objects, None, audited, "mine"
         )
         self.cleanup = self.loop._cleanup
         self.transport = self.loop._transport

@@ -1,0 +1,25 @@
+"""Lets the processes that hold the shards of one model decide alike.
+
+Each runs `auto` with the same shard of the other workers. Their measurements differ a little, and so do the sizes of
+their shards, but they pass through their script together. So they continue with the values of the first one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import astuple, is_dataclass
+from typing import Any, TypeVar
+
+from quorate.training.training import Training
+
+T = TypeVar("T")
+
+
+def follow_first_shard(training: Training, value: T) -> T:
+    """Return the first shard's number, or its dataclass of numbers, texts and tuples."""
+    if training.script is None:
+        return value
+    if not is_dataclass(value) or isinstance(value, type):
+        first: T = training.script.gather_shards(value)[0]
+        return first
+    fields: list[Any] = training.script.gather_shards(astuple(value))[0]
+    return type(value)(*(tuple(each) if isinstance(each, list) else each for each in fields))
