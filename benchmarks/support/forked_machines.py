@@ -29,6 +29,7 @@ class Machines:
     Args:
         link: Each machine's kbit/s and one-way delay; None for loopback.
         thinner: How many times thinner the links of the last workers are.
+        nodes: The processes of each machine; by default one.
     """
 
     def __init__(
@@ -39,7 +40,9 @@ class Machines:
         link: tuple[int, str] | None,
         stack: ExitStack,
         thinner: Sequence[float] = (),
+        nodes: Sequence[int] = (),
     ):
+        self._nodes = nodes or (1,) * workers
         self._netlab = netlab
         self._workers = workers
         self._has_server = has_server
@@ -82,7 +85,7 @@ class Machines:
             work()
 
         process = FORK.Process(target=run)
-        with (self._folder / f"{number}.log").open("w") as log:
+        with (self._folder / f"{number}.log").open("a") as log:
             process.start()
         self._processes.append(process)
         self._stack.callback(process.join)
@@ -106,20 +109,27 @@ class Machines:
                 provisioning.invite(self._folder / "net", f"w{number}", self._folder / f"w{number}.json")
             self._fork(self._workers, _serve, {})
             self._wait_until(lambda: "listens" in self._read_log(self._workers))
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            group = {"WORLD_SIZE": self._workers, "MASTER_ADDR": self._host, "MASTER_PORT": probe.getsockname()[1]}
-        for number in range(self._workers):
-            environment: dict[str, object] = {}
+        group = {"WORLD_SIZE": sum(self._nodes), "MASTER_ADDR": self._host, "MASTER_PORT": _find_port()}
+        for number, size in enumerate(self._nodes):
+            first = sum(self._nodes[:number])
+            common: dict[str, object] = {}
             if self._has_server:
-                environment = {"WORKER": number, "WORKERS": self._workers, "INVITATION": f"w{number}.json"}
-            elif self._workers > 1:
-                environment = {"RANK": number, "LOCAL_RANK": 0, **group}
-            self._fork(number, work, environment)
+                common = {"WORKER": number, "WORKERS": self._workers, "INVITATION": f"w{number}.json"}
+                group = {"WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": _find_port()}
+                first = 0
+            for local in range(size):
+                own = {"RANK": first + local, "LOCAL_RANK": local, "GROUP_RANK": number, **group}
+                self._fork(number, work, common if group["WORLD_SIZE"] == 1 else common | own)
 
     def finish(self) -> str:
         """Wait for the first worker, and return its output."""
         self._wait_until(lambda: self._processes[self._has_server].exitcode == 0)
         return self._read_log(0)
+
+
+def _find_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return probe.getsockname()[1]
 
 
 def _serve() -> None:

@@ -43,6 +43,8 @@ class Job(NamedTuple):
     settings: str = "{}"
     slower: tuple[float, ...] = ()
     thinner: tuple[float, ...] = ()
+    nodes: tuple[int, ...] = ()
+    shards: str = ""
 
 
 class Result(NamedTuple):
@@ -70,6 +72,12 @@ def _read_idle_seconds() -> float:
     return float(Path("/proc/uptime").read_text().split()[1]) / os.cpu_count()
 
 
+def _read_sent_bytes() -> int:
+    """Return what this machine has sent on its shaped link."""
+    lines = [each.split() for each in Path("/proc/self/net/dev").read_text().splitlines()]
+    return sum(int(each[9]) for each in lines if each[0] == "eth0:")
+
+
 def _watch(kind: Any, ready: Any) -> Any:
     """Return a workload that prints its `Result`. A script makes its schedule just before the `with`."""
 
@@ -79,10 +87,12 @@ def _watch(kind: Any, ready: Any) -> Any:
             self.began = time.perf_counter()
             self.idle_before = _read_idle_seconds()
             self.times = []
+            self.sent = []
             return super().make_schedule(*arguments)
 
         def loss(self, rows: Any) -> Tensor:
             self.times.append(time.perf_counter())
+            self.sent.append(_read_sent_bytes())
             return super().loss(rows)
 
         def metric(self) -> Tensor:
@@ -90,6 +100,7 @@ def _watch(kind: Any, ready: Any) -> Any:
             idle = (_read_idle_seconds() - self.idle_before) / seconds
             steps = len(self.times)
             step_seconds = (self.times[-1] - self.times[0]) / max(1, steps - 1)
+            print("bytes of a step", (self.sent[-1] - self.sent[0]) // max(1, steps - 1))
             metric = super().metric()
             print("result", json.dumps([float(metric), steps, seconds, step_seconds, idle]), flush=True)
             return metric
@@ -128,7 +139,9 @@ class Runs:
             train = self._script["train"]
         kind = _watch(self.find_workload(job.workload), ready)
         factors = [1.0] * (job.workers - len(job.slower)) + list(job.slower)
-        step = job.step * factors[int(os.environ.get("WORKER", os.environ.get("RANK", "0")))]
+        step = job.step * factors[int(os.environ.get("WORKER", os.environ.get("GROUP_RANK", "0")))]
+        if job.shards:
+            train = partial(train, shards=job.shards)
         train(kind, job.way, job.share, job.rate, job.batch, step, job.seed, job.way not in ("alone", "ddp"))
 
     def run_together(self, jobs: Sequence[Job]) -> list[Result]:
@@ -138,9 +151,9 @@ class Runs:
             for job in jobs:
                 if json.dumps(job) not in self._results:
                     machines = Machines(
-                        self._netlab, job.workers, job.way == "federation", job.link, stack, job.thinner
+                        self._netlab, job.workers, job.way == "federation", job.link, stack, job.thinner, job.nodes
                     )
-                    ready = FORK.Barrier(job.workers)
+                    ready = FORK.Barrier(sum(job.nodes) or job.workers)
                     machines.start(partial(self._work, job, ready))
                     started[json.dumps(job)] = (machines, ready)  # a freed barrier's memory would serve the next one
             for key, (machines, _) in started.items():

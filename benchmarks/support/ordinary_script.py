@@ -12,6 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader, DistributedSampler
 
 import quorate
@@ -30,6 +32,17 @@ class Loss(nn.Module):
         return self._loss(rows)
 
 
+def _shard(work: Workload, shards: str) -> tuple[Any, Any]:
+    """Shard a workload's model, and return its forward pass and the mesh."""
+    torch.distributed.init_process_group("gloo")
+    mesh = init_device_mesh("cpu", (torch.distributed.get_world_size() // 2, 2), mesh_dim_names=("nodes", "shard"))
+    if shards != "hybrid":
+        mesh = mesh["shard"]
+    module = fully_shard(Loss(work), mesh=mesh)
+    work.optimizer.param_groups[0]["params"] = list(module.parameters())
+    return module, mesh
+
+
 def _distribute(work: Workload, way: str, steps: int) -> Any:
     if way in ("alone", "ddp"):
         return contextlib.nullcontext()
@@ -40,7 +53,15 @@ def _distribute(work: Workload, way: str, steps: int) -> Any:
 
 
 def train(
-    kind: type[Workload], way: str, share: float, rate: float, batch: int, step: float, seed: int, split: bool
+    kind: type[Workload],
+    way: str,
+    share: float,
+    rate: float,
+    batch: int,
+    step: float,
+    seed: int,
+    split: bool,
+    shards: str = "",
 ) -> None:
     """Train a workload; the first machine then computes its metric.
 
@@ -50,6 +71,8 @@ def train(
         rate: The factor of the learning rate.
         batch: The factor of the batch size; the number of steps stays.
         step: The seconds to which a step is padded by sleeping, as if a GPU computed it.
+        shards: "within nodes" for FSDP2 over the two processes of each node, which divide its batch; "hybrid" for
+            PyTorch's HSDP, which also averages the nodes' gradients.
     """
     torch.manual_seed(seed)
     work = kind()
@@ -59,14 +82,22 @@ def train(
         share = 1.0
     compute_loss = work.loss
     sampler = None
-    if way == "ddp":
+    size = work.batch * batch
+    if shards:
+        compute_loss, mesh = _shard(work, shards)
+        sampler = DistributedSampler(rows, seed=seed)
+        if shards != "hybrid":
+            sampler = DistributedSampler(rows, mesh.size(), mesh.get_local_rank(), seed=seed)
+        size //= 2
+        torch.manual_seed(seed + torch.distributed.get_rank())
+    elif way == "ddp":
         torch.distributed.init_process_group("gloo")
         compute_loss = nn.parallel.DistributedDataParallel(Loss(work))
         sampler = DistributedSampler(rows, seed=seed)
         rate *= sampler.num_replicas ** (1 if isinstance(work.optimizer, torch.optim.SGD) else 0.5)
         torch.manual_seed(seed + sampler.rank)
     work.optimizer.param_groups[0]["lr"] *= rate
-    loader = DataLoader(rows, work.batch * batch, shuffle=sampler is None, sampler=sampler, drop_last=sampler is None)
+    loader = DataLoader(rows, size, shuffle=sampler is None, sampler=sampler, drop_last=sampler is None)
     per_epoch = math.ceil(len(loader) * share)
     schedule = work.make_schedule(work.optimizer, work.epochs * per_epoch)
     with _distribute(work, way, work.epochs * per_epoch):
@@ -83,7 +114,9 @@ def train(
                     nn.utils.clip_grad_norm_(work.model.parameters(), work.clip)
                 work.optimizer.step()
                 schedule.step()
-    if os.environ.get("WORKER", os.environ.get("RANK", "0")) == "0":
+    if shards:
+        compute_loss.unshard()
+    if os.environ.get("WORKER", "0") == os.environ.get("RANK", "0") == "0":
         work.model.eval()
         with torch.no_grad():
             work.metric()

@@ -16,6 +16,9 @@ Follow a step of a loop inside `with quorate.distributed(model, optimizer)`:
 With `"auto"`, `programs/auto.py` measures the link and runs other programs in turn. For slow links, read
 `programs/streaming_sgd.py` and `programs/_local_steps/worker.py`.
 
+A node of several processes is one worker of these two programs: `loops/group/_machines.py` finds the nodes, and
+`engines/processes/_machine_node.py` lets the first process of each send for the others.
+
 With `federation=`, the transport is `loops/_federation/worker/transport.py`. There, `programs/_rounds/worker.py` sends
 the model's changes to `programs/_rounds/server.py`. `loops/_work/work.py` runs a pass of `split_work`, in which
 `loops/_work/passes.py` skips the iterations that the clock (`loops/script/_clock.py`) has saved. At its end, the

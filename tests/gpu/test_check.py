@@ -28,7 +28,7 @@ def test_all_checks_pass_on_two_gpus(monkeypatch):
         monkeypatch.setenv("EMULATED_GPUS", "2")
         monkeypatch.setattr(check, "launch", launch_emulated)
     report = check.check_gpus()
-    assert [each.state for each in report.findings] == ["ok"] * 9, report.format()
+    assert [each.state for each in report.findings] == ["ok"] * 10, report.format()
 
 
 def test_a_wrong_kernel_is_found(monkeypatch):

@@ -9,7 +9,8 @@ import pytest
 from tests.gpu.machine import IS_REAL, require_gpus
 from tests.integrations.launch import require_cases_pass
 
-LAUNCHES = [("loop_cases", 3), ("framework_cases", 3), ("sharded_cases", 6), ("cost_cases", 2), ("follower_cases", 2)]
+LAUNCHES = [("loop_cases", 3), ("framework_cases", 3), ("sharded_cases", 6), ("node_cases", 4)]
+LAUNCHES += [("cost_cases", 2), ("follower_cases", 2)]
 if IS_REAL or os.environ.get("QUORATE_ALL_CASES") == "1":
     LAUNCHES += [("loop_cases", 2), ("framework_cases", 2), ("sharded_cases", 4)]
 

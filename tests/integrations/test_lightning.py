@@ -15,6 +15,7 @@ from tests.loops.work.stand_ins import Worker
 
 with keep_global_state():
     from lightning.pytorch.callbacks import StochasticWeightAveraging
+    from lightning.pytorch.strategies import DDPStrategy
 
     from quorate.integrations import lightning as integration
 
@@ -36,7 +37,7 @@ def distributed(monkeypatch):
     monkeypatch.setattr(integration, "log_numbers", distributed.reports.append)
     monkeypatch.setattr(integration, "overlap_sigterm_checks", nullcontext)
     monkeypatch.setattr(integration, "_lightning_work", mock.Mock())
-    monkeypatch.setattr(integration.DDPStrategy, "setup_environment", mock.Mock())
+    monkeypatch.setattr(DDPStrategy, "setup_environment", mock.Mock())
     return distributed
 
 
@@ -83,7 +84,7 @@ def test_the_loop_gets_the_length_and_the_schedulers_that_lightning_does_not_cal
     assert distributed.arguments.get("steps") == steps
     assert distributed.arguments.get("scheduler") == schedulers
     assert distributed.loop.is_adapted == ("federation" in settings)
-    assert integration.DDPStrategy.setup_environment.called
+    assert DDPStrategy.setup_environment.called
     work = integration._lightning_work
     for each in (work.keep_training_loader_whole, work.require_splittable, work.follow_clock):
         assert each.called == follows_clock

@@ -167,6 +167,8 @@ def test_a_resumed_trainer_continues_its_clock_and_its_epoch():
 
 def test_only_the_training_loader_is_kept_from_a_distributed_sampler():
     class Connector:
+        trainer = mock.Mock(strategy=mock.Mock(_shards=1))
+
         def _prepare_dataloader(self, dataloader, shuffle, mode):
             return "shard", dataloader, shuffle
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import warnings
 
 import pytest
@@ -21,11 +22,11 @@ from transformers import (
     TrainingArguments,
     set_seed,
 )
-from trl import SFTTrainer  # noqa: F401
+from trl import SFTTrainer
 
 from quorate.core.errors import QuorateError
 from quorate.integrations.transformers import distribute
-from tests.integrations.launch import assert_close, flatten, gather, is_same_on_both, load_example, run_cases
+from tests.integrations.launch import EXAMPLES, assert_close, flatten, gather, is_same_on_both, load_example, run_cases
 
 SAMPLES = [dict.fromkeys(("input_ids", "labels"), (number + torch.arange(8)) % 32) for number in range(32)]
 
@@ -105,6 +106,34 @@ def case_the_trl_example_trains_float32_adapters_only_and_resumes(folder):
     set_seed(0)
     assert_close(PeftModel.from_pretrained(example.make_base()[0], folder / "whole"), whole.model)
     assert_close(example.train(folder / "resumed", str(folder / "whole" / "checkpoint-10")).model, whole.model)
+
+
+def case_the_qlora_example_ends_sooner_on_two_nodes(folder):
+    set_seed(0)
+    for each in load_example("trl_lora").make_base():
+        each.save_pretrained(base := folder / os.environ["RANK"])
+    (texts := base / "texts.txt").write_text("".join(f"{a} + {b} = {a + b}\n" for a in range(20) for b in range(10)))
+    train = runpy.run_path(str(EXAMPLES / "trl_qlora.py"))["train"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("GROUP_RANK", os.environ["RANK"])
+        patch.setattr(SFTTrainer, "training_step", counted := count_calls(SFTTrainer.training_step))
+        trainer = train(str(base), texts, folder / "output", learning_rate=0.01, disable_tqdm=True)
+    assert trainer.state.global_step == 24  # of one GPU, with four batches each
+    assert counted.calls < 4 * 24
+    assert trainer.state.log_history[-1]["eval_loss"] < 2.5  # 2.64 at first
+    assert is_same_on_both(trainer.model)
+    dist.barrier()
+    saved = load_file(folder / "output" / "adapter_model.safetensors")
+    assert all("lora_" in name and each.any() for name, each in saved.items())
+
+
+def count_calls(function):
+    def counted(*args, **kwargs):
+        counted.calls += 1
+        return function(*args, **kwargs)
+
+    counted.calls = 0
+    return counted
 
 
 def case_callbacks_and_checkpoints_see_the_average(folder):
@@ -208,7 +237,7 @@ def case_unsupported_trainers_are_refused(folder):
     trainer = make_trainer(folder)
     for owner, name, value, message in (
         (trainer, "is_deepspeed_enabled", True, "DeepSpeed"),
-        (trainer, "is_fsdp_enabled", True, "FSDP"),
+        (trainer, "is_fsdp_enabled", True, "FSDP1"),
         (trainer.args, "optim", "galore_adamw_layerwise", "backward pass"),
         (trainer.args, "optim", "schedule_free_adamw", "for evaluation"),
         (trainer.args, "enable_jit_checkpoint", True, "save_steps"),

@@ -13,6 +13,12 @@ from quorate.programs._rounds.scripts import Scripts
 from quorate.programs._rounds.weights import Effort, compute_weights
 
 
+def test_a_node_counts_by_its_processes_unless_all_batches_are_known():
+    assert compute_weights({0: Effort(processes=3), 1: Effort(samples=8)}, "samples") == {0: 0.75, 1: 0.25}
+    assert compute_weights({0: Effort(1.0, 8, 3), 1: Effort(samples=8)}, "samples") == {0: 0.5, 1: 0.5}
+    assert compute_weights({0: Effort(processes=3), 1: Effort()}, "equal") == {0: 0.5, 1: 0.5}
+
+
 def make_recovery(liars):
     return Recovery(SimpleNamespace(count_liars=lambda _: liars, needed_updates=2 * liars + 1))
 

@@ -43,7 +43,11 @@ class Square(NamedTuple):
         return cls(offset, state["exp_avg_sq"], state["step"], beta)
 
 
-def list_squares(optimizer: torch.optim.Optimizer, parameters: Iterable[Tensor], get_part: Callable[[Tensor], Tensor] = lambda whole: whole) -> list[Square]:
+def list_squares(
+    optimizer: torch.optim.Optimizer,
+    parameters: Iterable[Tensor],
+    get_part: Callable[[Tensor], Tensor] = lambda whole: whole,
+) -> list[Square]:
     """Return the mean squares of an optimizer that is like Adam, given all parameters in their flat order.
 
     Args:

@@ -10,6 +10,7 @@ from quorate.programs._rounds.rates import Rates, Round
 
 def test_equally_fast_workers_count_by_their_batch_sizes():
     method = SimpleNamespace(is_robust=False, has_fixed_length=True, weighting="samples", max_gain=None)
+    method.summed = False
     pace = Pace(period=4, fragments=1, adaptive_rate=True)
     record = SimpleNamespace(workers=[0, 1], scripts=SimpleNamespace(clock=True), pace=pace, step=0)
     empty = Round(**dict.fromkeys(Round._fields))

@@ -18,7 +18,7 @@ EXACT = {"period": 4, "overlap": 0, "codec": "identity", "workers": 2}
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("module", ["loop_cases", "framework_cases", "fleet_cases", "spot_cases"])
+@pytest.mark.parametrize("module", ["loop_cases", "framework_cases", "fleet_cases", "spot_cases", "node_cases"])
 def test_scripts_train_as_workers_of_a_federation(tmp_path, module):
     require_cases_pass(module, tmp_path, package="loops.federation", ranks=1)
 

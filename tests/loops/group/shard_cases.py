@@ -122,7 +122,10 @@ def case_a_sampler_over_all_nodes_keeps_its_passes_and_is_told_why(folder):
 
 
 def case_one_node_runs_as_it_is_but_a_mesh_over_two_is_refused(folder):
-    for layout, outcome in (([range(4)], nullcontext()), ([[0, 1], [2, 3]], pytest.raises(QuorateError, match="all 4"))):
+    for layout, outcome in (
+        ([range(4)], nullcontext()),
+        ([[0, 1], [2, 3]], pytest.raises(QuorateError, match="all 4")),
+    ):
         script = Script(nodes=1)
         place_on(layout)
         with outcome, quorate.distributed(script.model, script.optimizer, "auto") as loop:

@@ -21,7 +21,7 @@ def measure(gradients, optimizer, max_gain=None):
     def script(worker):
         held = gradients[0, 0].clone()
         loop = SimpleNamespace(
-            training=SimpleNamespace(max_gain=max_gain),
+            training=SimpleNamespace(max_gain=max_gain, gather_shards=lambda own: [own]),
             layout=SimpleNamespace(parameters=SimpleNamespace(numel=len(held))),
             _gradients=SimpleNamespace(sample=lambda stride, end: held[:end:stride].clone()),
         )

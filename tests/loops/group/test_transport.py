@@ -553,7 +553,7 @@ def test_local_steps_see_what_kahan_summation_holds_back():
     assert run_workers(script, 1) == [[0, -0.25]]
 
 
-def test_a_sharded_model_needs_a_suitable_program_equal_shares_and_no_clock(monkeypatch):
+def test_a_sharded_model_needs_a_suitable_program_and_equal_shares(monkeypatch):
     def script(worker):
         with pytest.raises(QuorateError, match="`this program` can't train a sharded model"):
             worker.open(make_program())
@@ -561,8 +561,6 @@ def test_a_sharded_model_needs_a_suitable_program_equal_shares_and_no_clock(monk
             worker.training.shares = [3]
             loop.set_batch_sizes([3])
             assert (loop.shares, worker.training.weights) == ([1], None)
-            with pytest.raises(QuorateError, match="gain of a sharded model"):
-                worker.transport.begin_clock()
             with loop._save_on_any():
                 assert worker.transport.has_shown_mean
 

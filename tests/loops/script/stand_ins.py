@@ -33,6 +33,7 @@ class RecordingTransport:
     exchanges_gradients: bool = False
     extrapolates: bool = False
     workers: int = 3
+    shards: int = 1
     differs: bool = True
     factors: RateFactors = field(default_factory=RateFactors)
     events: list[str] = field(default_factory=list)

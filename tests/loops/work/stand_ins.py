@@ -24,6 +24,7 @@ class Link(Transport):
 
     steps_locally = reads_gradients = extrapolates = False
     workers = 4
+    shards = 1
 
     def __init__(self, clock):
         self.clock = clock
@@ -37,8 +38,6 @@ class Link(Transport):
 
     def begin_clock(self):
         return self.place
-
-    shards = 1
 
     def gather_replicas(self, value):
         return self.gather(value)
@@ -100,6 +99,7 @@ class Worker:
         self._script.between_passes = BetweenPasses()
         self._script.uses = OwnModelUses(bool, self.link.warn)
         self._script.has_same_data = False
+        self._script.describe_lost_clock = str
         self.is_adapted = False
         self.ends = []
 

@@ -11,7 +11,7 @@ from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.codecs._properties import get_fidelity
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._scaling.lateness import Effort
-from quorate.programs._scaling.measure import Measured
+from quorate.programs._scaling.measure import Measured, find_correlation
 from quorate.programs._scaling.rule import (
     Conditions,
     State,
@@ -40,6 +40,26 @@ def test_the_factors_of_equal_workers_are_those_of_the_equations(workers, fragme
         found = decide(state, conditions._replace(steps=step))
         assert found[:4] == pytest.approx((gain, 1 + (1 - 0.9**step) / (age * gain), workers, risk))
     assert gain > 1.4
+
+
+@pytest.mark.parametrize(("processes", "fragments"), [((4, 4), 2), ((2, 2, 2, 2), 16), ((4, 2, 1), 8)])
+def test_the_factors_of_nodes_are_those_of_the_equations(processes, fragments):
+    conditions = with_clock(len(processes), fragments, steps=124, processes=processes)
+    age = 2 + (fragments / 2 + 1 - 2) * len(processes) / sum(processes)
+    risk = 0.05 + 0.38 * age**0.5 / 5
+    found = decide(State(correlation=0.05), conditions)
+    assert (found.boost, found.worth, found.risk) == pytest.approx(
+        (compute_gain(risk, sum(processes)), sum(processes), risk)
+    )
+
+
+@pytest.mark.parametrize("correlation", [0.02, 0.3])
+def test_the_means_of_nodes_show_the_correlation_of_their_processes(correlation):
+    generator = torch.Generator().manual_seed(0)
+    common, *noise = torch.randn(9, 100_000, generator=generator)
+    changes = correlation**0.5 * common + (1 - correlation) ** 0.5 * torch.stack(noise)
+    agreement = normalize(changes.view(2, 4, -1).mean(1)).mean(0).square().sum().item()
+    assert find_correlation(agreement, 2, 1.0, processes=4) == pytest.approx(correlation, rel=0.05)
 
 
 def test_the_gain_is_between_one_and_the_number_of_workers():

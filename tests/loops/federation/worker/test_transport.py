@@ -18,6 +18,7 @@ from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.loops._federation.worker import transport
 from quorate.loops._federation.worker.preemption import Preempted
 from quorate.loops._federation.worker.script_end import RunEnded
+from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops.script import _watched
 from quorate.programs._rounds.averager import OtherRun
@@ -352,14 +353,18 @@ def test_a_rate_by_hand_may_lag_two_cycles_behind_the_run_without_a_warning(make
 # The clock of `split_work`.
 
 
-@pytest.mark.parametrize(("step", "number", "share"), [(0, 1, 1), (7, 1 + 3 + 7, 3)])
-def test_each_process_has_its_place_in_the_data_and_a_latecomer_has_no_share(make_process, step, number, share):
+@pytest.mark.parametrize(("step", "numbers", "share"), [(0, (1, 4), 1), (7, (22, 23), 3)])
+def test_each_process_has_its_place_in_the_data_and_a_latecomer_has_no_share(
+    make_process, monkeypatch, step, numbers, share
+):
+    monkeypatch.setattr(Team, "separate_draws", lambda *_: None)  # which needs a real process group
+    monkeypatch.setattr(Team, "begin_own_steps", lambda _: None)
     first = Group()
-    for rank, group in enumerate([first, Group(first)]):
+    for number, group in zip(numbers, [first, Group(first)], strict=True):
         place = join_with_clock(make_process(step=step), group=group, workers=3, seed=5)
-        assert place[:4] == (2 * number + rank, 6, 5, False)
+        assert place[:4] == (number, 6, 5, False)
         assert place.share.cursor == Cursor(share)
-        assert place.share.find_start(0) == (None if step else (2 + rank, 0))
+        assert place.share.find_start(0) == (None if step else (number, 0))
 
 
 def test_a_worker_reports_its_cursor_and_takes_an_offer_only_of_another_share(process):

@@ -1,0 +1,117 @@
+"""The speed-up of `split_work` on nodes of several processes, with whole models and with FSDP2.
+
+QUORATE_DATA names the folder of the data.
+
+Reading: `2 x 4` is two nodes of four processes. Each node has one emulated link, whose budget is in bits for each
+parameter and step; its processes use loopback. The speed-up and its condition are those above, with one seed, over one
+process. With FSDP2, it is over one node of two processes, which divide one machine's batch. HSDP is PyTorch's
+`fully_shard` with a mesh of both nodes; it makes half the steps, of which 5 % were timed, and its model was not judged.
+All processes share two cores, so the averages within a node take longer than between GPUs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import re
+from pathlib import Path
+
+from benchmarks.slow_links.finish_sooner import SECONDS, describe_gain, find_target
+from benchmarks.support import ordinary_workloads, rented_lab
+from benchmarks.support.figures import figure, run
+from benchmarks.support.ordinary_runs import Job, Runs
+
+LAYOUTS = {
+    "8 x 1": (1,) * 8,
+    "4 x 2": (2,) * 4,
+    "2 x 4": (4, 4),
+    "4, 2 and 1": (4, 2, 1),
+    "1 x 4": (4,),
+    "1 x 2": (2,),
+}
+TRANSPORTS = {"auto": "process group", "federation": "`federation=`"}
+_TIMED = 0.05  # the share of a run from which the time of all its steps follows
+_FIXED_ROUNDS = {"program": "streaming_sgd", "fragments": 2, "codec": "int2", "adaptive_rate": True}
+
+
+def make_job(runs: Runs, workload: str, way: str, nodes: tuple[int, ...], bits: float) -> Job:
+    """Return a whole run on some nodes; a single one has no link."""
+    step = round(8 * SECONDS[workload], 3)
+    parameters = sum(each.numel() for each in runs.find_workload(workload)().model.parameters())
+    link = (round(bits * parameters / step / 1000), "10ms") if len(nodes) > 1 else None
+    return Job(workload, way, len(nodes), step=step, link=link, nodes=nodes)
+
+
+def show(runs: Runs, job: Job, alone: Job, table: str, row: str, column: str, goal: float | None = None) -> None:
+    """Record the speed-up of a job over a timed part of another one."""
+    steps = runs.run(Job(job.workload, share=job.share)).steps
+    seconds = runs.run(alone).count_seconds(steps)
+    many = runs.run(job)
+    limit = find_target(runs, [Job(job.workload, share=job.share)], many.metric)
+    gain = seconds / many.seconds
+    more = {"metric": many.metric, "limit": limit, "steps": many.steps, "seconds": many.seconds, "idle": many.idle}
+    text = describe_gain(gain, many.metric, limit, digits=2)
+    figure(f"{row}: {column}", gain, goal, table=table, row=row, column=column, text=text, **more)
+
+
+def show_whole(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    """Record the speed-ups with whole models."""
+    for name in options.layout:
+        for bits in options.bits if len(LAYOUTS[name]) > 1 else options.bits[:1]:
+            job = make_job(runs, workload, options.way, LAYOUTS[name], bits)._replace(share=options.share)
+            row = name if job.link is None else f"{name} at {bits:g} bits"
+            alone = Job(workload, step=job.step, share=_TIMED)
+            show(runs, job, alone, f"whole models, {TRANSPORTS[options.way]}", row, workload)
+
+
+def show_sharded(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    """Record the speed-ups of two nodes with FSDP2."""
+    table = "2 x 2 with FSDP2 at 4 bits"
+    job = make_job(runs, workload, options.way, (2, 2), 4.0)._replace(shards="within nodes", share=options.share)
+    alone = job._replace(way="ddp", workers=1, nodes=(2,), link=None, share=_TIMED)
+    show(runs, job, alone, table, TRANSPORTS[options.way], workload, goal=1.5)
+    steps = runs.run(Job(workload)).steps
+    hybrid = runs.run(job._replace(way="ddp", shards="hybrid", share=_TIMED))
+    gain = runs.run(alone).count_seconds(steps) / hybrid.count_seconds(steps // 2)
+    figure(f"HSDP: {workload}", gain, table=table, row="PyTorch's HSDP", column=workload, text=f"{gain:.2f}")
+
+
+def show_bytes(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    """Record what the first node sends in a step, with equal rounds."""
+    sent = []
+    for nodes in ((4, 4), (1, 1)):
+        job = make_job(runs, workload, options.way, nodes, 4.0)
+        log = runs.run(job._replace(share=0.1, settings=json.dumps(_FIXED_ROUNDS))).log
+        sent.append(int(re.findall(r"^bytes of a step (\d+)", log, re.MULTILINE)[0]))
+    place = {"table": "bytes on a node's link, 2 x 4 over 2 x 1", "row": TRANSPORTS[options.way], "column": workload}
+    figure(f"bytes: {workload}", sent[0] / sent[1], 1.1, at_least=False, sent=sent, **place)
+
+
+CASES = {"whole": show_whole, "sharded": show_sharded, "bytes": show_bytes}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, on two nodes of four")
+    parser.add_argument("--case", nargs="+", choices=CASES, default=["whole"])
+    parser.add_argument("--workload", nargs="+", default=["ratings", "vae", "finetuning"])
+    parser.add_argument("--layout", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
+    parser.add_argument("--bits", nargs="+", type=float, default=[4.0, 0.4])
+    parser.add_argument("--way", choices=TRANSPORTS, default="auto")
+    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    options = parser.parse_args()
+    options.share = 1.0
+    if options.quick:
+        options.share = 0.1
+        options.workload = options.workload[:1]
+        options.layout = ["2 x 4"]
+        options.bits = options.bits[:1]
+    runs = Runs(rented_lab.require_lab(options.netlab, *ordinary_workloads.FILES), options.store, None)
+    for workload in options.workload:
+        for case in options.case:
+            CASES[case](runs, workload, options)
+
+
+if __name__ == "__main__":
+    run(main)
