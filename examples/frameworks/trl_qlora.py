@@ -36,7 +36,7 @@ def train(name, file, output="output", seed=0, **settings):
         "num_train_epochs": 1,
         "per_device_train_batch_size": 2,
         "gradient_accumulation_steps": 4,
-        "gradient_checkpointing": True,
+        "activation_checkpointing": True,
         "optim": "adamw_8bit",
         "learning_rate": 2e-4,
         "warmup_steps": 5,

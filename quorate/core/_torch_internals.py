@@ -238,10 +238,15 @@ def keep_recurrent_loops() -> ExitStack:
     return stack
 
 
-def count_collectives() -> int | None:
-    """Return the number of collective calls in all process groups so far; None if a backend does not count them."""
+def count_collectives(site: frozenset[int] = frozenset()) -> int | None:
+    """Return the number of collective calls in all process groups so far; None if a backend does not count them.
+
+    Args:
+        site: Groups that have only these ranks are left out.
+    """
     try:
-        groups = list(torch.distributed.distributed_c10d._world.pg_map)
+        members = torch.distributed.distributed_c10d._world.pg_group_ranks
+        groups = [group for group, ranks in list(members.items()) if not site.issuperset(ranks)]
         backends: list[Any] = [each._get_backend(device) for each in groups for device in each._device_types]
         return sum(int(each._get_sequence_number_for_group()) for each in backends)
     except (AttributeError, RuntimeError):

@@ -12,6 +12,7 @@ from quorate.loops.script._transport import InStep
 from quorate.training._script import NOT_YET_KNOWN
 
 _COLLECTIVE = "the script makes a collective call in each step; reduce its logged values under `if step % 50 == 0:`"
+_FRAMEWORK_COLLECTIVE = "the loop makes a collective call in each step; with `federation=`, nobody waits"
 _HIDDEN = "may make a collective call in some; make that call in the loop, under `if step % 50 == 0:`"
 
 
@@ -53,7 +54,8 @@ class SittingOut:
                 self._seen = suspect and f"`{suspect}` runs in each step, and {_HIDDEN}"
             if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
                 self._seen = _COLLECTIVE
-                self._transport.log(f"all wait for the slowest, since {_COLLECTIVE}")
+                cause = _COLLECTIVE if source.is_read else _FRAMEWORK_COLLECTIVE
+                self._transport.log(f"all wait for the slowest, since {cause}")
         # The body's verdict comes just after the first plan. That plan expects no obstacle, since a second one would
         # cost a measurement of all links. Only this process waits for the verdict, before it leaves out an iteration.
         found = "" if observed == NOT_YET_KNOWN else observed

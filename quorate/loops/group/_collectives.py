@@ -13,6 +13,8 @@ class ScriptCollectives:
 
     def __init__(self) -> None:
         self.is_active = False
+        self.site: frozenset[int] = frozenset()
+        """The processes of a sharded model. Their calls among themselves are part of a step, as on a single node."""
         self._offset = 0
         self._is_ignoring = False
 
@@ -22,7 +24,7 @@ class ScriptCollectives:
 
     def count(self) -> int | None:
         """Return a number that rises with each of the script's calls; None if a backend does not tell."""
-        total = count_collectives()
+        total = count_collectives(self.site)
         return None if total is None else total + self._offset
 
     @contextmanager
@@ -32,9 +34,9 @@ class ScriptCollectives:
             yield
             return
         self._is_ignoring = True
-        before = count_collectives() or 0
+        before = count_collectives(self.site) or 0
         try:
             yield
         finally:
             self._is_ignoring = False
-            self._offset -= (count_collectives() or 0) - before
+            self._offset -= (count_collectives(self.site) or 0) - before

@@ -244,6 +244,7 @@ class GroupTransport:
             loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
             loop.training._collectives.is_active = self._traits.chooses_strategy
+            loop.training._collectives.site = frozenset(self.model.site)
             if may_average and not responses[number].obstacle:
                 self._gains[loop] = GradientGain(loop, self.model.replicas, responses[number])
                 loop._after_average = self._gains[loop].measure

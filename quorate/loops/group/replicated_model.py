@@ -74,18 +74,19 @@ class ReplicatedModel:
         """The processes that hold the same parameters, or the same shards of them."""
         self.outside = OutsideState(module, self.everyone, self.replicas)
         self._shown = shown or ShownModel(module)
-        self._site = require_fully_sharded(module) or [node.rank]
-        self.shard = self._site.index(node.rank)
+        self.site = require_fully_sharded(module) or [node.rank]
+        """The ranks that together hold this copy of the model."""
+        self.shard = self.site.index(node.rank)
         """The number of this process's shard; 0 for a whole model."""
 
     @cached_property
     def _shards(self) -> Replicas:
         node = self.everyone.node
-        return Replicas(node.among(self._site), node.device)
+        return Replicas(node.among(self.site), node.device)
 
     def gather_shards(self, value: Any) -> list[Any]:
         """Return a JSON value of each process that has a part of this copy of the model."""
-        if len(self._site) == 1:
+        if len(self.site) == 1:
             return [value]
         with self.everyone.node._count_calls_as(0):  # the length of a value decides on their number
             return self._shards.gather_json(value)

@@ -249,6 +249,7 @@ def test_collectives_are_counted(alone):
     assert count_collectives() == before
     dist.all_reduce(torch.zeros(1))
     assert count_collectives() > before
+    assert count_collectives(frozenset([0])) == 0
 
 
 def test_a_node_keeps_its_queues_and_names_the_rank_when_they_are_aborted(alone, monkeypatch):

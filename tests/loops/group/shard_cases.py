@@ -88,6 +88,7 @@ def case_nodes_divide_the_work_of_one_and_resume_on_more_nodes(folder):
             dcp.save(script.get_state(), checkpoint_id=folder)
             loss = script.validate()
     assert output.getvalue().count("streaming_sgd") == (dist.get_rank() == 0)
+    assert "collective call" not in output.getvalue()  # those of FSDP2 stay within a node
     assert len(set(gather(script.validate()))) == 1
     # The first node has written all of it, so nodes need no common file system.
     assert {each.name for each in folder.glob("*.distcp") if each.stat().st_size} == {"__0_0.distcp", "__1_0.distcp"}

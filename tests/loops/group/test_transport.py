@@ -398,7 +398,7 @@ def test_sitting_out_passes_a_step_without_an_update():
 
 def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypatch):
     def script(worker):
-        monkeypatch.setattr(_collectives, "count_collectives", lambda: worker.node.calls)
+        monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
         with worker.open(make_program(chooses_strategy=True)) as loop:
             worker.transport.begin_clock()
             assert worker.transport.count_collectives() is None
@@ -409,7 +409,7 @@ def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypat
             worker.node.all_reduce(torch.ones(1))
             loop.synchronize()
             assert worker.transport.count_collectives() == before + 2
-            monkeypatch.setattr(_collectives, "count_collectives", lambda: None)
+            monkeypatch.setattr(_collectives, "count_collectives", lambda _: None)
             worker.step()
             assert worker.transport.count_collectives() is None
 
