@@ -15,7 +15,7 @@ FLOWER_TESTS = tests/engines/flower/test_server.py tests/runs/flower/test_strate
 TESTING = QUORATE_DATA="$${QUORATE_DATA:-$$(test -d ../shared/data && cd ../shared/data && pwd)}" \
 	PYTHONDONTWRITEBYTECODE= OPENBLAS_NUM_THREADS=1 OMP_WAIT_POLICY=passive
 
-.PHONY: venv demo openfhe flower test test-all test-integration test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs diagrams bench bench-peers clean
+.PHONY: venv demo openfhe flower test test-all test-integration test-release test-gpu test-flower test-bounds test-lowest test-newest test-slurm check docs diagrams bench bench-peers clean
 
 venv: $(READY)
 
@@ -63,11 +63,15 @@ demo: $(DEMO)
 test: $(READY)
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 2 --dist worksteal --tier quick $(FLOWER_TESTS:%=--ignore %)
 
-test-all: test test-integration test-flower test-bounds
+test-all: test test-integration test-flower test-release test-bounds
 
 # These tests wait for the processes that they start, so three share two cores.
 test-integration: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
+
+# The long statistical tests and repetitions for which CI has no time.
+test-release: $(READY) $(VENV)/.openfhe
+	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier release $(FLOWER_TESTS:%=--ignore %)
 
 # tests/gpu on the real GPUs of this machine; the other targets run these tests on emulated ones.
 test-gpu: $(READY)

@@ -28,6 +28,11 @@ def test_process(): pass
 def test_engine(): pass
 @pytest.mark.slow
 def test_slow(): pass
+@pytest.mark.slow
+def test_long(): pass
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(8))
+def test_seeds(seed): pass
 def test_gpu(): pytest.skip("needs a GPU")
 @pytest.mark.xfail
 def test_known(): assert False
@@ -41,6 +46,7 @@ def project(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\n")
     (tmp_path / "test_a.py").write_text(TESTS)
     (tmp_path / "integration.txt").write_text("# header\ntest_a.py::test_listed\ntest_a.py::test_sizes[1000]\n")
+    (tmp_path / "release.txt").write_text("test_a.py::test_long\ntest_a.py::test_seeds\ntest_a.py::test_quick\n")
     (tmp_path / "allowed_skips.toml").write_text(ALLOWED)
     return tmp_path
 
@@ -56,7 +62,8 @@ def run_pytest(folder, *words):
     ("tier", "expected"),
     [
         ("quick", {"quick", "sizes[1]", "engine", "gpu", "known"}),
-        ("rest", {"listed", "sizes[1000]", "process", "slow"}),
+        ("rest", {"listed", "sizes[1000]", "process", "slow", "seeds[0]", "seeds[7]"}),
+        ("release", {"long", *(f"seeds[{seed}]" for seed in range(1, 7))}),
     ],
 )
 def test_each_test_is_in_one_tier(project, tier, expected):
@@ -81,11 +88,12 @@ def test_slow_functions_and_single_slow_cases_are_listed():
     assert list(tiers.select_integration_tests(seconds)) == ["b", "c[3]", "d", "e"]
 
 
-def test_the_listed_tests_exist():
-    names = {tuple(tiers.function_id(test).split("::")) for test in tiers.read_integration_list()}
+@pytest.mark.parametrize("path", [tiers.INTEGRATION, tiers.RELEASE], ids=lambda path: path.stem)
+def test_the_listed_tests_exist(path):
+    names = {tuple(tiers.function_id(test).split("::")) for test in tiers.read_list(path)}
     sources = {file: (ROOT / file).read_text() for file, *_ in names if (ROOT / file).is_file()}
     gone = sorted("::".join(name) for name in names if f"def {name[-1]}(" not in sources.get(name[0], ""))
-    assert gone == [], "rename or remove these lines of tests/integration.txt"
+    assert gone == [], f"rename or remove these lines of tests/{path.name}"
 
 
 def test_each_allowed_skip_has_a_reason():

@@ -1,8 +1,10 @@
-"""A pytest plugin that divides the tests into two tiers, and allows only the skips that `allowed_skips.toml` lists.
+"""A pytest plugin that divides the tests into three tiers, and allows only the skips that `allowed_skips.toml` lists.
 
 `--tier quick` selects what `make test` runs: tests that take a fraction of a second, and those marked `engine_run`.
-`--tier rest` selects all others: those marked `integration`, `processes` or `slow`. Tests that `integration.txt` lists
-get the marker `integration`. `--record-integration` rewrites that list from the durations of a complete run.
+`--tier rest` selects those marked `integration`, `processes` or `slow`. Tests that `integration.txt` lists get the
+marker `integration`. `--record-integration` rewrites that list from the durations of a complete run.
+`--tier release` selects what does not fit into the time of CI: the functions that `release.txt` lists. If one has
+several cases, a sample of them stays in the tier `rest`.
 """
 
 from __future__ import annotations
@@ -10,23 +12,26 @@ from __future__ import annotations
 import re
 import tomllib
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import pytest
 
 INTEGRATION = Path(__file__).with_name("integration.txt")
+RELEASE = Path(__file__).with_name("release.txt")
 ALLOWED_SKIPS = Path(__file__).with_name("allowed_skips.toml")
 CASE_SECONDS = 0.15
 """The longest duration of a quick test."""
 FUNCTION_SECONDS = 3.0
 """The longest total duration of the quick cases of one test function."""
+SAMPLE_STRIDE = 7
+"""Of a function in `release.txt`, CI runs every case at this distance. A prime visits each value of a small grid."""
 _NOT_QUICK = ("integration", "processes", "slow")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("tiers")
-    group.addoption("--tier", choices=("quick", "rest"), help="run only the quick tests, or only the others")
+    group.addoption("--tier", choices=("quick", "rest", "release"), help="run only the tests of one tier")
     group.addoption("--strict-skips", action="store_true", help=f"fail on a skip that {ALLOWED_SKIPS.name} lacks")
     group.addoption("--record-integration", action="store_true", help=f"rewrite {INTEGRATION.name} after the run")
 
@@ -47,12 +52,27 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.nodeid in listed or function_id(item.nodeid) in listed:
             item.add_marker(pytest.mark.integration)
     if tier := config.getoption("tier"):
-        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
-        items[:] = [item for item in items if tier_of(item) == tier]
+        tiers = assign_tiers(items)
+        config.hook.pytest_deselected(items=[item for item in items if tiers[item] != tier])
+        items[:] = [item for item in items if tiers[item] == tier]
+
+
+def assign_tiers(items: Sequence[pytest.Item]) -> dict[pytest.Item, str]:
+    """Return the tier of each test."""
+    tiers = {item: tier_of(item) for item in items}
+    functions = defaultdict(list)
+    for item in items:
+        if tiers[item] == "rest":
+            functions[function_id(item.nodeid)].append(item)
+    for function in read_list(RELEASE):
+        cases = functions[function]
+        sample = cases[::SAMPLE_STRIDE] if len(cases) > 1 else []
+        tiers |= {item: "release" for item in cases if item not in sample}
+    return tiers
 
 
 def tier_of(item: pytest.Item) -> str:
-    """Return "quick" or "rest"."""
+    """Return "quick" or "rest", according to a test's markers."""
     markers = {marker.name for marker in item.iter_markers()}
     return "quick" if "engine_run" in markers or markers.isdisjoint(_NOT_QUICK) else "rest"
 
@@ -64,7 +84,12 @@ def function_id(test: str) -> str:
 
 def read_integration_list() -> list[str]:
     """Return the ids of the test functions and single cases that are too slow for the quick tier."""
-    return [line for line in INTEGRATION.read_text().splitlines() if line and not line.startswith("#")]
+    return read_list(INTEGRATION)
+
+
+def read_list(path: Path) -> list[str]:
+    """Return the lines of a file, without its comments."""
+    return [line for line in path.read_text().splitlines() if line and not line.startswith("#")]
 
 
 def select_integration_tests(seconds: Mapping[str, float]) -> Iterator[str]:
