@@ -105,7 +105,7 @@ class MachineRates(SharedRates):
     def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:
         """Take the rates of all processes."""
         longest = max(map(len, self._node.machines))
-        rows = {}
+        rows: dict[int, Tensor] = {}
         for ranks, rates in zip(self._node.machines, gathered, strict=True):
             rows.update(zip(ranks, rates.view(longest, -1), strict=False))
         self.compare([rows[each] for each in sorted(rows)], self._node.process.rank)

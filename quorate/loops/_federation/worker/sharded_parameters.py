@@ -51,7 +51,8 @@ class ShardedParameters(FlatView):
                     "call `fully_shard` without `shard_placement_fn`, with a mesh of one dimension",
                 )
             shapes.append((name, get_local(parameter).shape))
-        self.own = ParametersView(bucket_layout(shapes, layout.dtype), parameters, {}.__getitem__)
+        buffers: dict[str, Tensor] = {}
+        self.own = ParametersView(bucket_layout(shapes, layout.dtype), parameters, buffers.__getitem__)
         """This process's shards."""
         self.has_narrow_entries = self.own.has_narrow_entries
         self._team = team
