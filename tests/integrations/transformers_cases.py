@@ -109,10 +109,15 @@ def case_the_trl_example_trains_float32_adapters_only_and_resumes(folder):
 
 
 def case_the_qlora_example_ends_sooner_on_two_nodes(folder):
-    set_seed(0)
-    for each in load_example("trl_lora").make_base():
-        each.save_pretrained(base := folder / os.environ["RANK"])
-    (texts := base / "texts.txt").write_text("".join(f"{a} + {b} = {a + b}\n" for a in range(20) for b in range(10)))
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    base, texts = folder / "base", folder / "texts.txt"
+    if dist.get_rank() == 0:
+        set_seed(0)
+        for each in load_example("trl_lora").make_base():
+            each.save_pretrained(base)
+        texts.write_text("".join(f"{a} + {b} = {a + b}\n" for a in range(20) for b in range(10)))
+    dist.barrier()
     train = runpy.run_path(str(EXAMPLES / "trl_qlora.py"))["train"]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GROUP_RANK", os.environ["RANK"])

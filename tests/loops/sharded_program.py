@@ -123,7 +123,7 @@ def main():
     model, optimizer = create(mesh)
     with warns("lacks the state of the loop"), quorate.distributed(model, optimizer, "diloco", period=3):
         copy.deepcopy(optimizer.state_dict())
-    with pytest.raises(QuorateError, match="can't train a sharded model"), quorate.distributed(*create(mesh), "easgd"):
+    with pytest.raises(QuorateError, match="can't train a sharded model"), quorate.distributed(*create(mesh), "gossip"):
         pass
     with pytest.raises(QuorateError, match="mesh has all 4 processes"), quorate.distributed(*create(both)):
         pass
