@@ -7,6 +7,7 @@ from importlib import import_module
 from typing import Any
 
 import torch.distributed as dist
+from lightning.pytorch import LightningModule
 from lightning.pytorch.strategies import DDPStrategy, ModelParallelStrategy
 from lightning.pytorch.utilities.model_helpers import is_overridden
 
@@ -43,7 +44,7 @@ class ShardingStrategy(DDPStrategy):  # type: ignore[misc]
 
     def _offer_mesh(self, has_server: bool) -> None:
         """Give the module a `device_mesh` of its node's processes, if it may shard itself; all must call this."""
-        if not is_overridden("configure_model", self.lightning_module):
+        if not is_overridden("configure_model", self.lightning_module, LightningModule):
             return
         machines = [range(dist.get_world_size())] if has_server else list_machines(self.root_device)
         if len({len(each) for each in machines}) == 1:  # a module that shards nothing runs on any nodes

@@ -220,8 +220,9 @@ def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_wor
     monkeypatch.setattr(federated, "FederatedLoop", make_loop)
     audited = SimpleNamespace(steps=7)
     common = {"federation": "none.json", "audited": audited}
-    with distributed(None, None, "auto", offload=True, run="a", **common) as outer:
-        with distributed(None, None, "auto", timeout=9, steps=5, **common) as inner:
+    model = torch.nn.Linear(1, 1)
+    with distributed(model, None, "auto", offload=True, run="a", **common) as outer:
+        with distributed(model, None, "auto", timeout=9, steps=5, **common) as inner:
             assert [(each.loop, each._length) for each in OPEN.get()] == [(outer, 7), (inner, 5)]
         assert [each.loop for each in OPEN.get()] == [outer]
     assert outer.settings == (7, 300, True, audited, "a")

@@ -278,10 +278,13 @@ class Script(SimpleNamespace):
     """Keeps what the program has last told a script."""
 
     has_clock = is_uneven = sits_out = False
-    followers = ()
+    followers = processes = ()
     max_gain = None
     boost = 1.3
     largest_lr = 0.02
+
+    def gather_shards(self, value):
+        return [value]
 
     def set_factors(self, boost, stretch, adapts_rate):
         self.factors = (boost, stretch, adapts_rate)

@@ -56,12 +56,17 @@ class Rates:
     def compare(self, gathered, rank):
         self.comparisons.append(([each.tolist() for each in gathered], rank))
 
+    compare_queued = compare
+
 
 class Script:
     def __init__(self):
         self.rates = Rates()
         self.sits_out = False
         self.squares = []
+
+    def gather_shards(self, value):
+        return [value]
 
     def list_squares(self):
         return self.squares
