@@ -24,9 +24,8 @@ from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._work.work import Work
-from quorate.loops.group._machines import find_machines
+from quorate.loops.group._machine_mesh import list_machines
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
-from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
 from quorate.loops.group.training_loop import DistributedLoop
@@ -222,11 +221,11 @@ def _is_one_sharded_node(model: nn.Module, timeout: float | None) -> bool:
     mesh = find_mesh(unwrap_model(model))
     if mesh is None or mesh.ndim > 1 or mesh.size() < dist.get_world_size():
         return False
-    device = _find_device(model)
-    with join_processes(device, device.type, timeout) as node:
-        is_alone = len(find_machines(Replicas(node, device))) == 1
-    if is_alone and node.rank == 0:
-        print_event(f"the model is sharded over all {node.size} processes of a single node, so the loop runs as it is")
+    is_alone = len(list_machines(_find_device(model), timeout)) == 1
+    if is_alone and dist.get_rank() == 0:
+        print_event(
+            f"the model is sharded over all {mesh.size()} processes of a single node, so the loop runs as it is"
+        )
     return is_alone
 
 

@@ -13,9 +13,9 @@ from quorate.loops.group.joining import join_processes
 from quorate.loops.group.replicas import Replicas
 
 
-def list_machines(device: torch.device) -> Machines:
+def list_machines(device: torch.device, timeout: float | None = None) -> Machines:
     """Return the ranks of each machine of the script's process group; all processes must call this."""
-    with join_processes(device, device.type, None) as node:
+    with join_processes(device, device.type, timeout) as node:
         return find_machines(Replicas(node, device))
 
 
