@@ -13,7 +13,7 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 
 from quorate.loops.group._machine_mesh import list_machines, make_machine_mesh
 from quorate.loops.script._distributed_checkpoints import adapt_planners
-from quorate.loops.script.sharding import find_mesh
+from quorate.loops.script._meshes import find_mesh
 
 _DIMENSIONS = ("data_parallel", "tensor_parallel")
 

@@ -30,8 +30,8 @@ from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
 from quorate.loops.group.training_loop import DistributedLoop
 from quorate.loops.script._loop import Loop
+from quorate.loops.script._meshes import find_mesh, require_fully_sharded
 from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script.sharding import find_mesh, require_fully_sharded
 from quorate.loops.script.wrappers import unwrap_model, wrap_saving
 from quorate.loops.settings import LoopSettings, _count_processes
 

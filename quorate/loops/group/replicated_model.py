@@ -15,8 +15,9 @@ from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same_model
 from quorate.loops.group._outside_state import OPEN_LOOPS, OutsideState, is_statistic
 from quorate.loops.group.replicas import Replicas
+from quorate.loops.script._meshes import find_replicas, require_fully_sharded
 from quorate.loops.script._shown_model import ShownModel
-from quorate.loops.script.sharding import find_replicas, get_local, is_sharded, require_fully_sharded, reshard
+from quorate.loops.script.sharding import get_local, is_sharded, reshard
 from quorate.loops.script.wrappers import _list_unoptimized, _require_own_optimizers
 from quorate.training._miniature import list_parameters
 
