@@ -6,7 +6,10 @@ Reading: `2 x 4` is two nodes of four processes. Each node has one emulated link
 parameter and step; its processes use loopback. The speed-up and its condition are those above, with one seed, over one
 process. With FSDP2, it is over one node of two processes, which divide one machine's batch. HSDP is PyTorch's
 `fully_shard` with a mesh of both nodes; it makes half the steps, of which 5 % were timed, and its model was not judged.
-All processes share two cores, so the averages within a node take longer than between GPUs.
+
+All processes share two cores. Those of a node wait for each other in every step, so they all need the cores at the same
+time, which separate machines don't. The table of step times shows how much of that cost plain PyTorch has, too, if it
+only averages the parameters within each node, and sends nothing. With longer steps, that cost counts less.
 """
 
 from __future__ import annotations
@@ -34,9 +37,9 @@ _TIMED = 0.05  # the share of a run from which the time of all its steps follows
 _FIXED_ROUNDS = {"program": "streaming_sgd", "fragments": 2, "codec": "int2", "adaptive_rate": True}
 
 
-def make_job(runs: Runs, workload: str, way: str, nodes: tuple[int, ...], bits: float) -> Job:
-    """Return a whole run on some nodes; a single one has no link."""
-    step = round(8 * SECONDS[workload], 3)
+def make_job(runs: Runs, workload: str, way: str, nodes: tuple[int, ...], bits: float, length: float = 1.0) -> Job:
+    """Return a whole run on some nodes, with steps of some times the usual length; a single node has no link."""
+    step = round(8 * SECONDS[workload] * length, 3)
     parameters = sum(each.numel() for each in runs.find_workload(workload)().model.parameters())
     link = (round(bits * parameters / step / 1000), "10ms") if len(nodes) > 1 else None
     return Job(workload, way, len(nodes), step=step, link=link, nodes=nodes)
@@ -56,12 +59,16 @@ def show(runs: Runs, job: Job, alone: Job, table: str, row: str, column: str, go
 
 def show_whole(runs: Runs, workload: str, options: argparse.Namespace) -> None:
     """Record the speed-ups with whole models."""
+    table = f"whole models, {TRANSPORTS[options.way]}"
+    if options.length != 1:
+        table += f", steps {options.length:g} times as long"
     for name in options.layout:
         for bits in options.bits if len(LAYOUTS[name]) > 1 else options.bits[:1]:
-            job = make_job(runs, workload, options.way, LAYOUTS[name], bits)._replace(share=options.share)
+            job = make_job(runs, workload, options.way, LAYOUTS[name], bits, options.length)
+            job = job._replace(share=options.share)
             row = name if job.link is None else f"{name} at {bits:g} bits"
             alone = Job(workload, step=job.step, share=_TIMED)
-            show(runs, job, alone, f"whole models, {TRANSPORTS[options.way]}", row, workload)
+            show(runs, job, alone, table, row, workload)
 
 
 def show_sharded(runs: Runs, workload: str, options: argparse.Namespace) -> None:
@@ -87,7 +94,22 @@ def show_bytes(runs: Runs, workload: str, options: argparse.Namespace) -> None:
     figure(f"bytes: {workload}", sent[0] / sent[1], 1.1, at_least=False, sent=sent, **place)
 
 
-CASES = {"whole": show_whole, "sharded": show_sharded, "bytes": show_bytes}
+def show_step_times(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    """Record the time of a step over that of one process, with Quorate and with the least that nodes must do."""
+    rows = {
+        "8 x 1": (options.way, "8 x 1"),
+        "2 x 4": (options.way, "2 x 4"),
+        "2 x 4, plain PyTorch's mean within each node": ("node means", "2 x 4"),
+    }
+    for row, (way, layout) in rows.items():
+        job = make_job(runs, workload, way, LAYOUTS[layout], 4.0)._replace(share=2 * _TIMED)
+        alone = runs.run(Job(workload, step=job.step, share=_TIMED))
+        ratio = runs.run(job).step_seconds / alone.step_seconds
+        place = {"table": "time of a step at 4 bits, over one process's", "row": row, "column": workload}
+        figure(f"step of {row}: {workload}", ratio, at_least=False, **place)
+
+
+CASES = {"whole": show_whole, "sharded": show_sharded, "bytes": show_bytes, "steps": show_step_times}
 
 
 def main() -> None:
@@ -97,6 +119,7 @@ def main() -> None:
     parser.add_argument("--workload", nargs="+", default=["ratings", "vae", "finetuning"])
     parser.add_argument("--layout", nargs="+", choices=LAYOUTS, default=list(LAYOUTS))
     parser.add_argument("--bits", nargs="+", type=float, default=[4.0, 0.4])
+    parser.add_argument("--length", type=float, default=1.0, help="factor of a step's time, in the case `whole`")
     parser.add_argument("--way", choices=TRANSPORTS, default="auto")
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")

@@ -118,7 +118,13 @@ class Machines:
                 group = {"WORLD_SIZE": size, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": _find_port()}
                 first = 0
             for local in range(size):
-                own = {"RANK": first + local, "LOCAL_RANK": local, "GROUP_RANK": number, **group}
+                own = {
+                    "RANK": first + local,
+                    "LOCAL_RANK": local,
+                    "LOCAL_WORLD_SIZE": size,
+                    "GROUP_RANK": number,
+                    **group,
+                }
                 self._fork(number, work, common if group["WORLD_SIZE"] == 1 else common | own)
 
     def finish(self) -> str:

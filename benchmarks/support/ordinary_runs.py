@@ -142,7 +142,7 @@ class Runs:
         step = job.step * factors[int(os.environ.get("WORKER", os.environ.get("GROUP_RANK", "0")))]
         if job.shards:
             train = partial(train, shards=job.shards)
-        train(kind, job.way, job.share, job.rate, job.batch, step, job.seed, job.way not in ("alone", "ddp"))
+        train(kind, job.way, job.share, job.rate, job.batch, step, job.seed, job.way not in ordinary_script.PLAIN_WAYS)
 
     def run_together(self, jobs: Sequence[Job]) -> list[Result]:
         """Run those jobs at once whose results are unknown, and return all results."""

@@ -19,6 +19,9 @@ from torch.utils.data import DataLoader, DistributedSampler
 import quorate
 from benchmarks.support.ordinary_workloads import Workload
 
+PLAIN_WAYS = ("alone", "ddp", "node means")
+"""The ways without Quorate."""
+
 
 class Loss(nn.Module):
     """The forward pass of a workload, as a module."""
@@ -43,8 +46,21 @@ def _shard(work: Workload, shards: str) -> tuple[Any, Any]:
     return module, mesh
 
 
+def _average_within_nodes(work: Workload) -> None:
+    """Let the processes of each node average their parameters after each step, with one call."""
+    torch.distributed.init_process_group("gloo")
+    node, _ = torch.distributed.new_subgroups(int(os.environ["LOCAL_WORLD_SIZE"]))
+
+    def average(*_: Any) -> None:
+        flat = nn.utils.parameters_to_vector(work.model.parameters()).detach() / node.size()
+        torch.distributed.all_reduce(flat, group=node)
+        nn.utils.vector_to_parameters(flat, work.model.parameters())
+
+    work.optimizer.register_step_post_hook(average)
+
+
 def _distribute(work: Workload, way: str, steps: int) -> Any:
-    if way in ("alone", "ddp"):
+    if way in PLAIN_WAYS:
         return contextlib.nullcontext()
     settings = {"program": "auto", **json.loads(os.environ["SETTINGS"])}
     if way == "federation":
@@ -66,7 +82,7 @@ def train(
     """Train a workload; the first machine then computes its metric.
 
     Args:
-        way: "alone", "auto", "federation" or "ddp". The variable SETTINGS has arguments of `quorate.distributed`.
+        way: "auto", "federation" or one of `PLAIN_WAYS`. The variable SETTINGS has arguments of `quorate.distributed`.
         share: The part of each epoch that is run.
         rate: The factor of the learning rate.
         batch: The factor of the batch size; the number of steps stays.
@@ -90,6 +106,8 @@ def train(
             sampler = DistributedSampler(rows, mesh.size(), mesh.get_local_rank(), seed=seed)
         size //= 2
         torch.manual_seed(seed + torch.distributed.get_rank())
+    elif way == "node means":
+        _average_within_nodes(work)
     elif way == "ddp":
         torch.distributed.init_process_group("gloo")
         compute_loss = nn.parallel.DistributedDataParallel(Loss(work))
