@@ -260,12 +260,28 @@ class RoundRule:
 
     def _find_next_step(self) -> int | None:
         """Return the step of the next regular round, if it is due."""
-        period = self.pace.period
-        # Rounds that lie more than a cycle behind the lead would only repeat a fragment.
-        step = max(self.step, self._lead - self.pace.cycle) // period * period + period
+        step = self._find_step_before(self._lead)
         if step > self._lead or step >= (self._method.steps or inf):
             return None
-        return step
+        if self._has_quorum(step):
+            return step
+        # The workers that this round needs may be waiting for the result of an earlier one, which is then not skipped.
+        reached = sorted((step if each.has_ended else each.reached for each in self._present.values()), reverse=True)
+        slowest_needed = min(reached[: self._method.needed_updates], default=step)
+        return min(step, self._find_step_before(slowest_needed))
+
+    def _find_step_before(self, reached: int) -> int:
+        """Return the first round for workers at a step; those more than a cycle behind would only repeat a fragment."""
+        period = self.pace.period
+        return max(self.step, reached - self.pace.cycle) // period * period + period
+
+    def _list_ready(self, step: int) -> set[int]:
+        return {worker for worker, each in self._present.items() if each.has_ended or each.reached >= step}
+
+    def _has_quorum(self, step: int) -> bool:
+        """Return whether the round at a step has as many workers as it needs, with those whose late changes wait."""
+        senders = self._waiting[self._method.find_fragment(self.pace, step)]
+        return len(self._list_ready(step) | senders.keys()) >= self._method.needed_updates
 
     def _find_least(self, seconds: Iterable[float]) -> float:
         """Return the least time that a worker has reported who does not lie; 0 stands for no report."""
@@ -313,10 +329,10 @@ class RoundRule:
         return max(standing.reached, clock) >= (self._method.steps or 0)
 
     def _end_regular_round(self, step: int, now: float) -> Round | None:
-        fragment = self._method.find_fragment(self.pace, step)
-        ready = {worker for worker, each in self._present.items() if each.has_ended or each.reached >= step}
-        if len(ready | self._waiting[fragment].keys()) < self._method.needed_updates:
+        if not self._has_quorum(step):
             return None
+        fragment = self._method.find_fragment(self.pace, step)
+        ready = self._list_ready(step)
         grace = self._patience + self._find_grace()
         # Waiting for a worker with long steps would delay the others' results, and seldom bring its update.
         late = [worker for worker in self._present if worker not in ready]

@@ -68,3 +68,13 @@ def test_a_late_update_gets_a_round_before_the_last_unless_only_sums_are_read(su
     round = rule.take_round(0.0)
     assert (round.step, round.scheduled, round.is_final, round.is_last) == (4, None, is_last, is_last)
     assert round.speeds == {1: 1, 2: 0.5}
+
+
+@pytest.mark.parametrize(("needed", "steps"), [(0, [8, 9]), (3, [5])])
+def test_a_round_is_skipped_only_if_the_later_one_can_do_without_the_workers_that_wait_for_it(needed, steps):
+    rule = make_rule(summed=needed)
+    rule.join(3, is_punctual=True)
+    for worker, step in ((1, 5), (2, 5), (3, 9)):
+        add(rule, worker, (), step=step)
+    assert [rule.take_round(100.0).step for _ in steps] == steps
+    assert rule.take_round(100.0) is None
