@@ -7,6 +7,7 @@ from statistics import harmonic_mean, median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
+from quorate.programs._local_steps.planner import RISK_OF_SKEW
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.skew import can_find_skew
 from quorate.programs._rounds.different_data import SkewWatch
@@ -183,5 +184,5 @@ def describe_skew(pace: Pace) -> str:
     return (
         f"the workers' data differ ({pace.skew:.0%} of their drift is systematic), so the rate and the clock hardly"
         " rise. They exchange the whole model in every step or two, and wait if a link carries less than 4 bits for"
-        ' each parameter and step; "diloco" sends less, but may end with a worse model'
+        f" each parameter and step. Even so, {RISK_OF_SKEW}"
     )
