@@ -20,6 +20,7 @@ from quorate.programs._rounds.different_data import SQUARES
 from quorate.programs._rounds.messages import (
     HEADERS,
     Arrival,
+    Call,
     Farewell,
     Hello,
     Pace,
@@ -79,6 +80,7 @@ _ADDED = {
     4: _Added(
         fields={
             Settings: {"max_gain": "`max_gain`"},
+            Call: {"waiting": None},
             Update: {"bears_gain": None, "has_fixed_length": None, "warms_up": None, "processes": None},
         },
         messages=(),

@@ -12,6 +12,7 @@ from quorate.core._flat_views import write_slice
 from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
+from quorate.core.terminal import escape_line
 from quorate.programs._local_steps.mean_squares import gather_squares, load_squares
 from quorate.programs._local_steps.merges import make_merge
 from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_messages, read_extras, read_model
@@ -363,6 +364,8 @@ class ServerAverager:
         elif not self.training or not isinstance(header, Call | Result):
             raise InvalidMessage(f"the server has sent an unexpected `{header.kind}`")
         elif isinstance(header, Call):
+            if header.waiting:
+                self._link.log(Problem(escape_line(header.waiting)))
             self.called = Call(
                 step=max(header.step, self.called.step), is_final=header.is_final or self.called.is_final
             )

@@ -24,6 +24,8 @@ MOST_NUMBERS, LONGEST_NAME = 256, 64
 """The limits of a script's schedulers in a message."""
 MOST_CALLS = 1024
 """The limit of a scheduler's calls in each step; Accelerate makes one for each process."""
+LONGEST_NOTICE = 500
+"""The limit of a text for a worker's user."""
 MOST_VALUES = 32
 """The limit of the names that scripts log."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
@@ -352,11 +354,16 @@ class Result(State):
 
 
 class Call(_Header):
-    """The server's notice that others have reached a step, or have ended, so that a worker sends what it has."""
+    """The server's notice that others have reached a step, or have ended, so that a worker sends what it has.
+
+    Args:
+        waiting: Why no round can end, which the worker shows to its user.
+    """
 
     kind: Literal["call"] = "call"
     step: Count
     is_final: bool = False
+    waiting: Annotated[str, Field(max_length=LONGEST_NOTICE)] = ""
 
 
 class Question(_Header):

@@ -40,6 +40,7 @@ from quorate.programs._rounds.messages import (
 )
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.outer_model import OuterModel, Unusable
+from quorate.programs._rounds.quorum import QuorumWatch
 from quorate.programs._rounds.rates import Rates
 from quorate.programs._rounds.record import Observer, Record, Summary
 from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recovery
@@ -87,6 +88,7 @@ class Server:
         self._has_lost_worker = False
         self._open_until = now + _OPEN_SECONDS if saved is None else -inf
         self._health = Health(method, observer, self._members)
+        self._quorum = QuorumWatch(method.needed_updates, observer, self._members, self._present)
         self._next_watch = now
         self._whole_model: Mapping[str, Message] | None = None
         self._crc: int | None = None
@@ -174,7 +176,7 @@ class Server:
             if not self.record.is_over:
                 calls = self._rule.take_calls(now)
                 self._outbox += [(each, Packet(call)) for each, call in calls if not self._present[each].is_behind]
-                self._note_missing_workers()
+                self._outbox += self._quorum.take_notices(self.record.step, now)
         outbox, self._outbox = self._outbox, []
         return outbox
 
@@ -602,10 +604,3 @@ class Server:
             self._chooser.followers = frozenset()
             for worker in list(self._trails):
                 self._welcome(worker, self._present[worker], sends_model=True)
-
-    def _note_missing_workers(self) -> None:
-        needed = self._method.needed_updates
-        count = sum(not each.is_stalled for each in self._present.values())
-        if count < needed:
-            text = f"waiting for workers; a round needs {needed}, and has {count}"
-            self._observer.note_waiting(f"step {self.record.step}: {text}")

@@ -291,3 +291,29 @@ def test_masks_without_a_federation_are_refused():
         quorate.distributed(*create(), secure_aggregation=True),
     ):
         pass
+
+
+def test_the_others_are_told_whom_they_wait_for(world):
+    for number in range(3):
+        world.start(train, number, workers=3, steps=20)
+    world.at(6.5, lambda: world.machines[2].cut(30.0))
+    first, *others = world.run()
+    require_same(others, first, 0.0)
+    text = "step 4: waiting for workers; a round needs 3, and has 2: `w2` has left"
+    assert [each.lines.count(text) for each in world.machines] == [1, 1, 0]
+
+
+def test_a_run_goes_on_after_a_restart_from_an_older_folder_with_one_worker_a_period_ahead(monkeypatch):
+    world = virtual.World(monkeypatch, store_every=1000)
+
+    def pause(number, model, loop):
+        if number and loop.steps == 14:
+            world.machines[number].sleep(20.0)
+
+    for number in range(3):
+        world.start(train, number, workers=3, steps=40, program="local_sgd", overlap=None, each_step=pause)
+    world.at(14.5, lambda: world.crash(10.0))
+    world.at(20.0, lambda: world.machines[0].cut(25.0))
+    first, *others = world.run()
+    require_same(others, first, 0.0)
+    assert world.rounds[-1].step == 40

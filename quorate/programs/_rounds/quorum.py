@@ -1,0 +1,62 @@
+"""Says whom a run waits for when it has too few workers for a round."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from quorate.programs._rounds.member import Member
+from quorate.programs._rounds.messages import LONGEST_NOTICE, Call, Packet
+from quorate.programs._rounds.record import Observer
+
+_FIRST_NOTICE = 10.0  # seconds until the workers are told, so that a short reconnection goes unmentioned
+_REMINDER = 60.0
+_MOST_NAMED = 4
+
+
+class QuorumWatch:
+    """Tells the server's operator at once, and the workers if the wait lasts.
+
+    Args:
+        needed: The workers that a round needs.
+        members: All workers that have connected to this server; `present` has those that still are.
+    """
+
+    def __init__(
+        self, needed: int, observer: Observer, members: Mapping[int, Member], present: Mapping[int, Member]
+    ) -> None:
+        self._needed = needed
+        self._observer = observer
+        self._members = members
+        self._present = present
+        self._notice_due = inf
+
+    def take_notices(self, step: int, now: float) -> list[tuple[int, Packet]]:
+        """Return the packets that are due, each with its worker."""
+        active = [worker for worker, each in self._present.items() if not each.is_stalled]
+        if len(active) >= self._needed:
+            self._notice_due = inf
+            return []
+        text = f"step {step}: waiting for workers; a round needs {self._needed}, and has {len(active)}"
+        if missing := self._describe_missing():
+            text += f": {missing}"
+        self._observer.note_waiting(text)
+        if self._notice_due == inf:
+            self._notice_due = now + _FIRST_NOTICE
+        if now < self._notice_due:
+            return []
+        self._notice_due = now + _REMINDER
+        packet = Packet(Call(step=0, waiting=text[:LONGEST_NOTICE]))
+        return [(worker, packet) for worker in active if self._present[worker].is_welcome]
+
+    def _describe_missing(self) -> str:
+        """Name the workers that have left or hang, beginning with those that were heard last."""
+        parts = []
+        for worker, member in sorted(self._members.items(), key=lambda each: -each[1].heard):
+            if worker not in self._present:
+                parts.append(f"`{self._observer.name(worker)}` has left")
+            elif member.is_stalled:
+                parts.append(f"`{self._observer.name(worker)}` sends nothing")
+        if len(parts) > _MOST_NAMED:
+            parts[_MOST_NAMED:] = [f"and {len(parts) - _MOST_NAMED} more"]
+        return ", ".join(parts)
