@@ -54,7 +54,7 @@ class QuorumWatch:
         parts = []
         for worker, member in sorted(self._members.items(), key=lambda each: -each[1].heard):
             if worker not in self._present:
-                parts.append(f"`{self._observer.name(worker)}` has left")
+                parts.append(f"`{self._observer.name(worker)}` is not connected")
             elif member.is_stalled:
                 parts.append(f"`{self._observer.name(worker)}` sends nothing")
         if len(parts) > _MOST_NAMED:

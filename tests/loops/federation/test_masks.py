@@ -299,7 +299,7 @@ def test_the_others_are_told_whom_they_wait_for(world):
     world.at(6.5, lambda: world.machines[2].cut(30.0))
     first, *others = world.run()
     require_same(others, first, 0.0)
-    text = "step 4: waiting for workers; a round needs 3, and has 2: `w2` has left"
+    text = "step 4: waiting for workers; a round needs 3, and has 2: `w2` is not connected"
     assert [each.lines.count(text) for each in world.machines] == [1, 1, 0]
 
 

@@ -93,7 +93,9 @@ def test_all_lead_without_a_stream_at_an_adaptive_rate_on_similar_data():
     for settings in ({"is_free": False}, {"way": Way(adaptive_rate=True)}, {"way": Way(codec="int2")}):
         member = Member()
         member.plan(**settings)
-        assert (member.crew.roster, member.script.lines) == (None, [])
+        member.plan(**settings)
+        assert member.crew.roster is None
+        assert ["far worse" in each for each in member.script.lines] == [True] * ("is_free" in settings)
 
 
 def test_workers_with_their_own_data_follow_only_after_a_verdict():

@@ -24,7 +24,7 @@ def test_the_workers_are_told_after_ten_seconds_and_then_once_a_minute():
     present[1].is_stalled = True
     notices = {now: watch.take_notices(7, now) for now in range(100, 240)}
     assert [now for now, each in notices.items() if each] == [110, 170, 230]
-    text = "step 7: waiting for workers; a round needs 3, and has 2: `w1` sends nothing, `w0` has left"
+    text = "step 7: waiting for workers; a round needs 3, and has 2: `w1` sends nothing, `w0` is not connected"
     assert [(worker, packet.header.waiting) for worker, packet in notices[110]] == [(2, text), (3, text)]
     assert set(lines) == {text}
 
@@ -43,4 +43,5 @@ def test_of_many_lost_workers_the_latest_are_named():
     watch, present, lines = make_watch(9)
     present.clear()
     watch.take_notices(7, 0.0)
-    assert lines[0].endswith("has 0: `w8` has left, `w7` has left, `w6` has left, `w5` has left, and 5 more")
+    named = ", ".join(f"`w{each}` is not connected" for each in (8, 7, 6, 5))
+    assert lines[0].endswith(f"has 0: {named}, and 5 more")
