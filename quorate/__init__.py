@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
     from quorate.loops._log import log as log
+    from quorate.loops._parties.metrics import pool_metrics as pool_metrics
     from quorate.loops._start import finish as finish
     from quorate.loops._start import start as start
     from quorate.loops._work.split_work import split_work as split_work
@@ -65,6 +66,7 @@ _PUBLIC = {
     "iteration_weight": "loops._work.weights",
     "load": "api",
     "log": "loops._log",
+    "pool_metrics": "loops._parties.metrics",
     "own_training": "tasks.own_training",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1

@@ -216,6 +216,12 @@ class Epochs:
 
     def can_split(self, loader: Any) -> bool:
         """Return whether all processes have the whole data. The first call is a collective, and starts the clock."""
+        if self._work.has_own_data:
+            raise QuorateError(
+                "a framework counts the batches of this party's loader, so `split_work` can't give it epochs over all"
+                " parties' data",
+                "leave out `split_work`, and give all parties the same number of steps, as by `max_steps`",
+            )
         if self._passes is None:
             stops = [Stop(STEPS, 0, each.period) for each in self._counters.list_intervals()]
             self._passes = self._work.open_passes(loader, LoopSource(stops))

@@ -22,6 +22,8 @@ from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
+from quorate.loops._parties.metrics import pool_within
+from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._work.work import Work
 from quorate.loops.group._machine_mesh import list_machines
@@ -146,6 +148,9 @@ def distributed(
             the workers average after that step, so the script's last validation and save see the final model.
             `max_gain` limits the steps of one machine that a step with `split_work` counts for, and so how far the
             learning rate rises; a lower limit takes longer, and may give a better model.
+            `samples` says that this worker's data are its own, and how many rows they have. An epoch of `split_work` is
+            then one over all workers' data, and each row counts equally, unless `weighting` is "equal". With "auto",
+            the workers share their gradients until they have found their data alike.
             With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
             With `run="NAME"`, a worker joins only a server whose --out has that name.
 
@@ -196,11 +201,13 @@ def distributed(
             team = stack.enter_context(_form_team(model, optimizer, device, timeout))
             offload = settings.get("offload")
             run = settings.get("run")
+            own = read_own_data(settings.get("samples"), chosen.weighting)
             loop = FederatedLoop(
-                model, optimizer, chosen, federation, team, timeout or _TIMEOUT, objects, offload, audited, run
+                model, optimizer, chosen, federation, team, timeout or _TIMEOUT, objects, offload, audited, run, own
             )
             stack.enter_context(loop)
-        loop._script.may_repeat_data = True
+        loop._script.may_repeat_data = loop._transport.party.own is None
+        stack.enter_context(pool_within(loop._transport.party))
         stack.enter_context(Work(loop, objects, chosen.steps, knows_torchrun).open())
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
@@ -267,6 +274,8 @@ def _run_in_group(
         )
         chosen.require_runnable(node.size)
         settings: dict[str, Any] = {"exchange": chosen.exchange, "seed": chosen.seed, "steps": chosen.steps}
+        if chosen.own is not None:
+            settings |= {"samples": chosen.own.rows, "weighting": "samples" if chosen.own.counts_rows else "equal"}
         loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))

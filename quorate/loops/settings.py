@@ -23,6 +23,7 @@ from quorate.core.sites import Sites
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._default_feedback import with_error_feedback
 from quorate.exchange.exchange import Exchange
+from quorate.loops._parties.party import read_own_data
 from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema
 
@@ -54,6 +55,7 @@ class LoopSettings:
     ) -> None:
         """Validate the arguments of `quorate.distributed`, and build the program and the exchange from them."""
         settings = dict(given)
+        samples = settings.pop("samples", None)  # which differs between the processes
         if isinstance(program, Mapping):
             settings = {key: value for key, value in program.items() if key != "name"} | settings
             program = str(program.get("name"))
@@ -63,8 +65,9 @@ class LoopSettings:
         self._facts = {
             "the program": _canonical_text(program),
             "the codec": _canonical_text(codec),
-            "a setting": _canonical_text(settings),
+            "a setting": _canonical_text(settings if samples is None else settings | {"samples": ...}),
         }
+        self.own = None if samples is None else read_own_data(samples, settings.pop("weighting", "samples"))
         self.steps: int | None = settings.pop("steps", None)
         if self.steps is not None:
             self.steps = registry.convert_value("`steps`", int, self.steps, "steps=1000")
@@ -215,7 +218,7 @@ def _build_program(name: str, settings: Mapping[str, Any]) -> Any:
     if unknown := [key for key in settings if key not in accepted or key == "optimizer"]:
         known = [
             each
-            for each in (*accepted, *_OF_EXCHANGE, "codec", "seed", "max_gain")
+            for each in (*accepted, *_OF_EXCHANGE, "codec", "seed", "max_gain", "samples")
             if each not in ("optimizer", *_OF_LOOP)
         ]
         hint = suggestion(unknown[0], known)

@@ -47,7 +47,7 @@ from quorate.programs._auto.policy import Choice, Policy
 from quorate.programs._auto.simulated_script import SimulatedScript, run_script
 from quorate.programs._auto.timings import Timings
 from quorate.programs._auto.ways import CHOICE as CHOICE
-from quorate.programs._auto.ways import Way
+from quorate.programs._auto.ways import DIFFERENT_DATA, Way
 from quorate.programs._load_balancing import LOAD, initial_load_state
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.streaming_sgd import streaming_sgd
@@ -167,6 +167,9 @@ async def auto(
         await handover.end_local_steps()
         choice = Choice(Way(), choice.limits)
         handover.begin(choice.way, choice.state())
+    if done and script is not None and script.can_share_gradients:  # a checkpoint goes on as it was
+        was_sharing = choice.timings is None and choice.way.reason == DIFFERENT_DATA
+        script.shares_gradients = was_sharing or (script.shares_gradients and choice.way.is_synchronous)
     report = None if script is None else LoopReport(node, script, training.initial(), done)
     try:
         while handover.done < steps:

@@ -55,6 +55,12 @@ class Script(Protocol):
     """Returns why all workers must take part in each round; "" if they need not."""
     has_same_data: bool
     """Whether the workers have compared a sample of their data, and found it equal."""
+    can_share_gradients: bool
+    """Whether the script has its own exchange for workers with different data."""
+    shares_gradients: bool
+    """Whether that takes the place of an exchange of gradients; `samples` and the program set it."""
+    are_data_alike: bool
+    """Whether that exchange has found that local steps would do."""
     cycle: int
     """The steps in which a stream renews the common model; the program sets it."""
     average_cost: float

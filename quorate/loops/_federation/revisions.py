@@ -29,6 +29,8 @@ from quorate.programs._rounds.messages import (
     Reply,
     Schedule,
     State,
+    Term,
+    Total,
     Update,
     Welcome,
 )
@@ -36,6 +38,7 @@ from quorate.programs._rounds.messages import (
 _MASKS = "`secure_aggregation`"
 _AUDITS = "`audits`"
 _SPLIT_WORK = "`quorate.split_work`"
+_SAMPLES = "`samples`"
 _USUAL_MOMENTUM = 0.9
 
 
@@ -79,11 +82,14 @@ _ADDED = {
     ),
     4: _Added(
         fields={
-            Settings: {"max_gain": "`max_gain`"},
+            Settings: {"max_gain": "`max_gain`", "own_data": _SAMPLES},
+            Hello: {"can_share": None, "patience": None, "counts": None},
+            Pace: {"shares_gradients": "shared gradients"},
+            State: {"passes": None},
             Call: {"waiting": None},
-            Update: {"bears_gain": None, "has_fixed_length": None, "warms_up": None, "processes": None},
+            Update: dict.fromkeys(("bears_gain", "has_fixed_length", "warms_up", "processes", "ending", "passes")),
         },
-        messages=(),
+        messages=(Term, Total),
         tensors=(),
     ),
 }

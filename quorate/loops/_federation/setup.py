@@ -26,6 +26,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
+from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.network.frames import Count
@@ -50,6 +51,8 @@ _Text = Annotated[str, Field(max_length=LONGEST_TEXT)]
 _Table = str | dict[str, Any]
 _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
+_DERIVED = ("program", "has_default_codec", "own_data")
+_OWN_STEPS = "; with `samples`, it counts the steps over all parties' data, so leave it out if a loader gives it"
 _OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
@@ -84,6 +87,7 @@ class Settings(BaseModel):
     auditor: AuditorSettings | None = None
     tolerance: Annotated[float, Field(ge=0, le=0.5)] = 0.0
     max_gain: Annotated[float, Field(ge=1, allow_inf_nan=False, strict=True)] | None = None
+    own_data: bool = False
 
     @classmethod
     def from_arguments(cls, program: Any, codec: Any, given: Mapping[str, Any]) -> Settings:
@@ -102,10 +106,11 @@ class Settings(BaseModel):
             )
         if program == "diloco" and not values.pop("finish_rounds", True):
             raise RecipeError("a server always finishes its rounds", "leave out `finish_rounds`")
+        own_data = read_own_data(values.pop("samples", None), values.get("weighting", "samples")) is not None
         if codec is not None:
             values["codec"] = codec
         for name, value in values.items():
-            known = [each for each in cls.model_fields if each not in ("program", "has_default_codec")]
+            known = [each for each in (*cls.model_fields, "samples") if each not in _DERIVED]
             if name not in known:
                 hint = suggest_protection(name) or suggestion(name, known)
                 raise RecipeError(f"a loop in a federation has no setting `{name}`", hint)
@@ -114,7 +119,7 @@ class Settings(BaseModel):
         if "outer_optimizer" in values and program != "diloco":
             raise RecipeError(f'"{program}" has no setting `outer_optimizer`', 'leave it out, or use "diloco"')
         try:
-            settings = cls.model_validate({**values, "program": program})
+            settings = cls.model_validate({**values, "program": program, "own_data": own_data})
         except ValidationError as error:
             first = error.errors()[0]
             name = str(first["loc"][0])
@@ -136,10 +141,13 @@ class Settings(BaseModel):
 
     @property
     def word_bits(self) -> int:
-        """The least length of a masked word; an audited period has no residual, and so needs more."""
+        """The least length of a masked word; an audited period has no residual, and so needs more.
+
+        So do parties whose words are weighted by their rows; "auto" takes local steps only if these are nearly equal.
+        """
         if self.codec == "identity":
             return 32
-        return 16 if self.audits else 8
+        return 16 if self.audits or (self.own_data and self.program != "auto") else 8
 
     @property
     def pinned(self) -> frozenset[bytes] | None:
@@ -149,7 +157,7 @@ class Settings(BaseModel):
     def describe(self) -> str:
         """Return the program and the settings that it uses, in words."""
         own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
-        named = {"program", "period", "fragments", "codec", "has_default_codec", "members", "auditor"}
+        named = {"program", "period", "fragments", "codec", "has_default_codec", "members", "auditor", "own_data"}
         others = self.model_dump(exclude=named, exclude_defaults=True)
         own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
         return ", ".join([self.program, *own])
@@ -168,6 +176,11 @@ class Settings(BaseModel):
             raise RecipeError("this aggregator trusts one worker, which may leave", 'aggregator="multi_krum"')
         if is_robust(aggregator) and self.weighting != "samples":
             raise RecipeError("a robust aggregator takes no weights, since workers could lie", "leave out `weighting`")
+        if self.own_data and (is_robust(aggregator) or self.audits):
+            raise RecipeError(
+                "a robust aggregator and `audits` believe no worker, but `samples` weights each by its own word",
+                "leave out `samples`, so that each worker counts equally, and passes over its own data",
+            )
         require_valid_trust(self)
         self.build_outer_optimizer()
         count_needed_updates(aggregator)
@@ -259,6 +272,7 @@ class Setup(BaseModel):
         )
         has_bounded_steps = self.is_adaptive or is_adam(self.optimizers)
         method = replace(method, has_bounded_steps=has_bounded_steps, max_gain=settings.max_gain)
+        method = replace(method, own_data=settings.own_data)
         if settings.secure_aggregation:
             return replace(method, summed=FEWEST_SUMMED, may_coarsen=False)
         return method
@@ -316,8 +330,11 @@ class Setup(BaseModel):
         if other.frozen != self.frozen:
             return "it has another model: its frozen parameters, which are never sent, have other values"
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
+            if ours != theirs and name == "own_data":
+                return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
             if ours != theirs:
-                return f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
+                text = f"its `{name}` is {theirs!r}, but the run's is {ours!r}"
+                return text + _OWN_STEPS if name == "steps" and self.settings.own_data else text
         if any(getattr(other, name) != getattr(self, name) for name in ("is_adaptive", "lookahead", "adaptive_rate")):
             text = "it has another kind of optimizer, for which `auto` would choose other local steps"
             difference = compare_optimizers(self.optimizers, other.optimizers)

@@ -41,7 +41,8 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
         iterable: The same on all workers: a loader, a list or another iterable of batches, a `range` of steps, or one
             of these within `enumerate` or `tqdm`. Its counts are those of one machine. They include the last one, and
             those for which the loop has a condition such as `step % 100 == 0`. A loader that is split already, as by
-            a `DistributedSampler`, is used as it is.
+            a `DistributedSampler`, is used as it is. With `samples=` in `quorate.distributed`, it has this worker's own
+            data. A pass, and its `len`, then stand for the data of all workers, and a short loader begins again.
 
     Raises:
         QuorateError: When it is iterated, if the processes have drawn different hold-out sets, or if two such loops or
@@ -147,7 +148,7 @@ class _SplitWork:
         return getattr(self._iterable, name)
 
     def __len__(self) -> int:
-        return len(self._iterable)
+        return _get_work().count_items(self._iterable) if OPEN.get() else len(self._iterable)
 
     def __iter__(self) -> Iterator[Any]:
         if not OPEN.get():

@@ -11,11 +11,14 @@ from typing import Any
 
 import torch
 
+from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.data_check import Verdict, compare_data, require_no_overlap
 from quorate.loops._work.items import Counts, Items, PassItems, is_sequence
 from quorate.loops._work.loaders import find_length, has_indices, keeps_position
+from quorate.loops._work.own_data import OwnPasses, count_epochs
+from quorate.loops._work.own_schedules import Stretched, follow_own_loaders
 from quorate.loops._work.passes import Passes
 from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
@@ -59,6 +62,10 @@ _MERGED_STEPS = (
     " thus replaces {processes} of one machine's schedule, but `split_work` can't raise its learning rate, so the model"
     " may end worse. Give `split_work` the whole loader; with Accelerate, leave it out of `accelerator.prepare`, and"
     " multiply the schedule's warm-up and length by `accelerator.num_processes`"
+)
+_OWN_STEPS = (
+    "Opacus counts this party's batches, so `split_work` leaves its passes as they are. If its loop ends before the"
+    " others', the run goes on without its data"
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
@@ -110,6 +117,11 @@ class Work:
         self._body_sets_mode = False
         self._begun = 0  # passes, also those over split data
         self._is_open = False
+        self._own: OwnPasses | None = None
+        self._party = loop._transport.party
+        if self._party.own is not None and not self._party.keeps_steps:
+            self._own = OwnPasses(self._party, len(loop.shares) if loop._has_server else 1)
+        self._stretched: list[Any] = []
         if loop._has_server and UNSPLIT:
             loop._transport.warn(
                 f"`quorate.split_work` at {UNSPLIT.pop()} came before the federation was known, and so has no effect;"
@@ -133,15 +145,64 @@ class Work:
         if not self._has_compared:
             self._has_compared = True
             self._script.may_repeat_data = False
-            verdict = self._compare_shards(self._compare_workers(iterable, source))
-            if verdict in _NOTES:
+            if self._party.own is None:
+                verdict = self._compare_shards(self._compare_workers(iterable, source))
+            else:
+                verdict = Verdict.SAME if self._own is not None else Verdict.SPLIT
+            if self._party.keeps_steps and self._party.own is not None:
+                self.loop._transport.log(_OWN_STEPS)
+            elif verdict in _NOTES:
                 notes = _NOTES if self.loop._transport.shards == 1 else _NOTES | {Verdict.SPLIT: _SPLIT_OVER_NODES}
                 self.loop._transport.log(notes[verdict])
             if verdict != Verdict.SPLIT:
                 schedulers = self._objects.list_schedulers(self._script.optimizers)
+                if self._own is not None:
+                    schedulers = self._stretch_schedules(self._own, iterable, schedulers)
                 self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
                 self.loop._on_finish = self._finish
         return self.passes
+
+    @property
+    def has_own_data(self) -> bool:
+        """Whether a pass is longer than this party's data."""
+        return self._own is not None
+
+    def count_items(self, iterable: Any) -> int:
+        """Return the length of a pass over an iterable; a party's first call waits for the others'."""
+        length = len(iterable)
+        data = iterable.iterable if is_bar(iterable) else iterable
+        if self._own is None or self.is_validation() or self._own.counts_steps(data):
+            return length
+        return self._own.count_items(data)
+
+    def _stretch_schedules(self, own: OwnPasses, iterable: Any, schedulers: Sequence[Any]) -> list[Any]:
+        """Return what stands for a party's schedulers in the run's epochs."""
+        data = iterable.iterable if isinstance(iterable, Begun) else iterable
+        if own.counts_steps(data):
+            return list(schedulers)
+        items = own.count_items(data)
+        own_items = find_length(data) or items
+        epochs = count_epochs(list_consumers(sys._getframe()))
+        if epochs and own_items < items and self._length == epochs * own_items:
+            raise QuorateError(
+                f"`steps` is {self._length}, as for {epochs} epochs over this party's loader, but an epoch over all"
+                f" parties' data has {items} batches",
+                "leave out `steps`",
+            )
+        self._party.log(f"an epoch over all parties' data has {items} batches, and this party's loader has {own_items}")
+        pooled = [self._length, epochs and epochs * items]
+        self._stretched = follow_own_loaders(self._party, schedulers, own_items, own.has_equal_lengths, pooled)
+        self._party.has_own_schedules = bool(self._stretched)
+        clock = self._script.clock
+        return [
+            Stretched(each, own_items / items, clock, self._stack) if self._is_stretched(each) else each
+            for each in schedulers
+        ]
+
+    def _is_stretched(self, scheduler: Any) -> bool:
+        """Return whether a scheduler, or one that holds it, is stretched."""
+        inner = [part for each in self._stretched for part in vars(each).get("_schedulers", ())]
+        return any(scheduler is each for each in (*self._stretched, *inner))
 
     def _compare_shards(self, verdict: Verdict) -> Verdict:
         """Return one verdict for the processes of a sharded model, which need one clock, or none."""
@@ -175,7 +236,7 @@ class Work:
     def _finish(self, own_seconds: float, workers: int) -> None:
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers)
-        if self._knows_torchrun and workers > 1 and self.passes.calls.follows_scheduler:
+        if self._knows_torchrun and not self._stretched and workers > 1 and self.passes.calls.follows_scheduler:
             for scheduler in self.passes.calls.schedulers:
                 if problem := _describe_wrong_length(scheduler, workers):
                     self.passes.warn(problem)
@@ -221,14 +282,16 @@ class Work:
         if self.passes is not None:
             self.passes.draws.end()
         is_counting = find_first_count(iterable) is not None
+        if self._own is not None:
+            is_counting = self._own.counts_steps(iterable)
         data = iterable
-        if not (is_counting or is_sequence(iterable) or has_indices(iterable)):
+        if self._own is None and not (is_counting or is_sequence(iterable) or has_indices(iterable)):
             data = Begun(iterable, begun)
         source = read_source()
         is_first = not self._has_compared
         passes = self.open_passes(data, source)
         seed = None
-        if passes is None or is_split(iterable, self.loop._transport.shards):
+        if passes is None or (self._own is None and is_split(iterable, self.loop._transport.shards)):
             schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
             items = self._run_as_it_is(data, Schedulers(schedulers))
         else:
@@ -303,7 +366,9 @@ class Work:
         first = find_first_count(data)
         cursor, clock.cursor = clock.cursor, []
         items: PassItems
-        if first is not None:
+        if self._own is not None and not self._own.counts_steps(data):
+            items = self._own.begin(data)
+        elif first is not None:
             items = Counts(first, find_length(data))
         elif isinstance(data, Begun) and keeps_position(data.iterable):
             if cursor:
@@ -331,7 +396,8 @@ class Work:
         around = {id(read_names(each).get("self")) for each in frames[:-1]}
         passes.bars.follow(each for each in values if is_bar(each) and id(each) not in around)
         if not self._objects.has_schedulers:
-            passes.calls.add(each for each in values if is_scheduler(each, self._script.optimizers))
+            found = (each for each in values if is_scheduler(each, self._script.optimizers))
+            passes.calls.add(each for each in found if not self._is_stretched(each))
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
             self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts)

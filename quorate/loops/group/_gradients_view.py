@@ -79,7 +79,7 @@ class GradientsView(TensorsView):
     To replace the gradients, call `write_aggregate` for all slices, and then `finish_writing`.
 
     Args:
-        exchange: The implementation of `FlatView.exchange`.
+        exchange: The implementation of `FlatView.exchange`, if a program gets this view.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class GradientsView(TensorsView):
         parameters: Sequence[Tensor],
         get_buffer: Callable[[str], Tensor],
         placeholders: Placeholders,
-        exchange: Callable[..., Coroutine[Any, Any, tuple[Tensor, Tree]]],
+        exchange: Callable[..., Coroutine[Any, Any, tuple[Tensor, Tree]]] | None = None,
     ) -> None:
         super().__init__(layout, parameters, get_buffer)
         self._placeholders = placeholders
@@ -102,6 +102,7 @@ class GradientsView(TensorsView):
 
     def exchange(self, *arguments: Any) -> Coroutine[Any, Any, tuple[Tensor, Tree]]:
         """Replace the gradients by their aggregate."""
+        assert self._exchange is not None
         return self._exchange(*arguments)
 
     def remember_statistics(self) -> None:

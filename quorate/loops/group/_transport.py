@@ -21,6 +21,7 @@ from quorate.core.errors import QuorateError
 from quorate.engines.processes._machine_node import MachineNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.loops._parties.party import SHARDED, OwnData, Party
 from quorate.loops.group._attendance import Attendance, Meeting
 from quorate.loops.group._catching_up import CatchingUp, describe_passed_steps
 from quorate.loops.group._equal_optimizers import equalize_optimizer
@@ -28,6 +29,7 @@ from quorate.loops.group._gradient_gain import GradientGain
 from quorate.loops.group._loads import LoadAdoption
 from quorate.loops.group._machines import describe_machines, find_machines
 from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
+from quorate.loops.group._parties import GroupSharing, GroupSums
 from quorate.loops.group._uneven_inputs import Event, UnevenInputs
 from quorate.loops.group._whole_saves import save_whole_files
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
@@ -95,6 +97,7 @@ class GroupTransport:
         seed: int,
         steps: int | None,
         max_gain: float | None = None,
+        own: OwnData | None = None,
     ) -> None:
         self._began = time.monotonic()
         self._seed = seed
@@ -109,7 +112,10 @@ class GroupTransport:
         self.workers: int = replicas.node.size
         program, undoes_merges = _choose_program(script, program, self.model.everyone)
         self.shards = node.size // self.workers
-        self._machine = _join_machines(program, self.model)
+        self.party = Party(own, GroupSums(replicas), max_gain, self.warn, self.log)
+        if own is not None:
+            weights = self._count_parties(program, weights)
+        self._machine = None if own is not None else _join_machines(program, self.model)  # each process is a party
         statistics = assign_statistics(script.model, script.optimizers)
         self.loops = [
             OptimizerLoop(
@@ -147,11 +153,28 @@ class GroupTransport:
         self.synchronised_at = time.monotonic()
         self.number = next(_COMPARISONS.setdefault(node, itertools.count()))
 
+    def _count_parties(self, program: Program, weights: Sequence[float] | None) -> Sequence[float]:
+        """Return the weights of workers that have their own data."""
+        if self.model.is_sharded:
+            raise QuorateError(*SHARDED)
+        if weights is not None:
+            raise QuorateError("`samples` decides the workers' weights", "leave out `weights`")
+        self.party.count_rows()
+        traits = get_traits(program)
+        if not traits.chooses_strategy:
+            name = get_program_name(program) or "this program"
+            self.party.warn_of_program(name, self._script.model, not traits.equal_replicas)
+        return [each / self.workers for each in self.gather(self.party.weight)]
+
     def start(self, stack: ExitStack) -> None:
         """Start the programs from the model of rank 0, and silence DDP."""
         if self._machine is not None:
             self.log(describe_machines(self._machine.machines))
             stack.enter_context(replace_attributes(self._node, _sum_by_machines=self._machine.sum_over_processes))
+        self._sharing = GroupSharing(self.party, self._script.model, self.loops)
+        stack.callback(self._sharing.close)
+        if self._traits.chooses_strategy and self._machine is None and not self.model.is_sharded:
+            self._sharing.offer()
         self.buffers = BufferSync(self.model.outside, follows_ddp=self._traits.equal_replicas)
         stack.callback(self.buffers.close)
         for loop in self.loops:
@@ -188,6 +211,8 @@ class GroupTransport:
         """Exchange the gradients, unless the script has read them before."""
         loop = self.loops[optimizer]
         factors = loop._begin_update()
+        if (shared := self._sharing.take_factors(optimizer)) is not None:
+            return self._complete(optimizer, shared) if self.party.bears_gain else shared
         if loop._gain is not None:
             factors = self._complete(optimizer, factors._replace(gain=loop._gain))
         elif loop in self._gains and loop._has_synchronised and self._script.clock.is_running:
@@ -238,6 +263,7 @@ class GroupTransport:
         responses = [StepResponse(*each) for each in self.gather(self._script.observe_steps())[0]]
         trials = GainTrials(self._script.optimizers, responses, self.loops[0].training.max_gain)
         self._trials = trials
+        self.party.responses = responses
         for number, loop in enumerate(self.loops):
             loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
             loop.training.rates.patience = _CLOCKS_APART
@@ -247,7 +273,7 @@ class GroupTransport:
             loop.training._collectives.site = frozenset(self.model.site)
             if may_average and not responses[number].obstacle:
                 self._gains[loop] = GradientGain(loop, self.model.replicas, responses[number])
-                loop._after_average = self._gains[loop].measure
+                loop._after_average = partial(self._measure_gain, loop)
         if not all(each in self._gains or each.training.adapts_rate for each in self.loops):
             self.warn(trials.explain_no_gain())
         else:
@@ -257,6 +283,10 @@ class GroupTransport:
         seed = self.gather(torch.initial_seed() % (1 << 32) + self._seed)[0]
         place = Place(self.model.replicas.node.rank, self.workers, seed, shard=self.model.shard)
         return place._replace(get_speeds=lambda: self.loops[0].training.followers)
+
+    def _measure_gain(self, loop: OptimizerLoop) -> None:
+        if not loop._has_shared:  # shared gradients have their own measurement
+            self._gains[loop].measure()
 
     def begin_pass(self) -> None:
         """Begin a section of the script."""

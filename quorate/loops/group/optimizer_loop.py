@@ -114,6 +114,8 @@ class OptimizerLoop:
             self.training.rates = MachineRates(optimizer, machine)
             self.training.processes = tuple(map(len, machine.machines))
         self._keeps_gradients = False
+        self._share: Callable[[bool], None] | None = None  # takes the place of an exchange while the program wants that
+        self._has_shared = False  # in the present step
         self._before_exchange = before_exchange
         self.after_step: list[Callable[[bool], None]] = []
         """Called at the end of each step, with whether the workers have synchronised in it."""
@@ -387,13 +389,15 @@ class OptimizerLoop:
         self._was_scaled = is_scaled
         self._on_step()
         self._before_exchange(self)
-        if not self.training.rates.were_compared:  # later, a worker may wait for the update of another
+        # Later, a worker may wait for the update of another.
+        if not self.training.rates.were_compared and not self.training.shares_gradients:
             self.compare_rates()
         self._exchanged = True
         self.steps += 1
         self.is_averaged = False
         follows_average = self._has_synchronised
         self._has_synchronised = False
+        self._has_shared = False
         self._view.begin_step()
         self._is_scaled = is_scaled
         try:
@@ -420,6 +424,10 @@ class OptimizerLoop:
     def _compare_rates_if_due(self, follows_average: bool) -> None:
         """Compare the learning rates just after the workers have waited for each other anyway."""
         rates = self.training.rates
+        if self._has_shared:  # all step at the mean of their rates
+            if self.steps >= self._comparison_due and not self.training.is_uneven:
+                self._keep_replicas_equal()
+            return
         had_followers = self._has_followers
         self._has_followers = bool(self.training.followers)
         if self._has_followers:  # the rates travel with the rounds
@@ -502,7 +510,9 @@ class OptimizerLoop:
         self._sender.cancel()
 
     def _announce_exchange(self, *arguments: Any) -> None:
-        if not self._keeps_gradients:
+        if self.training.shares_gradients:
+            self._gradients.remember_statistics()
+        elif not self._keeps_gradients:
             self._sender.announce(*arguments)
 
     async def _exchange_in_place(self, exchange: Exchange, state: Tree, *arguments: Any) -> tuple[Tensor, Tree]:
@@ -510,6 +520,10 @@ class OptimizerLoop:
         if self._keeps_gradients:
             return self._gradients, state
         self._has_synchronised = True
+        if self._share is not None and self.training.shares_gradients:
+            self._has_shared = True
+            self._share(self._is_scaled)
+            return self._gradients, state
         return await self._sender.run(exchange, state, *arguments)
 
     def _warn_of_skipped_step(self) -> None:

@@ -217,6 +217,9 @@ class LoopTraining:
         self.why_all_step = NOT_YET_KNOWN
         self.why_all_lead: Callable[[], str] = str
         self.has_same_data = False
+        self.can_share_gradients = False
+        self.shares_gradients = False
+        self.are_data_alike = False
         self.cycle = 0
         self.average_cost = 0.0
         self.max_gain: float | None = None

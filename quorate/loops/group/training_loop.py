@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.loops._parties.party import read_own_data
 from quorate.loops.group._loads import find_share
 from quorate.loops.group._meetings import Meetings
 from quorate.loops.group._transport import GroupTransport
@@ -62,7 +63,7 @@ class DistributedLoop(Loop):
         weights: The weights of the workers in averages, the same on all; they sum to 1. None: equal weights.
         seed: The seed of stochastic codecs.
         steps: The step of the first optimizer after which the workers average, as at the end of the context.
-        max_gain: See `quorate.distributed`.
+        max_gain: See `quorate.distributed`, as for `samples` and `weighting`.
 
     Raises:
         QuorateError: If optimizers share a parameter, or one calls its closure at other weights. At the end of the
@@ -95,10 +96,13 @@ class DistributedLoop(Loop):
         seed: int = 0,
         steps: int | None = None,
         max_gain: float | None = None,
+        samples: int | None = None,
+        weighting: str = "samples",
     ) -> None:
         """Unwrap the model and optimizers, and attach the distributed program to each optimizer."""
         script = WatchedScript(model, optimizer)
-        self._group = GroupTransport(script, program, node, exchange or Exchange(), weights, seed, steps, max_gain)
+        own = read_own_data(samples, weighting)
+        self._group = GroupTransport(script, program, node, exchange or Exchange(), weights, seed, steps, max_gain, own)
         self._node = node
         self._model = self._group.model
         self._loops = self._group.loops

@@ -8,6 +8,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from torch import Tensor
 
+from quorate.loops._parties.party import Party
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import Place
 
@@ -17,8 +18,6 @@ class Transport(Protocol):
 
     steps_locally: bool
     """Whether the workers' models may differ between steps."""
-    reads_gradients: bool
-    """Whether `before_update` needs the gradients."""
     exchanges_gradients: bool
     """Whether it may replace them, which it can do only for whole backward passes."""
     extrapolates: bool
@@ -27,6 +26,12 @@ class Transport(Protocol):
     """The number of workers; in a federation, that for which the run has waited."""
     shards: int
     """The processes over which FSDP2 shards the model, and which together are one machine; 1 without it."""
+    party: Party
+    """This worker among the others, if their data differ."""
+
+    @property
+    def reads_gradients(self) -> bool:
+        """Whether `before_update` needs the gradients."""
 
     def start(self, stack: ExitStack) -> None:
         """Give this worker the common model; closing `stack` disconnects it."""

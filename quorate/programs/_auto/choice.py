@@ -37,6 +37,8 @@ from quorate.programs._local_steps.planner import (
     plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
+from quorate.programs._local_steps.skew import describe_skew
+from quorate.training._script import Script
 
 _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than load balancing takes
 _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
@@ -44,6 +46,7 @@ _FIRST_LIMITS = Limits(period=_FIRST_PERIOD, cycle=inf)  # of a loop that begins
 _STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
 _COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get only this share of a loop's time
 _SQUARES_SIZE = 0.16  # of a piece of Adam's mean squares, relative to the changes of all fragments
+_SHARED, _JUDGED = 13, 80  # steps between two looks at the verdict of shared gradients, and those that may bring one
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
 
@@ -52,6 +55,9 @@ class Chooser(Policy):
 
     async def check(self, before: Choice) -> Choice:
         """Begin with a few timed steps; later, adapt the limits to the drift, and choose the next strategy."""
+        script = self.training.script
+        if script is not None and script.shares_gradients:
+            return await self._share_gradients(script, before)
         if not before.way.until:
             return await self._begin(before)
         if before.timings is not None and not before.timings.alone:  # the first steps have just been timed
@@ -67,9 +73,28 @@ class Chooser(Policy):
             limits = replace(limits, period=1, cycle=0.0, period_hold=3 * self.node.done)
         if self.node.crew is not None:
             self.node.crew.has_verdict |= drift.systematic is not None
+        if script is not None and limits.skew and not before.limits.skew:
+            script.report(f"step {self.node.done + 1}: {describe_skew(limits.skew)}")
+        if script is not None and limits.skew and script.can_share_gradients:
+            return await self._share_gradients(script, replace(before, limits=limits))
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
         return await self._choose(before, drift, taken, limits, must_measure=self.node.is_check_due)
+
+    async def _share_gradients(self, script: Script, before: Choice) -> Choice:
+        """Leave the exchange to the script, until it finds that the workers' data are alike."""
+        done = self.node.done
+        way = Way(until=done + _SHARED if done < _JUDGED else self.steps, reason=DIFFERENT_DATA)
+        script.shares_gradients = True
+        if not before.way.is_synchronous:
+            await self.node.change_to(way)
+        if self.node.crew is not None:
+            self.node.crew.dismiss()
+        if not script.are_data_alike or before.limits.skew or self.undoes_merges:
+            return Choice(way, before.limits)
+        script.shares_gradients = False
+        await self.node.change_to(way)  # from whose model local steps begin
+        return await self._begin(Choice(Way(), before.limits))
 
     @property
     def _must_stream(self) -> bool:

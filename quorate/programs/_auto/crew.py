@@ -13,7 +13,7 @@ from quorate.programs._auto.script_links import measure_each_link
 from quorate.programs._auto.timings import Timings, _gather_rows, forecast_streams
 from quorate.programs._auto.ways import Way
 from quorate.programs._local_steps.followers import FollowerAverager, LeaderAverager
-from quorate.programs._local_steps.planner import IN_GROUP, RISK_OF_SKEW, Workers, describe_rare_averages, plan_rounds
+from quorate.programs._local_steps.planner import IN_GROUP, Workers, describe_rare_averages, plan_rounds
 from quorate.programs._local_steps.roster import Machine, Roster, differ_clearly, plan_roster
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._scaling import explosions
@@ -71,6 +71,12 @@ class Crew:
             return StreamAverager
         return LeaderAverager if self._node.rank in self.roster.leaders else FollowerAverager
 
+    def dismiss(self) -> None:
+        """Let all workers lead, since they no longer stream."""
+        self.roster = None
+        self.is_check_due = False
+        self._script.followers = {}
+
     async def plan(
         self, way: Way, before: Way, timings: Timings, workers: Workers, exchange: Exchange, done: int, is_free: bool
     ) -> Way:
@@ -99,8 +105,6 @@ class Crew:
             way = Way.from_rounds(forecast.rounds, self._node.size, forecast.link.is_coarse)
             way = replace(way, seconds=forecast.seconds)
             self._script.followers = {rank: each.speed for rank, each in self.roster.followers.items()}
-        if not is_free:
-            self._tell("skew", f"since the workers' data differ, {RISK_OF_SKEW}")
         if text := describe_rare_averages(way.period):
             self._tell("rare", text)
         has_changed = leaders != (self.roster and self.roster.leaders)

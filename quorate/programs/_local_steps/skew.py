@@ -15,6 +15,15 @@ _LEAST_DIFFERENCE = 0.2  # of the steps' squared length; smaller differences las
 _MOST_REMEMBERED = 0.5  # with more, the optimizer's own memory hides that of the data
 
 
+def describe_skew(skew: float) -> str:
+    """Return what a script should know once its workers' data are found to differ."""
+    return (
+        f"the workers' data differ ({skew:.0%} of their drift is systematic), and local steps on such data may leave"
+        " the model far worse than one that is trained on the pooled data. If each worker has its own, give"
+        " `samples=len(dataset)` to `quorate.distributed`, which protects the model from the first step"
+    )
+
+
 def can_find_skew(momentum: float) -> bool:
     """Return whether an optimizer's momentum fades soon enough."""
     return momentum**LAG < _MOST_REMEMBERED

@@ -30,6 +30,7 @@ from quorate.programs._rounds.messages import (
     Report,
     Result,
     State,
+    Total,
     Update,
     Upload,
     WantsModel,
@@ -132,6 +133,10 @@ class ServerAverager:
         """Whether the server has replaced the model, and the step; whoever counts the steps resets this."""
         self.stays = False
         """Whether the connection outlasts the run, until `say_farewell`."""
+        self.welcomes = 0
+        """How often the server has welcomed this worker, each time without its earlier terms."""
+        self.total: Packet | None = None
+        """The answer to the last term, until whoever waits for it takes it."""
         self._faults = 0
         self._recent_faults = 0
         self._good_changes = 0  # that rounds have taken since the last fault
@@ -166,6 +171,28 @@ class ServerAverager:
     def send(self, fragment: int, step: int) -> None:
         """Send a fragment for the round at a step; if its last change still waits at the server, only the step."""
         self._send_update(self._list_free([fragment]), step)
+
+    def send_step(self, step: int) -> None:
+        """Tell the server not to wait for this worker in the round at a step."""
+        self._send_update([], step)
+
+    def is_in_transit(self, fragment: int) -> bool:
+        """Return whether no result has taken the last change of a fragment."""
+        return fragment in self._in_transit
+
+    async def set_next_aside(self) -> None:
+        """Wait for the next packet, and keep it for later if it would change the model."""
+        arrival = await self._link.receive(None)
+        assert arrival is not None
+        if isinstance(arrival.packet.header, Call | Total):
+            self._handle(arrival)
+        else:
+            self._arrivals.append(arrival)
+
+    @property
+    def must_reconnect(self) -> bool:
+        """Whether a packet has been set aside without which the server takes nothing from this worker."""
+        return any(isinstance(each.packet.header, Welcome | WantsModel) for each in self._arrivals)
 
     def answer(self, step: int) -> None:
         """Send all fragments once for each result, as a follower does."""
@@ -235,7 +262,7 @@ class ServerAverager:
     def drop_progress(self, missed: int) -> None:
         """Continue from the common model after missing many steps; a codec's residual is as old as a late update."""
         self._link.log(Problem(f"this worker has missed {missed} steps, so its unsent progress is too old to be used"))
-        self._discard_steps()
+        self.discard_steps()
 
     @property
     def _is_ending(self) -> bool:
@@ -361,6 +388,8 @@ class ServerAverager:
             self._handle_welcome(header, tensors)
             if PARAMETERS in tensors:
                 self._measured["model_download"] = _find_seconds_per_byte(arrival)
+        elif isinstance(header, Total):
+            self.total = arrival.packet
         elif not self.training or not isinstance(header, Call | Result):
             raise InvalidMessage(f"the server has sent an unexpected `{header.kind}`")
         elif isinstance(header, Call):
@@ -423,6 +452,7 @@ class ServerAverager:
 
     def _handle_welcome(self, welcome: Welcome, tensors: Mapping[str, Message]) -> None:
         worker = self._link.note_welcome()
+        self.welcomes += 1
         model = read_model(tensors, self._method.templates) if PARAMETERS in tensors else None
         if not self.training:
             self.welcome = welcome
@@ -438,7 +468,7 @@ class ServerAverager:
             self.changed.append(slice(0, len(self._replica.common)))
             self._wants_model = False
         if self.is_replaced and welcome.replaces:
-            self._reload()
+            self.reload()
         elif not self.training or (model is not None and not self._describe()["made"]):
             self._load_common()  # there is no progress to keep
         self.training = welcome.training
@@ -529,14 +559,14 @@ class ServerAverager:
                 f"replace this machine; if all workers fail alike, {NOT_FINITE}, or give `outlier_ratio=None`",
             )
         self._link.log(Problem(f"step {self.state.step}: {why}; it reloads the run's model, and resets its optimizer"))
-        self._reload()
+        self.reload()
 
-    def _reload(self) -> None:
+    def reload(self) -> None:
         """Continue from the common model, with a new state of the optimizer."""
-        self._discard_steps()
+        self.discard_steps()
         self.reloads += 1
 
-    def _discard_steps(self) -> None:
+    def discard_steps(self) -> None:
         """Give up all steps that no round has taken."""
         self._in_transit = {fragment: each._replace(is_void=True) for fragment, each in self._in_transit.items()}
         self._replica.forget_changes()

@@ -319,6 +319,8 @@ def _find_overlap(forecast: Forecast, times: _Times) -> int:
 
 def describe_pace(pace: Pace) -> str:
     """Return a pace of `auto` in words."""
+    if pace.shares_gradients:
+        return "shared gradients"
     text = Rounds(pace.fragments, pace.period).describe()
     if pace.adaptive_rate:
         text += ", adaptive rate"

@@ -14,6 +14,8 @@ from quorate.core.messages import Message, Ragged, describe_message
 from quorate.core.prng import StepContext
 from quorate.exchange.aggregators._properties import is_mean
 from quorate.exchange.codecs._properties import get_final_codec, get_independent_block
+from quorate.exchange.codecs.identity import Identity
+from quorate.exchange.codecs.int8 import Int8
 from quorate.exchange.exchange import Exchange
 from quorate.programs._local_steps.change_buckets import BUCKET, ChangeBucket, make_bucket, make_fragments
 from quorate.programs._local_steps.fragments import Fragment, Outgoing, join_buckets
@@ -94,6 +96,7 @@ class Coding:
         self._device = device
         self.count = pace.fragments
         self._is_coarse = pace.is_coarse
+        self._is_fine = pace.shares_gradients  # its rare rounds should leave the model nearly as it is
         self._fragments: dict[tuple[bool, bool], list[Fragment]] = {}
         # One kernel then merges a worker's own message and the answer.
         self._shares_buckets = device != HOST and method.uplink.codec == method.downlink.codec
@@ -103,7 +106,9 @@ class Coding:
         key = (is_up or self._shares_buckets, is_final and self._method.streams)
         if key not in self._fragments:
             exchange = self._method.uplink if key[0] else self._method.downlink
-            if key[1]:
+            if self._is_fine and not isinstance(exchange.codec, Identity):
+                exchange = replace(exchange, codec=Int8())
+            elif key[1]:
                 exchange = replace(exchange, codec=get_final_codec(exchange.codec))
             elif self._is_coarse:
                 exchange = replace(exchange, codec=COARSE)

@@ -33,6 +33,7 @@ class Health:
         self._members = members
         self._has_bounded_steps = method.has_bounded_steps
         self._model_bytes = sum(each.nbytes for each in method.templates.values())
+        self.least_seconds = STALL_SECONDS
         ratio = None if method.is_robust else method.outlier_ratio
         self._outliers = {} if ratio is None else {part: Outliers(ratio) for part in _WHAT}
 
@@ -104,7 +105,7 @@ class Health:
         if not step_seconds:
             return _UNKNOWN_SECONDS + self._model_bytes / _SLOWEST_LINK
         transfer = member.delay if member.step_seconds else self._model_bytes / _SLOWEST_LINK
-        return max(STALL_SECONDS, _MISSED_UPDATES * pace.period * step_seconds) + 2 * transfer
+        return max(self.least_seconds, _MISSED_UPDATES * pace.period * step_seconds) + 2 * transfer
 
 
 def _measure_round(round: Round, part: str, pace: Pace) -> dict[int, Size]:

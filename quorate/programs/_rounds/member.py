@@ -27,6 +27,8 @@ class Member:
         faults: How often it has had to reload the model.
         heard: The time since which it owes an update.
         reached: The step of its last update; likewise its speed, the seconds of its steps, and its last delay.
+        position: The same step, or its clock if that is further.
+        has_finished: Whether its loop has ended by itself before the run, so that it has no steps left.
         is_sending: Whether an update has begun to arrive.
         share: Its share of the data, if that is known; `offer` is set until it has taken that.
     """
@@ -48,6 +50,8 @@ class Member:
     faults: int = 0
     heard: float = 0.0
     reached: int = 0
+    position: int = 0
+    has_finished: bool = False
     speed: float = 1.0
     step_seconds: float = 0.0
     delay: float = 0.0
@@ -63,6 +67,8 @@ class Member:
         self.has_ended = update.has_ended
         self.heard = now
         self.reached = update.step
+        self.position = max(update.step, 0 if update.schedule is None else update.schedule.clock)
+        self.has_finished |= update.ending == "own"
         self.speed = update.speed
         self.scale = update.scale
         self.step_seconds = update.step_seconds

@@ -28,6 +28,8 @@ LONGEST_NOTICE = 500
 """The limit of a text for a worker's user."""
 MOST_VALUES = 32
 """The limit of the names that scripts log."""
+MOST_COUNTS = 32
+"""The limit of the things that parties count together, and of the numbers of each."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
 """The flat parts of a model: trained parameters, running statistics, and the bytes of all other buffers."""
 _SAMPLED = 4096  # entries of a model that its checksum covers
@@ -41,6 +43,12 @@ Scale = Annotated[float, Field(ge=-200, le=200)]
 """The mean logarithm of Adam's mean squares."""
 Name = Annotated[str, Field(max_length=LONGEST_NAME)]
 Hexadecimal = Annotated[str, Field(max_length=512, pattern="^([0-9a-f]{2})*$")]
+Counts = Annotated[
+    dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
+]
+"""What parties have counted together, by name: their number, followed by the sums."""
+Ending = Literal["usual", "own", "run"]
+"""What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
 
 
 class InvalidMessage(RunError):
@@ -64,6 +72,7 @@ class Pace(_Header):
         is_coarse: Whether changes have the method's coarse codec.
         worth: That of the rule's `Decision`, from which a worker of 0.7 computes its gain.
         skew: That of the rule's `Conditions`.
+        shares_gradients: Whether the workers step with their mean gradient, and send their changes only when asked.
     """
 
     number: Count = 0
@@ -76,6 +85,7 @@ class Pace(_Header):
     is_coarse: bool = False
     worth: Annotated[float, Field(ge=0)] = 0.0
     skew: Annotated[float, Field(ge=0, le=1)] = 0.0
+    shares_gradients: bool = False
 
     @property
     def cycle(self) -> int:
@@ -89,7 +99,7 @@ class Pace(_Header):
 
     def has_same_rounds(self, other: Pace) -> bool:
         """Return whether an update for the other pace is valid under this one."""
-        names = ("number", "period", "fragments", "is_coarse")
+        names = ("number", "period", "fragments", "is_coarse", "shares_gradients")
         return all(getattr(self, name) == getattr(other, name) for name in names)
 
 
@@ -181,6 +191,8 @@ class Hello(_Header):
         inherits: Whether it can take over a share of the data by a `cursor`, unlike the workers of 0.6.
         holder: Its signed key as a holder of masks.
         auditor: Its public key, if it is an auditor, who only answers questions.
+        can_share: Whether it can share its gradients.
+        patience: The seconds for which a party waits for another one.
     """
 
     kind: Literal["hello"] = "hello"
@@ -197,6 +209,9 @@ class Hello(_Header):
     inherits: bool = False
     holder: Hexadecimal = ""
     auditor: Hexadecimal = ""
+    can_share: bool = False
+    patience: Seconds = 0.0
+    counts: Counts = {}
 
     def advance(self, state: State) -> Hello:
         """Return the state with which to connect again after a result or a welcome has arrived."""
@@ -231,6 +246,7 @@ class Update(_Header):
         has_fixed_length: Whether that trial has shown them to be equally long for all gradients.
         warms_up: Whether it has shown some to grow by themselves.
         processes: Those of its processes whose own steps it averages, as it does with a clock.
+        passes: If its loop ends a run of unknown length, its steps over the length of its loader; otherwise 0.
     """
 
     kind: Literal["update"] = "update"
@@ -262,6 +278,8 @@ class Update(_Header):
     has_fixed_length: bool = False
     warms_up: bool = False
     processes: Annotated[int, Field(ge=1, le=MOST_CALLS)] = 1
+    ending: Ending = "usual"
+    passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
 
 
 class Upload(_Header):
@@ -300,6 +318,7 @@ class State(_Header):
         faults: How often this worker has had to reload the model; it does so if this is more than it has.
         lag: For a follower, the steps between two results, each of which it answers with all fragments; otherwise 0.
         cursor: Where this worker is to continue in the data, until its updates show that it does.
+        passes: Those of the update that has ended the run.
     """
 
     version: Count
@@ -314,6 +333,7 @@ class State(_Header):
     schedule: Schedule | None = None
     lag: Count = 0
     cursor: Cursor | None = None
+    passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
 
 
 class Welcome(State):
@@ -382,7 +402,73 @@ class Reply(_Header):
     refusal: Annotated[str, Field(max_length=500)] = ""
 
 
-Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply
+class Term(_Header):
+    """A party's part of a sum, after which it waits for the `Total`; see `quorate.loops._federation.parties`.
+
+    Args:
+        sequence: Its number among this process's terms.
+        topic: Something to count once in a run, a wish to join the roll, a part of a step, a wish for the model to stay
+            as it is, or a validation.
+        name: That of the count or of the step's part; for a validation, the metric that chooses the best model.
+        clock: The script's, with its credit.
+        roll: The number of the party's roll, and `parties` its size.
+        committee: The number of the key holders for which it is masked.
+        numbers: The length of its exact part, and `entries` that of its rounded one.
+        is_fault: Whether it has no tensors, since the gradients are wrong; `is_scaled`: a `GradScaler` expects that.
+        are_alike: Whether the parties have found that they can take local steps.
+        gain: That of the last step.
+        names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
+    """
+
+    kind: Literal["term"] = "term"
+    sequence: Count
+    topic: Literal["count", "roll", "step", "pause", "pool"]
+    name: Name = ""
+    step: Count = 0
+    clock: Annotated[float, Field(ge=0, le=1e15)] = 0.0
+    roll: Count = 0
+    parties: Count = 0
+    committee: Count = 0
+    numbers: Annotated[int, Field(ge=0, lt=1 << 31)] = 0
+    entries: Count = 0
+    is_fault: bool = False
+    is_scaled: bool = False
+    are_alike: bool = False
+    gain: Annotated[float, Field(ge=1, le=LARGEST_BOOST)] = 1.0
+    names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()
+    maximizes: bool = False
+    version: Version = -1
+
+
+class Total(_Header):
+    """The answer to the `Term` with a sequence number.
+
+    Args:
+        parties: The number of terms in the sum, or of parties in a new `roll`; 0 if there is no sum.
+        step: That of the furthest party, as is `clock`.
+        committee: The number of the key holders for the next term; their keys come along if they are new.
+        repeats: Whether the term has to be sent again for these key holders.
+        calls_roll: Whether the next step begins with a new roll.
+        calls_round: Whether the parties send their changes after this step.
+        has_overflow: Whether all parties must let their `GradScaler` skip the step.
+        note: A text for the party's user.
+    """
+
+    kind: Literal["total"] = "total"
+    sequence: Count
+    parties: Count = 0
+    roll: Count = 0
+    step: Count = 0
+    clock: Annotated[float, Field(ge=0, le=1e15)] = 0.0
+    committee: Count = 0
+    repeats: bool = False
+    calls_roll: bool = False
+    calls_round: bool = False
+    has_overflow: bool = False
+    note: Annotated[str, Field(max_length=LONGEST_NOTICE)] = ""
+
+
+Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply | Term | Total
 HEADERS: TypeAdapter[Header] = TypeAdapter(Annotated[Header, Field(discriminator="kind")])
 
 

@@ -67,6 +67,7 @@ class Method:
         size: The number of all machines, for a codec's context; 0 if it is not fixed.
         summed: The fewest changes in a sum, if the server can read only sums; otherwise 0.
         has_bounded_steps: Whether no step moves a weight by much more than the learning rate, as with Adam.
+        own_data: Whether each worker has said that its data are its own; its `samples` are then its rows.
     """
 
     layout: Layout
@@ -95,6 +96,7 @@ class Method:
     size: int = 0
     summed: int = 0
     has_bounded_steps: bool = False
+    own_data: bool = False
 
     @property
     def streams(self) -> bool:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from math import inf
 
 from quorate.programs._rounds.member import Member
@@ -31,15 +31,17 @@ class QuorumWatch:
         self._present = present
         self._notice_due = inf
 
-    def take_notices(self, step: int, now: float) -> list[tuple[int, Packet]]:
-        """Return the packets that are due, each with its worker."""
+    def take_notices(self, step: int, now: float, awaited: str = "") -> list[tuple[int, Packet]]:
+        """Return the packets that are due, each with its worker; `awaited` is a result of `describe_workers`."""
         active = [worker for worker, each in self._present.items() if not each.is_stalled]
-        if len(active) >= self._needed:
+        if len(active) >= self._needed and not awaited:
             self._notice_due = inf
             return []
-        text = f"step {step}: waiting for workers; a round needs {self._needed}, and has {len(active)}"
-        if missing := self._describe_missing():
-            text += f": {missing}"
+        text = f"step {step}: waiting for other parties: {awaited}"
+        if len(active) < self._needed:
+            text = f"step {step}: waiting for workers; a round needs {self._needed}, and has {len(active)}"
+            missing = [each for each in self._members if each not in active]
+            text += f": {self.describe_workers(missing)}" if missing else ""
         self._observer.note_waiting(text)
         if self._notice_due == inf:
             self._notice_due = now + _FIRST_NOTICE
@@ -49,14 +51,12 @@ class QuorumWatch:
         packet = Packet(Call(step=0, waiting=text[:LONGEST_NOTICE]))
         return [(worker, packet) for worker in active if self._present[worker].is_welcome]
 
-    def _describe_missing(self) -> str:
-        """Name the workers that have left or hang, beginning with those that were heard last."""
+    def describe_workers(self, workers: Iterable[int]) -> str:
+        """Name some workers that are waited for, beginning with those that were heard last."""
         parts = []
-        for worker, member in sorted(self._members.items(), key=lambda each: -each[1].heard):
-            if worker not in self._present:
-                parts.append(f"`{self._observer.name(worker)}` is not connected")
-            elif member.is_stalled:
-                parts.append(f"`{self._observer.name(worker)}` sends nothing")
+        for worker in sorted(set(workers) & self._members.keys(), key=lambda each: -self._members[each].heard):
+            state = "sends nothing" if worker in self._present else "is not connected"
+            parts.append(f"`{self._observer.name(worker)}` {state}")
         if len(parts) > _MOST_NAMED:
             parts[_MOST_NAMED:] = [f"and {len(parts) - _MOST_NAMED} more"]
         return ", ".join(parts)

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple, Protocol
 from pydantic import BaseModel
 
 from quorate.core.trees import Tree
-from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.messages import Counts, Pace
 from quorate.programs._rounds.scripts import Scripts
 
 ProblemKind = Literal["fault", "stalled", "lost", "excluded", "differs"]
@@ -28,6 +28,7 @@ class Record(BaseModel):
         workers: The numbers of those that were connected at the end of the last round.
         suspects: Those that have evaded an audit, and `excluded` those that have failed one.
         warms_up: Whether newcomers shorten their first steps; a run of an earlier release keeps its results.
+        passes: See `State`.
     """
 
     training: int
@@ -42,6 +43,8 @@ class Record(BaseModel):
     suspects: list[int] = []
     excluded: list[int] = []
     warms_up: bool = False
+    counts: Counts = {}
+    passes: float = 0.0
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""

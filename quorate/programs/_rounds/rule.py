@@ -8,7 +8,7 @@ round of its fragment. Where f workers may lie, each decision needs f + 1 of the
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from types import MappingProxyType
@@ -139,6 +139,25 @@ class RoundRule:
         self._leads: deque[tuple[int, float]] = deque(maxlen=_REMEMBERED)  # with the time of each
         self._upload_seconds = 0.0  # of the update that has begun the end
         self._end_time: float | None = None  # at which enough workers had finished
+        self.awaited: Collection[int] = ()
+        """The workers for which each round waits, however long that takes."""
+        self.expects_return = False
+        """Whether the run goes on although all present workers have ended."""
+
+    @property
+    def has_due_round(self) -> bool:
+        """Whether a worker has reached the step of a regular round that has not ended."""
+        return self._find_next_step() is not None
+
+    def list_awaited(self) -> list[int]:
+        """Return those of `awaited` that have not reached the round that is due."""
+        ready = self._list_ready(self._find_next_step() or 0)
+        return [each for each in self.awaited if each in self._present and each not in ready]
+
+    def make_empty_round(self, is_last: bool) -> Round:
+        """Return a round without changes, by which the workers learn of another pace, or of the run's end."""
+        contributions: dict[int, dict[int, Contribution]] = {each: {} for each in range(self.pace.fragments)}
+        return Round(self.step, contributions, {}, scheduled=None, is_final=is_last, is_last=is_last, late=[])
 
     @property
     def is_ending(self) -> bool:
@@ -318,18 +337,21 @@ class RoundRule:
         if standing.has_ended or standing.is_called_to_end:
             return False
         # A worker that lacks one step sends its update after that step anyway.
-        return call.is_final or (call.step > standing.called and call.step > standing.announced + 1)
+        unasked = 0 if self.pace.shares_gradients else 1
+        return call.is_final or (call.step > standing.called and call.step > standing.announced + unasked)
 
     def _has_finished(self, standing: _Standing) -> bool:
         """Return whether a worker has made the run's last step."""
         last = standing.last
         if last is None or not last.is_done:
             return False
+        if last.ending != "usual":
+            return last.ending == "run"
         clock = 0 if last.schedule is None else last.schedule.clock
         return max(standing.reached, clock) >= (self._method.steps or 0)
 
     def _end_regular_round(self, step: int, now: float) -> Round | None:
-        if not self._has_quorum(step):
+        if not self._has_quorum(step) or self.list_awaited():
             return None
         fragment = self._method.find_fragment(self.pace, step)
         ready = self._list_ready(step)
@@ -356,7 +378,7 @@ class RoundRule:
         if late and is_in_time:
             return None
         done = sum(each.last is not None and each.last.is_done for each in self._present.values())
-        is_last = self._end_time is not None or done > self.count_liars()
+        is_last = self._end_time is not None or (done > self.count_liars() and not self.expects_return)
         if not is_last and not senders:  # the workers are leaving, and the run waits for others
             return None
         return self._end_round(self._lead, range(self.pace.fragments), late, is_final=True, is_last=is_last)
@@ -392,6 +414,9 @@ class RoundRule:
         self, contributions: Mapping[int, Mapping[int, Contribution]]
     ) -> tuple[dict[int, float], dict[int, float]]:
         """Return the weights and speeds of all workers that train, also those whose updates are in other rounds."""
+        if self.pace.shares_gradients:  # each change has all parties' steps
+            senders = {worker for each in contributions.values() for worker in each if each[worker].change is not None}
+            return {each: 1 / len(senders) for each in senders}, dict.fromkeys(senders, 1.0)
         efforts = {}
         for worker, standing in self._present.items():
             last = standing.last
@@ -404,9 +429,8 @@ class RoundRule:
         if not efforts:
             return {}, {}
         efforts = dict(sorted(efforts.items()))
-        return compute_weights(efforts, self._method.weighting), {
-            worker: each.speed for worker, each in efforts.items()
-        }
+        weights = compute_weights(efforts, self._method.weighting, self._method.own_data)
+        return weights, {worker: each.speed for worker, each in efforts.items()}
 
     def _is_training(self, standing: _Standing, last: Update) -> bool:
         """Return whether a worker's last update is as recent as its speed suggests; otherwise it may hang."""

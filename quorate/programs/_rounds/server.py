@@ -175,10 +175,16 @@ class Server:
                 self._end_round(round)
             if not self.record.is_over:
                 calls = self._rule.take_calls(now)
-                self._outbox += [(each, Packet(call)) for each, call in calls if not self._present[each].is_behind]
-                self._outbox += self._quorum.take_notices(self.record.step, now)
+                for worker, call in calls:
+                    if worker in self._rule.awaited or not self._present[worker].is_behind:
+                        self._outbox.append((worker, Packet(call)))
+                self._outbox += self._quorum.take_notices(self.record.step, now, self._describe_wait(now))
         outbox, self._outbox = self._outbox, []
         return outbox
+
+    def _describe_wait(self, now: float) -> str:
+        """Name the workers for which the others have waited long, although they are enough for a round."""
+        return ""
 
     def note_work(self, seconds: float, pace: Pace) -> None:
         """Learn how long a round has taken this machine, which limits the pace as a link does."""
@@ -286,10 +292,9 @@ class Server:
             state = {**self._give_up_model(record), "model": recovered.tensors}
         else:
             self._observer.log(f"the run begins with the model of {names}")
-            pace = self._method.pace or Chooser(self._method).choose_first()
-            last = self._members[recovered.workers[0]].hello.pace
-            if last is not None and not self._method.is_robust:  # the rate took many steps to rise
-                pace = last
+            pace = self._members[recovered.workers[0]].hello.pace  # the rate took many steps to rise
+            if pace is None or self._method.is_robust:
+                pace = self._choose_first_pace()
             record = recovered.make_record(self._new_training, pace)
             state = {"model": recovered.tensors}
         if step:
@@ -303,6 +308,9 @@ class Server:
         record.workers = sorted({*record.workers, *self._present})
         self._begin(record, state)
         self._observer.note_model(record, self.model.get_state(), None)
+
+    def _choose_first_pace(self) -> Pace:
+        return self._method.pace or Chooser(self._method).choose_first()
 
     def _give_up_model(self, newer: Record) -> Tree:
         """Return the state that outlasts this server's model, and say which of its rounds the newer one lacks."""
@@ -404,6 +412,7 @@ class Server:
             is_last=record.is_over,
             crc=self._compute_crc() if record.is_over else 0,
             schedule=record.scripts.schedule,
+            passes=record.passes if record.is_over else 0.0,
         )
 
     def _compute_crc(self) -> int:
@@ -440,6 +449,8 @@ class Server:
         if self._chooser is not None and not update.has_ended:
             self._chooser.add(worker, update, arrival, self.record.pace)
         member.note_update(update, arrival.time)
+        if update.passes and not self.record.is_over and not self._method.is_robust:
+            self.record.passes = update.passes
         if update.cursor is not None and not self._method.is_robust:  # a liar could make others skip their data
             self._shares.follow(member, update.cursor)
         # A worker whose loop has ended reads all results, but confirms none.
@@ -529,11 +540,13 @@ class Server:
         scales = [each.scale for each in self._present.values() if each.scale is not None]
         if len(scales) > 2 * self._rule.count_liars():
             record.scripts.scale = median_low(scales)
-        self._rates.measure(round, agreement, counted)
-        if self._chooser is not None and not round.is_final and self._rule.may_change_pace:
-            self._choose_pace(self._chooser)
-        if not round.is_final:
-            self._rates.adapt_pace()
+        if not record.pace.shares_gradients:
+            self._rates.measure(round, agreement, counted)
+            if self._chooser is not None and not round.is_final and self._rule.may_change_pace:
+                self._choose_pace(self._chooser)
+            if not round.is_final:
+                self._rates.adapt_pace()
+        self._follow_round(round)
         period = record.pace.period
         steps = {worker: self._members[worker].count_new_steps(each, period) for worker, each in counted.items()}
         late = [each for each in round.late if each not in steps or round.is_last]
@@ -541,6 +554,16 @@ class Server:
         result = Result(**dict(self._describe_state()), fragments=tuple(changed), is_final=round.is_final)
         tensors |= self._list_notices(is_welcome=False)
         self._send_result(Entry(result, Packet(result, tensors), previous, dict(used)))
+
+    def _follow_round(self, round: Round) -> None:
+        """Change the record after a round, before it is stored and the result is sent."""
+
+    def _begin_pace(self, pace: Pace) -> None:
+        """Continue with other rounds, for which the rate is measured anew."""
+        self.record.pace = pace
+        self._coding = Coding(self._method, pace)
+        self._rule.change_pace(pace)
+        self._rates = Rates(self._method, self.record, self._observer)
 
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record

@@ -34,15 +34,19 @@ class Effort(NamedTuple):
     processes: int = 1
 
 
-def compute_weights(efforts: Mapping[int, Effort], weighting: Weighting) -> dict[int, float]:
-    """Return each worker's weight. It is the same whichever of them are in a round, so a late change counts fully."""
+def compute_weights(efforts: Mapping[int, Effort], weighting: Weighting, are_rows: bool = False) -> dict[int, float]:
+    """Return each worker's weight. It is the same whichever of them are in a round, so a late change counts fully.
+
+    Args:
+        are_rows: Whether the samples are those of each worker's data set, which count however fast it is.
+    """
     fastest = max(each.speed for each in efforts.values()) or 1.0
     speeds = {worker: max(each.speed / fastest, _SLOWEST) for worker, each in efforts.items()}
     counts = dict.fromkeys(efforts, 1.0)
     if weighting == "samples":
         knows_batches = all(each.samples for each in efforts.values())
         batches = {worker: each.samples if knows_batches else each.processes for worker, each in efforts.items()}
-        counts = {worker: speeds[worker] * batches[worker] for worker in efforts}
+        counts = {worker: batches[worker] * (1 if are_rows else speeds[worker]) for worker in efforts}
     total = sum(counts.values())
     length = sum(counts[worker] * speeds[worker] for worker in efforts) / total
     weights = {worker: counts[worker] / total * length / speeds[worker] for worker in efforts}

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from quorate.programs._local_steps.worker import LocalSteps
 from quorate.programs._rounds.averager import Link, ServerAverager
-from quorate.programs._rounds.messages import Pace, Report
+from quorate.programs._rounds.messages import Ending, Pace, Report
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.packer import Packer
 from quorate.programs._rounds.replica import OwnModel
@@ -57,6 +57,7 @@ class PacedWorker:
         self._made = 0
         self._passed = 0  # the step of the last round for which it has sent an update
         self._is_done = False
+        self._ending: Ending = "usual"
         self._step_began = 0.0
         self._own_seconds = 0.0
         self._patience = 0.0  # the seconds that it may still wait
@@ -113,9 +114,9 @@ class PacedWorker:
         total = self._method.steps
         began = self._link.now()
         while True:
-            await self._end(
-                total is None or total - max(self.step, clock) <= max(self._pace.cycle, _LAST_SHARE * total)
-            )
+            is_done = total is None or total - max(self.step, clock) <= max(self._pace.cycle, _LAST_SHARE * total)
+            self._ending = "usual" if is_done else "own"
+            await self._end(is_done)
             if not self._follow_replacement():
                 self._step_began += self._link.now() - began
                 return
@@ -229,5 +230,6 @@ class PacedWorker:
             "speed": min(1.0, made / passed) if passed else 0.0,
             "step_seconds": median(self._step_seconds) if self._step_seconds else 0.0,
             "is_done": self._is_done,
+            "ending": self._ending,
             **self._describe_script(),
         }

@@ -18,7 +18,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
-from quorate.loops._federation.server.guarded import make_server
+from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.setup import to_worker
 from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
@@ -219,6 +219,7 @@ class World:
         self.last_values = {}
         self.note_values = self.last_values.update
         self.rounds = []
+        self.validations = []
         self.heard = deque(maxlen=0)  # a test that needs all that the server gets makes this a list
         self._store_every = store_every
         self._events = []
@@ -337,6 +338,10 @@ class World:
         self.problems.append((worker - 1, kind, text))
         if kind == "excluded":
             self.after(0, self._joined[worker].kill)
+
+    def note_validation(self, validation, kept):
+        self.validations.append((validation, kept))
+        return f"round {validation.version}"
 
     def note_recovery(self, worker):
         self.problems.append((worker - 1, "recovered", ""))

@@ -54,7 +54,7 @@ _LARGEST_NUMBER = 1e12
 def find_weight(method: Method, update: Update) -> float:
     """Return the factor of a worker's change, which the server can't apply."""
     speed = max(update.speed, _SLOWEST)
-    if method.weighting == "equal":
+    if method.weighting == "equal" or method.own_data:
         return 1 / speed
     weight = (update.samples or _USUAL_BATCH) / _USUAL_BATCH
     if update.schedule is not None and update.schedule.clock:
@@ -68,12 +68,20 @@ class MaskingPacker(Packer):
     Args:
         has_own_weights: Whether this worker begins with a model that it has trained.
         warn: Shows a warning once.
+        get_factor: Returns a party's weight by its rows, which the server does not learn.
     """
 
     _pace: Pace | None = None
     _skew: OwnSkew
 
-    def __init__(self, holder: Holder, has_own_weights: bool, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        holder: Holder,
+        has_own_weights: bool,
+        warn: Callable[[str], None],
+        get_factor: Callable[[], float] = lambda: 1.0,
+    ) -> None:
+        self._get_factor = get_factor
         self._holder = holder
         self._has_own_weights = has_own_weights
         self._warn = warn
@@ -89,6 +97,11 @@ class MaskingPacker(Packer):
         self._common = common
         return super().make_replica(method, model, common)
 
+    @property
+    def _factor(self) -> float:
+        """With shared gradients, all changes have the same steps, and so the same weight."""
+        return 1.0 if self._pace is not None and self._pace.shares_gradients else self._get_factor()
+
     def choose_buckets(self, fragment: int, usual: Fragment, update: Update) -> Fragment | None:
         """Send a fragment only after new steps: otherwise, it would hide nothing in a sum, or repeat another one."""
         if not usual.buckets and not self._method.streams:  # such a one may have the running statistics
@@ -98,7 +111,7 @@ class MaskingPacker(Packer):
         terms = self._terms.get(fragment)
         if terms is None or not usual.buckets or update.made <= self._made.get(fragment, self._made_before):
             return None
-        weight = find_weight(self._method, update)
+        weight = find_weight(self._method, update) * self._factor
         ratio = self._method.outlier_ratio
         if ratio is None:
             return apply_terms(usual, terms, weight)
@@ -126,7 +139,7 @@ class MaskingPacker(Packer):
             self._numbers[f"{PIECE}{round_number % PIECES}"] = extras[SQUARES]
         self._made[fragment] = update.made
         terms = self._terms[fragment]
-        words = join_words(change, statistics, find_weight(self._method, update), update)
+        words = join_words(change, statistics, find_weight(self._method, update), update, self._factor)
         if update.has_ended:
             self._last_steps.add(fragment)
             if (terms.decode_peaks(words[1]) / terms.limits).median() > _CLIPPED:
@@ -176,7 +189,7 @@ class MaskingPacker(Packer):
     def note_merge(self, fragment: int, own: Change, update: Update) -> None:
         """Measure the skew for `auto`."""
         self._last_steps.discard(fragment)
-        if self._method.pace is None:
+        if self._method.pace is None and self._pace is not None and not self._pace.shares_gradients:
             self._skew.add(own)
             if fragment == 0 and (skew := self._skew.end_cycle(update)) is not None:
                 self._numbers[SKEW] = torch.tensor([skew], device="cpu")

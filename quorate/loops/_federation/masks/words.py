@@ -181,10 +181,16 @@ def find_share(weight: float, update: Update) -> float:
     return weight * max(update.speed, 1 / 64)
 
 
-def join_words(change: Change, statistics: Tensor | None, weight: float, update: Update) -> Message:
-    """Return all that is masked: the words of a change, its peaks, and its length followed by running statistics."""
+def join_words(
+    change: Change, statistics: Tensor | None, weight: float, update: Update, factor: float = 1.0
+) -> Message:
+    """Return all that is masked: the words of a change, its peaks, and its length followed by running statistics.
+
+    Args:
+        factor: That by which the words are larger than `weight` says, unknown to the server.
+    """
     lengths = torch.stack([bucket.decode(message, at).norm() for bucket, message, at in change.iterate()])
-    numbers = [lengths.norm().double()[None] * weight]
+    numbers = [lengths.norm().double()[None] * weight * factor]
     if statistics is not None:
         numbers.append(statistics.double() * find_share(weight, update))
     words, peaks = map(torch.cat, zip(*change.messages, strict=True))

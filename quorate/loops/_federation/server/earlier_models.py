@@ -25,8 +25,8 @@ _SECONDS = 600.0  # after which a further one is kept in any case
 class EarlierModels:
     """The models of a server's store; recent ones lie closer together than old ones."""
 
-    def __init__(self, store: Path) -> None:
-        self._folder = store / "earlier"
+    def __init__(self, store: Path, name: str = "earlier") -> None:
+        self._folder = store / name
         self._last: tuple[int, float] | None = None  # the step and the run's time
 
     def list_steps(self) -> list[int]:
@@ -57,16 +57,20 @@ class EarlierModels:
         self._last = (step, seconds)
         return True
 
-    def add(self, record: Record, model: Tree) -> None:
-        """Keep a model, and drop those that are needed least."""
+    def write(self, record: Record, model: Tree) -> None:
+        """Keep a model."""
         self._folder.mkdir(exist_ok=True)
-        self._remove(record.step)
+        self.remove(record.step)
         save_tree(self._folder / f"{record.step}.safetensors", model)
         write_atomically(self._folder / f"{record.step}.json", record.model_dump_json().encode())
+
+    def add(self, record: Record, model: Tree) -> None:
+        """Keep a model, and drop those that are needed least."""
+        self.write(record, model)
         self._remove_abandoned(record)
         steps = [each for each in self.list_steps() if each <= record.step]
         while len(steps) > _MOST:
-            self._remove(steps.pop(min(range(len(steps)), key=lambda each: _measure_need(steps, each))))
+            self.remove(steps.pop(min(range(len(steps)), key=lambda each: _measure_need(steps, each))))
 
     def _remove_abandoned(self, present: Record) -> None:
         """Drop the models that the run has gone back behind, once it has passed their steps again."""
@@ -75,9 +79,10 @@ class EarlierModels:
             if returned is not None and returned < step < present.step:
                 record = Record.model_validate_json((self._folder / f"{step}.json").read_bytes())
                 if record.generation < present.generation:
-                    self._remove(step)
+                    self.remove(step)
 
-    def _remove(self, step: int) -> None:
+    def remove(self, step: int) -> None:
+        """Drop the model of a step."""
         for suffix in ("json", "safetensors"):
             (self._folder / f"{step}.{suffix}").unlink(missing_ok=True)
 

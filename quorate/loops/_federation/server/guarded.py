@@ -37,15 +37,7 @@ from quorate.programs._rounds.rule import Contribution, Round
 from quorate.programs._rounds.server import Server
 
 EXCLUDED = "is excluded from this run, since the auditor has not confirmed its update"
-
-
-def make_server(
-    setup: Setup, observer: Observer, now: float, training: int, saved: tuple[Record, Tree] | None
-) -> Server:
-    """Return the server that a run's settings need; see `Server`."""
-    if setup.settings.secure_aggregation or setup.settings.audits:
-        return GuardedServer(setup, observer, now, training, saved)
-    return Server(setup.make_method(), observer, now, training, saved)
+_RARE_BITS = 16  # of the words of changes that have any number of steps
 
 
 def find_role_problem(run: Setup, own: Setup, worker: int, name: str, hello: Hello) -> str | None:
@@ -189,7 +181,7 @@ class GuardedServer(Server):
                 self.record.pace.cycle,
                 self._unmasking,
                 self._observer,
-                self._settings.word_bits,
+                max(self._settings.word_bits, _RARE_BITS * self.record.pace.shares_gradients),
                 self._sums,
             )
         return self._sums

@@ -14,16 +14,19 @@ from quorate.core.errors import Stopped
 from quorate.core.extras import install_command
 from quorate.core.log import Problem
 from quorate.core.memory import release_freed_memory
+from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.exchange.encoding import _cpu_kernels
+from quorate.loops._federation.parties.meetings import Validation
+from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops._federation.server.earlier_models import EarlierModels
-from quorate.loops._federation.server.guarded import make_server
 from quorate.loops._federation.server.progress import Progress
 from quorate.loops._federation.server.recorded import append_event
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.server.storage import STORE, Saved, StateWriter, load_run
+from quorate.loops._federation.server.validations import Validations
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
@@ -76,6 +79,7 @@ class Rounds:
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
         self._writer = StateWriter(store, EarlierModels(where / STORE))
         self._where = where
+        self._validations = Validations(where)
         self.progress = Progress(where, log, self.connections.traffic)
         self._reminder = ("", 0.0)
         self._handling: asyncio.Future[None] | None = None
@@ -324,6 +328,16 @@ class Rounds:
         """Record the means of what scripts with masks have logged after the last round."""
         assert self.saved is not None
         self.progress.add_means(values, self.saved.record.step)
+
+    def note_validation(self, validation: Validation, kept: tuple[Record, Tree] | None) -> str:
+        """Record a pooled validation, also among the run's curves, and keep its model."""
+        assert self.saved is not None
+        note = self._validations.add(validation, kept, self.saved.setup)
+        values = {f"pooled/{name}": each for name, each in validation.values.items()}
+        self.progress.add_means(values, self.saved.record.step if kept is None else kept[0].step)
+        text = ", ".join(f"{escape_line(name)} {each:.4g}" for name, each in validation.values.items())
+        self.log(f"{note}: {text} on the {validation.rows:,} held-out rows of {validation.parties} parties")
+        return note
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""

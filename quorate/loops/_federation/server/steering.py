@@ -14,6 +14,7 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.recorded import record_rewind
 from quorate.loops._federation.server.storage import STORE, Saved, commit, load_run, read_run
+from quorate.loops._federation.server.validations import open_validated_models
 from quorate.runs import run_folder
 
 
@@ -22,7 +23,10 @@ def export_model(where: Path, step: int | None, out: Path) -> list[str]:
     saved = _require_stored(read_run(where / STORE), where)
     earlier = EarlierModels(where / STORE)
     record, model = saved.record, branch(saved.state, "model")
-    if step is not None and step != record.step:
+    validated = open_validated_models(where)
+    if step in validated.list_steps():  # a later round of the same step may have added what a codec had left out
+        record, model = validated.load(step)
+    elif step is not None and step != record.step:
         record, model = earlier.load(step)
     try:
         write_tensors(out, saved.setup.make_state_dict(model))
@@ -31,6 +35,8 @@ def export_model(where: Path, step: int | None, out: Path) -> list[str]:
     notes = [f"this is the model of step {record.step}"]
     if others := [str(each) for each in earlier.list_steps() if each != record.step]:
         notes[0] += f"; --step takes {', '.join(others)}"
+    if validated.list_steps():
+        notes.append("--step also takes the steps in `validations.jsonl`")
     if saved.setup.lacks_naming:
         notes.append(
             "an earlier version has stored this run, so tied weights and constant buffers may be missing until a"

@@ -14,6 +14,7 @@ from quorate.core.errors import QuorateError
 from quorate.loops._federation.setup import Settings
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._federation.worker.transport import ServerTransport
+from quorate.loops._parties.party import OwnData
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
@@ -42,12 +43,13 @@ class FederatedLoop(Loop):
         offload: bool | None = None,
         audited: Any = None,
         run: str | None = None,
+        own: OwnData | None = None,
     ) -> None:
         script = WatchedScript(model, optimizer, sends_gradients=False)
         self._is_audited = audited is not None
         self._team = team
         self._server = ServerTransport(
-            script, settings, invitation, self._team, timeout, objects, offload, audited, run
+            script, settings, invitation, self._team, timeout, objects, offload, audited, run, own
         )
         self._open(script, self._server, objects.list_scalers())
 

@@ -121,6 +121,8 @@ class Protections:
             self._trainee = _make_trainee(audited, script, parts)
         self._noisy_steps: opacus.NoisySteps | None = None
         self._holder: Holder | None = None
+        self.counts: dict[str, tuple[float, ...]] = {}
+        """What the parties have counted together, which a new server gets back."""
         self._has_stepped = False
         self._allowed_steps = 0
         self._audited: AuditedPacker | None = None
@@ -145,7 +147,7 @@ class Protections:
 
     def introduce(self, hello: Hello, worker: int) -> Hello:
         """Return the state with which to connect."""
-        changes: dict[str, Any] = {}
+        changes: dict[str, Any] = {"counts": dict(self.counts)}
         if self.has_noise or self._trainee is not None:  # a checksum would let the server test a guess of a seed
             changes |= {"generators": (), "samplers": 0}
         if self._settings.secure_aggregation:
@@ -178,11 +180,15 @@ class Protections:
             print_event(f"this worker refuses a question of the server: {error}")
         return text
 
-    def make_packer(self, worker: int) -> Packer:
-        """Return the packer of all updates."""
+    def find_holder(self, worker: int) -> Holder | None:
+        """Return this worker's keys, if it masks what it sends."""
+        return self._get_holder(worker) if self._settings.secure_aggregation else None
+
+    def make_packer(self, worker: int, get_factor: Callable[[], float] = lambda: 1.0) -> Packer:
+        """Return the packer of all updates; see `MaskingPacker`."""
         packer = Packer()
         if self._settings.secure_aggregation:
-            packer = MaskingPacker(self._get_holder(worker), self._has_own_weights, self._warn)
+            packer = MaskingPacker(self._get_holder(worker), self._has_own_weights, self._warn, get_factor)
         if self._trainee is not None:
             self._audited = AuditedPacker(packer, self._trainee, worker, self._signer, self._settings)
             return self._audited
@@ -190,7 +196,10 @@ class Protections:
 
     def withhold(self, fields: dict[str, Any]) -> dict[str, Any]:
         """Return the fields of an update without those that depend on the data."""
-        if self.has_noise or self._trainee is not None:
+        if self._settings.own_data:
+            if self._settings.secure_aggregation:
+                del fields["samples"]
+        elif self.has_noise or self._trainee is not None:
             del fields["samples"]
         if self.hides_data or self._trainee is not None:
             del fields["first_batch"], fields["scale"]

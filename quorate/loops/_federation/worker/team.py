@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from torch import Tensor
@@ -13,6 +13,7 @@ from quorate.loops.group._step_mean import StepMean
 from quorate.loops.group.random_streams import separate_streams
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.group.training_loop import DistributedLoop
+from quorate.loops.script._hooks import replace_attributes
 
 _NUMBERS = 5
 _WAITING, _REQUEST = -1, -2
@@ -84,10 +85,22 @@ class Team:
 
     def begin_own_steps(self) -> None:
         """Average the processes' steps from now on, and not their gradients; a clock gains more by that."""
-        if self.loop is not None:
+        if self.loop is not None and self._step_mean is None:
             self._step_mean = StepMean(self.node, self.node.device)
             for each in self.loop._loops:
                 each._keep_gradients()
+
+    def end_own_steps(self) -> None:
+        """Average the processes' gradients again."""
+        self._step_mean = None
+        for each in () if self.loop is None else self.loop._loops:
+            each._keeps_gradients = False
+
+    def follow_average(self, optimizer: int, function: Callable[[bool], None]) -> AbstractContextManager[None]:
+        """Return a context in which each average of gradients is followed by a call, which learns of a scaler."""
+        assert self.loop is not None
+        loop = self.loop._loops[optimizer]
+        return replace_attributes(loop, _after_average=lambda: function(loop._was_scaled))
 
     def average_steps(self, list_tensors: Callable[[], Sequence[Tensor]]) -> None:
         """Give all processes the mean of some tensors, if they take steps of their own."""

@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import torch
@@ -17,6 +18,8 @@ from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import drive
+from quorate.loops._federation.parties.party import FederatedParty
+from quorate.loops._federation.parties.worker import PartyWorker
 from quorate.loops._federation.setup import Settings, to_worker
 from quorate.loops._federation.worker import draws
 from quorate.loops._federation.worker.clock_schedule import ClockSchedule
@@ -25,6 +28,7 @@ from quorate.loops._federation.worker.fresh_optimizers import FreshOptimizers
 from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
+from quorate.loops._federation.worker.longer_loop import LongerLoop, describe_lone_steps
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops._federation.worker.preemption import STATUS, Preempted, Preemption
 from quorate.loops._federation.worker.protections import Protections
@@ -33,11 +37,13 @@ from quorate.loops._federation.worker.schedules import Schedules
 from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
+from quorate.loops._parties.party import ALIKE, SHARDED, SHARING, OwnData, describe_traffic
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import Place, Share
 from quorate.loops.script._gain_trials import GainTrials
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._seeds import Seed, list_seeds
+from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import reshard
 from quorate.loops.script.wrappers import _count_optimizer_steps
@@ -45,9 +51,8 @@ from quorate.programs._local_steps.planner import describe_rare_averages
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
-from quorate.programs._rounds.messages import PARAMETERS, Cursor, Hello, Report, State
+from quorate.programs._rounds.messages import PARAMETERS, Cursor, Ending, Hello, Report, Schedule, State
 from quorate.programs._rounds.rates import describe_skew
-from quorate.programs._rounds.worker import PacedWorker
 from quorate.training._rate_tolerance import find_memory
 from quorate.training._step_response import StepResponse
 
@@ -56,7 +61,7 @@ _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _EARLIER_RELEASE = "the server or a worker has a release before 0.8, or no `split_work`; update them"
 
 
-def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed]) -> Hello:
+def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed], can_share: bool, patience: float) -> Hello:
     return Hello(
         process=secrets.randbits(52),
         checksum=messages.compute_checksum(model[PARAMETERS]),
@@ -64,6 +69,8 @@ def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed]) -> Hello:
         generators=draws.describe_generators(),
         samplers=draws.describe_samplers(seeds),
         inherits=True,
+        can_share=can_share,
+        patience=min(patience, 1e9),
     )
 
 
@@ -71,7 +78,6 @@ class ServerTransport:
     """See `Transport` for its methods, and `FederatedLoop` for its arguments."""
 
     steps_locally = True
-    reads_gradients = False
     exchanges_gradients = False
     _state: State
 
@@ -86,6 +92,7 @@ class ServerTransport:
         offload: bool | None,
         audited: Any = None,
         run: str | None = None,
+        own: OwnData | None = None,
     ) -> None:
         self._script = script
         self._model = script.model
@@ -114,7 +121,7 @@ class ServerTransport:
             self._parts.parameters.compensation = script.view_compensation(self._parts.setup.make_layout(), trained)
         self._draws = ExitStack()
         self._gpu = WorkerGpu(self._parts.parameters.device, offload)
-        self._worker: PacedWorker | None = None
+        self._worker: PartyWorker | None = None
         self._now: Callable[[], float] | None = None
         self._objects = objects
         self.step = 0
@@ -129,6 +136,7 @@ class ServerTransport:
         self._warned: set[str] = set()
         self.script_reads_steps = False
         self._has_left = False
+        self._has_left_pass = False
         self._is_replayable = False  # whether the function of `audited` runs, which may go on after its update
         self.interrupts = True
         self._has_told_weight = False
@@ -139,11 +147,58 @@ class ServerTransport:
         script.loads.on_untrained = self._note_untrained
         if problem := script.describe_undone_merges():
             raise QuorateError(
-                f"{problem}, and a federation exchanges no gradients",
+                f"{problem}, by which a federation keeps them together",
                 "use an optimizer that updates the weights in place, such as AdamW with `torch.autocast`; or leave out"
                 ' `federation`, and use "auto" in a process group',
             )
         self._protections = Protections(script, self._parts, audited, self.warn)
+        if own is not None and team.is_sharded:
+            raise QuorateError(*SHARDED)
+        counts = self._protections.counts
+        self._party = FederatedParty(own, script, self._parts, team, objects, self, self._ask, self._get_step, counts)
+        self.party = self._party.party
+        self._shared_rates: dict[int, Sequence[float]] = {}  # of the last step, by optimizer
+        self._longer_loop = LongerLoop()
+        self._passes = 0.0
+        self._lone_steps = 0  # up to which the script trains alone after the run's end
+
+    @property
+    def reads_gradients(self) -> bool:
+        """Whether the parties share them."""
+        return self._party.is_sharing
+
+    def _get_step(self) -> int:
+        return self.step
+
+    def _ask(self, call: Callable[[PartyWorker], Coroutine[Any, Any, Any]]) -> Any:
+        """Run a call that waits for the other parties; see `Run`."""
+        result = None
+        if self._worker is not None:
+            self._reports.note_computing()
+            result = self._run(call(self._worker))
+            self._reports.end_exchange()
+        self._follow_worker()
+        if self.is_over:
+            self._follow_clock()
+        return self._team.gather(result)[0]
+
+    def _follow_pace(self) -> None:
+        """Share gradients or take local steps from the next step on, as the server says."""
+        was_sharing = self._party.is_sharing
+        self._party.follow_pace(self._state.pace.shares_gradients and not self.is_over)
+        if self._party.is_sharing and not was_sharing:
+            self.log(SHARING.format(size=describe_traffic(len(self._parts.parameters))))
+        if was_sharing and not self._party.is_sharing and not self.is_over:
+            self._shared_rates = {}
+            self._made_without_clock = self._made
+            self._begin_own_steps()
+            if not self._state.pace.skew:
+                self.log(f"step {self.step}: {ALIKE}")
+
+    def _begin_own_steps(self) -> None:
+        may_gain = self._state.pace.adaptive_rate or self._settings.program == "auto"
+        if self._trials is not None and self._trials.bear_gain and may_gain and not self._party.is_sharing:
+            self._team.begin_own_steps()
 
     def start(self, stack: ExitStack) -> None:
         """Get the run's model and step, and other random numbers than the other workers."""
@@ -164,7 +219,7 @@ class ServerTransport:
             link = GrpcLink(
                 invitation,
                 self._parts.setup,
-                _make_hello(model, seeds),
+                _make_hello(model, seeds, not self._team.is_sharded, self._timeout),
                 self._timeout,
                 print_event,
                 self._keep_team_waiting,
@@ -200,6 +255,12 @@ class ServerTransport:
                 note += "; it has new seeds, since another process has used the script's"
             print_event(note)
         self._print_choice()
+        stack.callback(self._party.close)
+        if self.party.own is not None and not self.is_over:
+            self.party.count_rows()
+            if self._settings.program != "auto":
+                self.party.warn_of_program(self._settings.program, self._model, steps_locally=True)
+        self._follow_pace()
         if self.is_over:
             self.warn(
                 "the server's run has ended already, so this worker trains nothing, and gets its last model; for a new"
@@ -216,10 +277,12 @@ class ServerTransport:
             RECEIVERS.append(self._reports.add)
             stack.callback(RECEIVERS.remove, self._reports.add)
         self._method = self._parts.setup.make_method()
-        packer = self._protections.make_packer(worker)
-        self._worker = PacedWorker(
+        packer = self._protections.make_packer(worker, lambda: self.party.weight)
+        self._party.holder = self._protections.find_holder(worker)
+        self._worker = PartyWorker(
             self._method, link, worker, self._parts, model, self._describe, self._take_report, packer
         )
+        self._worker.awaits_rounds = len(self._optimizers) > 1  # whose graphs may need each other's weights
         self._link = link
         self._departure = Departure(self._worker, link, self._parts.setup, self._reports, self._preemption, self.warn)
         stack.callback(self._departure.close)
@@ -238,12 +301,12 @@ class ServerTransport:
             return False, False
         return welcome.same_generator, welcome.same_samplers
 
-    def _run(self, coroutine: Coroutine[Any, Any, None]) -> None:
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Run a call of the worker; if the server is lost, refuses it, or has another run, save the model."""
         self._is_exchanging = True  # which stays so after an error, since a merge may be incomplete
         try:
             with torch.no_grad():
-                drive(coroutine)
+                result = drive(coroutine)
         except RunError as error:
             if isinstance(error, OtherRun) or not self._link.is_connected:
                 raise self._departure.add_rescue(error) from None
@@ -252,6 +315,7 @@ class ServerTransport:
             self._script.was_interrupted = True
             raise
         self._is_exchanging = False
+        return result
 
     def _keep_team_waiting(self) -> None:
         if not self._is_alone:
@@ -289,11 +353,12 @@ class ServerTransport:
             self.log(f"this worker can't hand in its last steps: {failure}")
 
     def _describe(self) -> Mapping[str, Any]:
-        schedule = (self._by_clock or self._schedules).describe()
-        rate = max(self._rates or schedule.rates)
+        schedule = self._describe_schedule()
+        rate = max(self._rates or schedule.rates, default=0.0)
         fields = {
             "first_batch": self._first_batch_checksum,
-            "samples": self.samples,
+            "samples": self.samples if self.party.own is None else self.party.own.rows,
+            "passes": self._passes,
             "rate": rate * self._fresh.warm_up,
             "scale": self._fresh.scale,
             "cursor": self._describe_cursor(),
@@ -308,6 +373,18 @@ class ServerTransport:
             fields["processes"] = self._team.stepping
             fields["warms_up"] = any(each.warms_up for each in self._trials.responses)
         return self._protections.withhold(fields)
+
+    def _describe_schedule(self) -> Schedule:
+        if self.party.own is None:
+            return (self._by_clock or self._schedules).describe()
+        # The numbers of a party's schedulers follow from its own loader, so they suit no other, and show its size.
+        schedule = Schedule(step=self.step, made=self._made, rates=read_rates(self._optimizers))
+        if self._by_clock is not None:
+            schedule = self._by_clock.describe()
+        if len(self._shared_rates) == len(self._optimizers):
+            return schedule.model_copy(update={"rates": tuple(chain(*self._shared_rates.values()))})
+        hides_rates = self._settings.secure_aggregation and (self.party.has_own_schedules or self._by_clock is None)
+        return schedule.model_copy(update={"rates": ()}) if hides_rates else schedule
 
     def _take_report(self, has_ended: bool) -> Report | None:
         assert self._worker is not None
@@ -379,7 +456,7 @@ class ServerTransport:
             )
 
     def _print_choice(self) -> None:
-        if self._worker is not None and self._settings.program == "auto":
+        if self._worker is not None and self._settings.program == "auto" and not self._state.pace.shares_gradients:
             print_event(f"step {self.step + 1}: {describe_pace(self._state.pace)}")
             if self._by_clock is not None and (text := describe_rare_averages(self._state.pace.cycle)):
                 print_event(text)
@@ -417,9 +494,22 @@ class ServerTransport:
         self._require_no_load()
         first = sum(len(each.param_groups) for each in self._optimizers[:optimizer])
         rates = None if self._rates is None else self._rates[first:]
+        if self._party.is_sharing:
+            return self._share_gradients(optimizer, rates)
         boost = self._state.pace.boost * self._fresh.get_factor(self._optimizers[optimizer])
         factors = RateFactors(boost, self._state.pace.stretch, rates, self._gain)
         if self._trials is None or not self._state.pace.adaptive_rate:
+            return factors
+        return self._trials.complete(optimizer, factors)
+
+    def _share_gradients(self, optimizer: int, rates: Sequence[float] | None) -> RateFactors:
+        """Return the factors of an update with the parties' mean gradient; `rates` replace their mean."""
+        factors = self._party.before_update(optimizer)
+        if factors.rates is not None:
+            self._shared_rates[optimizer] = factors.rates
+        boost = factors.boost * self._fresh.get_factor(self._optimizers[optimizer])
+        factors = factors._replace(boost=boost, rates=rates or factors.rates)
+        if self._trials is None or not self._trials.bear_gain:
             return factors
         return self._trials.complete(optimizer, factors)
 
@@ -433,7 +523,8 @@ class ServerTransport:
             raise QuorateError(
                 "`quorate.split_work` draws other batches than Opacus counts, and lets other workers train on the"
                 " same data",
-                "iterate over the loader of `make_private` itself, with each worker's own data",
+                "give `samples=`, with which each party keeps its own steps; or iterate over the loader of"
+                " `make_private` itself",
             )
         responses = [StepResponse(*each) for each in self._team.gather(self._script.observe_steps())[0]]
         self._trials = GainTrials(self._optimizers, responses, self._settings.max_gain)
@@ -442,12 +533,13 @@ class ServerTransport:
             self.warn(self._trials.explain_no_gain())
         else:
             self._trials.tell_of_added_momentum(self)
-        self.log("`split_work` assumes that all workers have the same data; leave it out if this one has its own")
+        self.party.responses = responses
+        if self.party.own is None:
+            self.log("`split_work` assumes that all workers have the same data; give `samples=` if each has its own")
         clock = self._script.clock
         self._by_clock = ClockSchedule(clock, self._optimizers, to_worker(self._number), self.step, self.warn)
         self._team.separate_draws(self._draws)
-        if self._trials.bear_gain and (self._state.pace.adaptive_rate or self._settings.program == "auto"):
-            self._team.begin_own_steps()
+        self._begin_own_steps()
         number = self._number
         if self._first_step:  # an earlier process may have had this number, and so its order
             number += self.workers + self._first_step
@@ -474,7 +566,8 @@ class ServerTransport:
         if not self.is_over and clock.time == self._settings.steps:
             clock.is_behind = False
             self._send_last_steps(has_stepped=True)
-        self._by_clock.follow(self.step, self._state, self._gain)
+        if not (self._party.is_sharing and self._made):  # then the totals tell where the others are
+            self._by_clock.follow(self.step, self._state, self._gain)
         if self.is_over:
             clock.due = self._count_clock_steps()
             clock.is_behind = False
@@ -483,7 +576,8 @@ class ServerTransport:
         """Return whether "auto" keeps the rate, although it has had time to learn that this worker bears more."""
         is_expected = self._settings.program == "auto" and self._trials is not None and self._trials.bear_gain
         has_had_time = self._made - self._made_without_clock > _FIRST_STEPS + 2 * self._state.pace.cycle
-        return is_expected and has_had_time and not self._state.pace.adaptive_rate
+        pace = self._state.pace
+        return is_expected and has_had_time and not (pace.adaptive_rate or pace.shares_gradients)
 
     def _count_clock_steps(self) -> int:
         """Return the length of a run that has ended, at most."""
@@ -491,7 +585,8 @@ class ServerTransport:
         return self._settings.steps or 2 * max(self.step, 0 if schedule is None else schedule.clock)
 
     def begin_pass(self) -> None:
-        """Do nothing: the workers of a federation don't wait for each other."""
+        """Note that the script may validate within this pass; the workers of a federation don't wait here."""
+        self._has_left_pass = False
 
     def expect_uneven_steps(self) -> None:
         """See `begin_pass`."""
@@ -500,13 +595,21 @@ class ServerTransport:
         """See `begin_pass`."""
 
     def leave_pass(self) -> None:
-        """See `begin_pass`."""
+        """Note that an error may be ending the script, which must then wait for nobody."""
+        self._has_left_pass = True
 
     def show_between_passes(self, is_together: bool) -> AbstractContextManager[None]:
         """Return a context with the server's last model, if all processes of this worker can get it."""
         if self.is_over or self._has_left or self._is_exchanging or (self._team.size > 1 and not is_together):
             return nullcontext()
+        if not self._prepare_validation(may_wait=not self._has_left_pass):
+            return nullcontext()
         return self._script.shown.show(self._load_servers_model_on_all)
+
+    def _prepare_validation(self, may_wait: bool) -> bool:
+        """Return whether to show the server's model; with shared gradients, each party has a newer common one."""
+        is_current = may_wait and not self._has_left and self._party.prepare_validation()
+        return is_current or not self._state.pace.shares_gradients
 
     def _load_servers_model_on_all(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
         self._set_own_model_aside(own_values)
@@ -541,6 +644,8 @@ class ServerTransport:
         if not self.is_over:
             self._script.uses.report(may_resume=False)
             self._rates = schedule.begin_step(self.step, self._state)
+            if self._party.is_sharing or self.party.has_own_schedules:
+                self._rates = None
         elif self.interrupts and self._script.clock.time > self._count_clock_steps():
             raise self._interrupt(find_script_line())
 
@@ -548,7 +653,9 @@ class ServerTransport:
         if self._by_clock is not None:
             self._begin_step_by_clock(self._by_clock)
             return
-        if not self.is_over:
+        if not self.is_over and self.party.own is not None:  # each party has its own steps and schedule
+            self._script.uses.report(may_resume=False)
+        elif not self.is_over:
             if self._state.schedule is not None and self._state.schedule.clock:
                 raise QuorateError(
                     "the other workers skip steps by `quorate.split_work`, but this script does not",
@@ -567,10 +674,21 @@ class ServerTransport:
             is_ahead = self.step > self._made or self._schedules.has_taken_over
             if is_ahead and self.interrupts and self._schedules.own.is_exhausted():
                 self._send_last_steps()
+        if self.is_over and self._trains_alone():
+            return
         if self.is_over or self._has_left:
             self._schedules.own.hold()
             if self.interrupts and not self._may_go_on():
                 raise self._interrupt(find_script_line())
+
+    def _trains_alone(self) -> bool:
+        """Return whether the script has passes left that the worker whose loop has ended the run has made."""
+        if not self._lone_steps and self._state.passes and self._made:
+            steps = self._longer_loop.compare(self._state.passes, self.step)
+            self._lone_steps = self._team.follow_numbers([steps])[0] or -1
+            if self._lone_steps > 0:
+                self.warn(describe_lone_steps(self.step, self._lone_steps))
+        return self._made < self._lone_steps
 
     def _may_go_on(self) -> bool:
         return self.is_over and self._end.allow_step(self._made, self._schedules.loaded_steps, self.step)
@@ -590,7 +708,7 @@ class ServerTransport:
 
     def after_update(self, optimizer: int) -> None:
         """Undo an update after the run's end."""
-        if self.is_over:
+        if self.is_over and self._made >= self._lone_steps:
             self._load_servers_model()
 
     def end_step(self, is_late: bool) -> None:
@@ -599,6 +717,8 @@ class ServerTransport:
             return
         if not self._made:
             self._warn_of_repeated_samples()
+            if self._settings.steps is None and not (self.party.own or self._by_clock or self._protections.has_noise):
+                self._longer_loop.find_loader()
             if not self._protections.hides_data and self._script.describe_data():
                 self._script.tell_of_repeated_data("if the other workers read the same data")
             self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
@@ -607,7 +727,9 @@ class ServerTransport:
         self._made += 1
         self._is_in_step = False
         self._end.count_step()
+        self._party.end_step()
         if self.is_over:
+            self._follow_pace()
             return
         self._team.average_steps(self._parts.list_averaged)
         self._fresh.end_step(self._script.clock.gain)
@@ -622,6 +744,7 @@ class ServerTransport:
             self._tell_weight()
         self._follow_worker()
         self._follow_clock()
+        self._follow_pace()
         if self._is_preempted and not self.is_over:
             self._send_last_steps(has_stepped=True)
             self._end_script()
@@ -632,7 +755,7 @@ class ServerTransport:
             return
         step = self._first_step
         knows_place = self._by_clock or self.script_reads_steps or self._schedules.loaded_steps
-        draws_own_batches = self._settings.audits or self._protections.has_noise
+        draws_own_batches = self._settings.audits or self._protections.has_noise or self._settings.own_data
         if step and not (self.is_over or knows_place or draws_own_batches) and draws.may_repeat_samples(step):
             self.warn(
                 f"this worker joins at step {step}, but begins its data anew, so it may repeat the samples of a worker"
@@ -656,7 +779,7 @@ class ServerTransport:
         if self._has_told_weight or made < _FIRST_STEPS or not 0 < speed < _SLOW:
             return
         self._has_told_weight = True
-        if self._settings.aggregator == "mean" and self._settings.weighting == "samples":
+        if self._settings.aggregator == "mean" and self._settings.weighting == "samples" and not self.party.own:
             print_event(
                 f"this worker has made {speed:.0%} of the run's steps. Each trained sample counts once, so its data"
                 " count less than a faster worker's; weighting=\"equal\" minimises the mean of the workers' losses"
@@ -690,7 +813,7 @@ class ServerTransport:
 
     def has_own_model(self) -> bool:
         """Compare a sample of the parameters with the server's."""
-        if self._worker is None or not self._made or self.is_over or self._has_left:
+        if self._worker is None or not self._made or self.is_over or self._has_left or self._party.is_sharing:
             return False
         return self._parts.differs_from(self._worker.averager.common[PARAMETERS])
 
@@ -698,6 +821,8 @@ class ServerTransport:
         """Return a context with the server's last model, which only the first process of a worker has."""
         if self._team.is_sharded:  # which no process can use alone
             return self.show_on_all()
+        if not self._prepare_validation(may_wait=self._team.size == 1):
+            return self._script.shown.show(lambda own_values: None)
         if self._worker is None:
             warnings.warn(
                 "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
@@ -710,7 +835,8 @@ class ServerTransport:
     @contextmanager
     def show_on_all(self) -> Iterator[None]:
         """Load the server's last model within this context; all processes of this worker must enter it."""
-        with self._script.shown.show(self._set_own_model_aside):
+        shows_servers = self._prepare_validation(may_wait=True)
+        with self._script.shown.show(self._set_own_model_aside if shows_servers else lambda own_values: None):
             self._follow_model()
             yield
         self._follow_model()
@@ -740,8 +866,11 @@ class ServerTransport:
             self._check_last_weights()
         clock = self._script.clock.time if self._by_clock else 0
         has_notice = self._preemption.seconds is not None and clock != self._settings.steps
-        if self._worker is not None:
-            self._run(self._departure.hand_in() if has_notice and not self.is_over else self._worker.finish(clock))
+        self._passes = self._longer_loop.count_passes(self._made) if not has_notice else 0.0
+        if self._worker is not None and has_notice and not self.is_over:
+            self._run(self._departure.hand_in())
+        elif self._worker is not None:
+            self._run(self._worker.finish(clock, self._choose_ending(clock)))
         self._is_exchanging = True  # the other processes wait here
         self._follow_worker()
         self._is_exchanging = False
@@ -751,12 +880,25 @@ class ServerTransport:
                 " the run continues without it"
             )
 
+    def _choose_ending(self, clock: int) -> Ending:
+        """Return what the end of a party's loop means for the others."""
+        if self.party.own is None or self.is_over:
+            return "usual"
+        # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
+        steps = self._settings.steps
+        is_common_end = steps is None or clock >= steps or self._party.has_just_pooled
+        if self._by_clock is not None and is_common_end and not self._script.clock.is_behind:
+            return "run"
+        self.log(f"step {self.step}: this party's loop has ended; it waits for the others', and gets their last model")
+        return "own"
+
     def finish(self) -> None:
         """Send the last steps, and say what the script has missed."""
         if not self._has_left:
             self._send_last_steps()
         self._draws.close()
-        if any(len(each) > 1 for each in self._script.layers):  # Lookahead writes after the step that ends the run
+        # Lookahead writes after the step that ends the run.
+        if self._lone_steps <= 0 and any(len(each) > 1 for each in self._script.layers):
             self._load_servers_model()
         if self._end.cut_passes and not self._script.was_interrupted:
             self.warn(self._end.describe_cut_passes(self._made))

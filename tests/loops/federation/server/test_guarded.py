@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from quorate.loops._federation.audits.periods import CLAIM, END
+from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.server import guarded
 from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Pace, Packet, Question, Reply, Update, Upload
@@ -104,7 +105,7 @@ class Run:
         self.problems = []
         self.now = 100.0
         saved = make_saved(step, **record)
-        self.server = guarded.make_server(make_setup(**settings), self, self.now, 1, (saved.record, saved.state))
+        self.server = make_server(make_setup(**settings), self, self.now, 1, (saved.record, saved.state))
         for worker in (1, 2, 3):
             self.server.join(worker, Hello(process=10 + worker, holder=f"0{worker}"))
         self.welcomes = self.advance()
@@ -200,7 +201,7 @@ def test_the_auditor_hears_of_the_end_once_on_each_connection():
 
 
 def test_a_server_without_a_model_takes_workers_and_the_auditor():
-    server = guarded.make_server(make_setup(**MASKED, **AUDITED), SimpleNamespace(note_waiting=print), 0, 1, None)
+    server = make_server(make_setup(**MASKED, **AUDITED), SimpleNamespace(note_waiting=print), 0, 1, None)
     server.join(1, Hello(process=1))
     server.join(9, OF_AUDITOR)
     assert (server.advance(0), server.list_released()) == ([], set())

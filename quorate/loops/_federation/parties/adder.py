@@ -1,0 +1,138 @@
+"""Adds up the parties' terms at the server, whether it can read them or not."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from quorate.core.log import Problem
+from quorate.core.messages import Message
+from quorate.loops._federation.masks.holder import SENDER
+from quorate.loops._federation.masks.unmasking import Committee, Unmasking
+from quorate.loops._federation.masks.words import decode_numbers, describe_numbers
+from quorate.loops._federation.parties import terms
+from quorate.loops._federation.questions import Tensors, Waiting
+from quorate.loops._parties import codes
+from quorate.programs._rounds.coding import HOST, read_message
+from quorate.programs._rounds.messages import InvalidMessage, Term
+from quorate.programs._rounds.record import Observer
+
+_LARGEST = 1e15  # number of a term; the squares of larger ones may overflow
+_KEPT_COMMITTEES = 4
+
+
+class Received(NamedTuple):
+    """A term, its checked tensors, and when it has arrived."""
+
+    term: Term
+    tensors: Tensors
+    time: float
+
+
+class Sum(NamedTuple):
+    """The workers in a sum, its exact numbers (k,), and its values (d,) if it has any."""
+
+    workers: list[int]
+    numbers: Tensor
+    values: Tensor | None
+
+
+class Adder:
+    """Checks and adds terms.
+
+    Args:
+        entries: The most values of a term.
+        unmasking: None if terms have no masks.
+    """
+
+    def __init__(self, entries: int, unmasking: Unmasking | None, observer: Observer) -> None:
+        self._entries = entries
+        self._unmasking = unmasking
+        self._observer = observer
+        self._committees: dict[int, Committee] = {}
+
+    def find_committee(self) -> Committee | None:
+        """Return the key holders for the next terms; None without masks, or with too few workers."""
+        committee = self._unmasking and self._unmasking.renew_committee()
+        if committee is not None:
+            self._committees[committee.number] = committee
+            if len(self._committees) > _KEPT_COMMITTEES:
+                del self._committees[next(iter(self._committees))]
+        return committee
+
+    def read(self, worker: int, term: Term, tensors: Tensors) -> Tensors:
+        """Return the tensors of a term, or raise `InvalidMessage`; none if they can't be used."""
+        if term.entries > self._entries:
+            raise InvalidMessage(f"gradients with {term.entries} entries")
+        if term.is_fault or not term.numbers:
+            return {}
+        if self._unmasking is not None:
+            return self._read_masked(worker, term, tensors)
+        dtype = torch.float32 if term.topic == "step" else torch.float64
+        like = {terms.NUMBERS: (torch.empty(term.numbers, dtype=dtype, device="meta"),)}
+        found = {name: read_message(tensors, name, each) for name, each in like.items()}
+        if term.entries:
+            found[terms.VALUES] = read_message(tensors, terms.VALUES, codes.describe(term.entries))
+        return found
+
+    def _read_masked(self, worker: int, term: Term, tensors: Tensors) -> Tensors:
+        committee = self._committees.get(term.committee)
+        if committee is None:
+            return {}
+        words: Message = (describe_numbers(term.numbers),)
+        if term.entries:
+            words += (torch.empty(term.entries, dtype=terms.choose_word_type(term.parties), device="meta"),)
+        message = read_message(tensors, terms.MASKED, committee.describe_upload(words)[1:])
+        if SENDER.unpack_from(message[-1].numpy().tobytes())[0] != worker:
+            raise InvalidMessage("an envelope of another worker")
+        return {terms.MASKED: message}
+
+    def add(self, received: Mapping[int, Received]) -> Waiting[Sum | None]:
+        """Return the sum of some terms that belong together; None if there is none."""
+        usable = {worker: each for worker, each in sorted(received.items()) if each.tensors}
+        if not usable:
+            return None
+        if self._unmasking is None:
+            return self._add_plain(usable)
+        term = next(iter(usable.values())).term
+        committee = self._committees.get(term.committee)
+        uploads = {w: each.tensors[terms.MASKED] for w, each in usable.items() if each.term.committee == term.committee}
+        if committee is None:
+            return None
+        opened = yield from self._unmasking.open_sum(uploads, terms.compute_subject(term), committee)
+        if isinstance(opened, str):
+            if len(uploads) == len(received) and term.topic == "step":  # otherwise a fault has been reported
+                self._observer.log(Problem(f"step {term.step}: a sum stays masked, since {opened}; that step is lost"))
+            return None
+        values = opened.words[1].float().mul_(terms.WORD_SPACING) if term.entries else None
+        return Sum(opened.workers, decode_numbers(opened.words[0]), values)
+
+    def _add_plain(self, received: Mapping[int, Received]) -> Sum | None:
+        total = None
+        for worker, (term, tensors, _) in received.items():
+            numbers = tensors[terms.NUMBERS][0].double()
+            try:
+                values = self._decode(term, tensors)
+                if not numbers.abs().max() < _LARGEST:
+                    raise InvalidMessage("NaN or huge values")
+            except InvalidMessage as error:
+                self._observer.note_problem(worker, "fault", f"has sent {error.problem}, and is left out of a sum")
+                continue
+            if total is None:
+                total = Sum([worker], numbers.clone(), values)
+                continue
+            total.workers.append(worker)
+            total.numbers.add_(numbers)
+            if total.values is not None and values is not None:
+                total.values.add_(values)
+        return total
+
+    def _decode(self, term: Term, tensors: Tensors) -> Tensor | None:
+        if not term.entries:
+            return None
+        if not tensors[terms.VALUES][1].abs().sum() < _LARGEST:
+            raise InvalidMessage("NaN or huge values")
+        return codes.decode(tensors[terms.VALUES], term.entries, HOST)

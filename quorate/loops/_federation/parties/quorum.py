@@ -1,0 +1,71 @@
+"""Decides whether a run that has too few workers for a round can get them back."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from quorate.programs._rounds.member import Member
+from quorate.programs._rounds.method import Method
+
+_LAST_STEPS_SECONDS = 10.0  # in which the other parties may reach the end of their loops, too
+_REPLACEMENT_SECONDS = 60.0  # without `samples`, any machine may take the place of one whose loop has ended
+
+
+class LostQuorum:
+    """Counts the workers that train, and those that still may.
+
+    Args:
+        members: All workers that have connected to this server; `present` has those that still are.
+    """
+
+    def __init__(self, method: Method, members: Mapping[int, Member], present: Mapping[int, Member]) -> None:
+        self._method = method
+        self._members = members
+        self._present = present
+        self._size = method.workers  # the most workers that the run has had at once
+        self._since = inf
+        self.patience = inf
+        """The seconds for which parties wait for those that may return."""
+
+    def _count_training(self) -> int:
+        return sum(not (each.has_ended or each.is_stalled) for each in self._present.values())
+
+    def _count_finished(self) -> int:
+        return sum(each.has_finished for each in self._members.values())
+
+    def _may_regain(self) -> bool:
+        self._size = max(self._size, len(self._present))
+        return self._size - self._count_finished() >= self._method.needed_updates
+
+    def expects_return(self) -> bool:
+        """Return whether enough parties have steps left, whether they are connected or not."""
+        return self._method.own_data and self._may_regain()
+
+    def list_expected(self) -> list[int]:
+        """Return the parties without which the run can't go on."""
+        if self._since == inf or not self.expects_return():
+            return []
+        absent = [worker for worker, each in self._members.items() if worker not in self._present or each.is_stalled]
+        return [each for each in absent if not self._members[each].has_finished]
+
+    def judge(self, now: float, is_blocked: bool) -> str:
+        """Return why the run has to end; "" if it goes on, or waits.
+
+        Args:
+            is_blocked: Whether a party waits for the others' gradients, so that its loop has not ended.
+        """
+        needed = self._method.needed_updates
+        if self._count_training() >= needed or not self._present:
+            self._since = inf
+            return ""
+        self._since = min(self._since, now)
+        waited = now - self._since
+        if self._may_regain():
+            is_over = self._method.own_data and waited > self.patience
+            return f"the missing parties have not returned within `timeout`, {self.patience:g} seconds" * is_over
+        grace = _LAST_STEPS_SECONDS if self._method.own_data else _REPLACEMENT_SECONDS
+        if not self._method.summed or not (is_blocked or waited > grace):
+            return ""
+        finished = self._count_finished()
+        return f"the loops of {finished} of its {self._size} workers have ended, and a masked sum needs {needed}"

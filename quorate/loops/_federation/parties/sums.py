@@ -1,0 +1,217 @@
+"""A party's sums through the server. Its first process talks to the server, and the others follow."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.messages import Message
+from quorate.core.terminal import escape_line
+from quorate.loops._federation.masks.holder import Holder, add_masks
+from quorate.loops._federation.masks.words import encode_numbers
+from quorate.loops._federation.parties import terms
+from quorate.loops._federation.parties.worker import PartyWorker
+from quorate.loops._federation.worker.team import Team
+from quorate.loops._parties import codes
+from quorate.loops._parties.sums import Pooled, Summed
+from quorate.loops.script._clock import Clock
+from quorate.programs._rounds.coding import read_message
+from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Total
+
+_LARGEST_NUMBER = 1e12  # of a term; masks encode no larger one
+_MOST_OBJECTIONS = 3
+_INTERRUPTED = "the connection was interrupted, so this validation is not pooled"
+
+Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
+"""Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
+
+
+class ServerSums:
+    """See `Sums`.
+
+    Args:
+        counts: The answers of `count`, which the worker passes on to a new server.
+    """
+
+    def __init__(
+        self, run: Run, team: Team, clock: Clock, has_masks: bool, counts: dict[str, tuple[float, ...]]
+    ) -> None:
+        self._run = run
+        self._team = team
+        self._clock = clock
+        self.hides_weights = has_masks
+        self._counts = counts
+        self.holder: Holder | None = None
+        """The keys of the first process, if it masks its terms."""
+        self._committee = 0
+        self._holders: Tensor | None = None
+        self._sequence = 0
+        self._parties = 0  # of the roll
+        self._calls_roll = False
+        self._objections = 0
+        self._values: Tensor | None = None  # of the last total, on the first process
+        self.position: float | None = None
+        """The clock of the furthest parties before the present step, if a total has told it."""
+        self.report: Callable[[], Mapping[str, Any]] = dict
+        """Returns the fields of a step's term that tell the server how the parties train."""
+
+    def _make_term(self, worker: PartyWorker, topic: str, **fields: Any) -> Term:
+        self._sequence += 1
+        clock = self._clock.time + self._clock.credit if self._clock.is_used else 0.0
+        return Term(
+            sequence=self._sequence, topic=topic, step=worker.step, clock=clock, committee=self._committee, **fields
+        )
+
+    def _pack(self, term: Term, numbers: Tensor, values: Tensor | None, spacing: float) -> dict[str, Message]:
+        if self.holder is None:
+            tensors: dict[str, Message] = {terms.NUMBERS: (numbers.float() if term.topic == "step" else numbers,)}
+            if values is not None:
+                tensors[terms.VALUES] = codes.take(values, spacing)
+            return tensors
+        if self._holders is None:  # the server answers with their keys
+            return {}
+        words: Message = (encode_numbers(numbers),)
+        if values is not None:
+            words += (terms.take_words(values, term.parties),)
+        return {terms.MASKED: add_masks(words, terms.compute_subject(term), self._holders, self.holder.begin_upload())}
+
+    async def _ask(
+        self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message], is_passive: bool = False
+    ) -> tuple[Total, Packet] | None:
+        packet = await worker.ask(term, tensors, is_passive)
+        if packet is None:
+            return None
+        total = packet.header
+        assert isinstance(total, Total)
+        if terms.HOLDERS in packet.tensors:
+            if [(each.dtype, each.dim()) for each in packet.tensors[terms.HOLDERS]] != [(torch.uint8, 2)]:
+                raise InvalidMessage("keys of another form")
+            self._holders = packet.tensors[terms.HOLDERS][0].clone()
+            self._committee = total.committee
+        return total, packet
+
+    async def _add_numbers(
+        self, worker: PartyWorker, topic: str, numbers: Sequence[float], is_passive: bool = False, **fields: Any
+    ) -> tuple[Total, list[float]] | None:
+        """Return a total with its numbers; None if a passive wait was interrupted."""
+        own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        while True:
+            term = self._make_term(worker, topic, numbers=len(own), **fields)
+            answer = await self._ask(worker, term, self._pack(term, own, None, 0.0), is_passive)
+            if answer is None and is_passive:
+                return None
+            if answer is not None and not answer[0].repeats:
+                total, packet = answer
+                return total, read_message(packet.tensors, terms.NUMBERS, (own,))[0].tolist() if total.parties else []
+
+    def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
+        """See `Sums`."""
+
+        async def ask(worker: PartyWorker) -> list[float]:
+            answer = await self._add_numbers(worker, "count", numbers, name=name)
+            assert answer is not None
+            return [answer[0].parties, *answer[1]]
+
+        found = self._run(ask)
+        if not found[0]:
+            return None
+        self._counts[name] = tuple(found)
+        return self._counts[name]
+
+    def pause(self) -> None:
+        """Wait until the server's model has all parties' steps, and stays as it is for a validation."""
+
+        async def ask(worker: PartyWorker) -> None:
+            await worker.hand_in()
+            while not worker.is_over and await self._ask(worker, self._make_term(worker, "pause"), {}) is None:
+                pass
+
+        self._run(ask)
+
+    def add_validation(
+        self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None, is_common: bool
+    ) -> Pooled:
+        """See `Sums.pool`; `is_common`: the validated model is the server's."""
+        own = [rows, *(rows * each for each in values.values())]
+        numbers = [sum(each) for each in zip(*self._team.gather(own), strict=True)]
+        name, maximizes = goal or ("", False)
+
+        async def ask(worker: PartyWorker) -> tuple[int, list[float], str]:
+            version = worker.averager.state.version if is_common else -1
+            fields = {"names": tuple(values), "name": name, "maximizes": maximizes, "version": version}
+            answer = None
+            with suppress(*[RunError] * worker.is_over):  # the server of a finished run may be gone
+                answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, **fields)
+            if answer is None:
+                return 0, [], _INTERRUPTED
+            return answer[0].parties, answer[1], escape_line(answer[0].note)
+
+        return Pooled(*self._run(ask))
+
+    def call_roll(self) -> bool:
+        """Join the parties that share gradients, if that is due; return whether the roll is a new one."""
+
+        async def ask(worker: PartyWorker) -> float | None:
+            if worker.is_in_roll and not self._calls_roll:
+                return None
+            while worker.shares_gradients and not worker.averager.called.is_final:
+                answer = await self._ask(worker, self._make_term(worker, "roll"), {})
+                if answer is not None:
+                    worker.join_roll(answer[0])
+                    self._parties = answer[0].parties
+                    self._calls_roll = False
+                    return answer[0].clock
+            return None
+
+        self.position = self._run(ask)
+        return self.position is not None
+
+    def add(
+        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
+    ) -> Summed:
+        """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
+        is_fault |= not numbers.abs().max() <= _LARGEST_NUMBER
+
+        async def ask(worker: PartyWorker) -> tuple[int, bool, float | None, list[float]]:
+            if not worker.is_in_roll or worker.averager.called.is_final:
+                return 0, False, None, []
+            fields = {"name": name, "roll": worker.roll, "parties": self._parties, "numbers": len(numbers)}
+            fields |= {"entries": 0 if values is None else len(values), "is_fault": is_fault, "is_scaled": is_scaled}
+            term = self._make_term(worker, "step", **fields, **self.report())
+            answer = await self._ask(worker, term, {} if is_fault else self._pack(term, numbers, values, spacing))
+            if answer is None:
+                return 0, False, None, []
+            total, packet = answer
+            self._follow(worker, total)
+            if not total.parties:
+                return 0, total.has_overflow, total.clock, []
+            if values is not None:
+                message = read_message(packet.tensors, terms.VALUES, codes.describe(len(values)))
+                self._values = codes.decode(message, len(values), values.device)
+            sums = read_message(packet.tensors, terms.NUMBERS, (numbers.float(),))[0]
+            return total.parties, False, total.clock, sums.tolist()
+
+        parties, has_overflow, self.position, sums = self._run(ask)
+        if not parties:
+            return Summed(0, has_overflow=has_overflow)
+        summed, self._values = self._values, None
+        if values is not None:
+            if summed is None:  # the first process keeps the residual
+                summed = torch.zeros_like(values.zero_(), dtype=torch.float32)
+            self._team.follow_tensors([summed])
+        return Summed(parties, torch.tensor(sums, dtype=torch.float64, device="cpu"), summed)
+
+    def _follow(self, worker: PartyWorker, total: Total) -> None:
+        self._calls_roll |= total.calls_roll
+        worker.is_round_due |= total.calls_round
+        worker.step = max(worker.step, total.step)
+        self._objections = self._objections + 1 if total.note else 0
+        if self._objections == _MOST_OBJECTIONS:
+            raise RunError(
+                f"this party can't share gradients: {escape_line(total.note)}", "run the same script at all parties"
+            )

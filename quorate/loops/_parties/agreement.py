@@ -1,0 +1,110 @@
+"""Measures what a step with shared gradients is worth, and whether the parties' data differ at all.
+
+A party's gradient differs from the mean by noise, and by a lasting part that its data cause. Only noise averages out
+in a larger batch, so only noise may raise the rate. What changes from one step's difference to the next is noise. With
+it, each party follows the momentum that one machine with the pooled data would have. The agreement of the rule is the
+squared length of the mean's momentum over that of such a machine.
+
+A small party's gradient has a small weight, and removes little noise. The agreement shows that by itself, so the rule
+needs no sizes, which masks hide.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from math import sqrt
+
+import torch
+from torch import Tensor
+
+from quorate.programs._scaling import constants, rule
+from quorate.programs._scaling.lateness import Effort
+from quorate.programs._scaling.measure import Measured
+
+NUMBERS = 3
+"""The length of the result of `Agreement.describe`."""
+_WINDOW = 12  # steps whose differences are compared with each other; chance then gives a share of about 0.01
+_WINDOWS = 3  # after which data that have seemed to differ are not judged again
+# The lasting share of the differences up to which data are alike. Local steps add it up for about ten steps, as their
+# momentum does, and it should then still be well below their noise.
+_ALIKE = 0.02
+_SIMILAR_WEIGHT = 1.5  # times the mean weight or its inverse; the rule for local steps takes its workers for equal
+
+
+class Agreement:
+    """Follows a sample of the entries of one optimizer's gradients.
+
+    Args:
+        weight: That of this party, relative to the mean.
+    """
+
+    def __init__(self, weight: float, max_gain: float | None) -> None:
+        self._weight = weight
+        self._state = rule.State()
+        self._conditions = rule.Conditions(efforts=(Effort(),), max_gain=max_gain)
+        self._steps = 0
+        self._difference: Tensor | None = None
+        self._momenta = torch.zeros(2, 1, device="cpu")  # of the mean, and of one machine
+        self._signs = random.Random(0)
+        self._window = torch.zeros(1, device="cpu")
+        self._window_squares = 0.0
+        self._numbers = [0.0] * NUMBERS
+        self._lasting: list[float] = []
+        self.are_alike = False
+        """Whether the parties' data have been found to be alike; all parties find that in the same step."""
+
+    def describe(self) -> Sequence[float]:
+        """Return this party's measurements of the last step, which are to be averaged over the parties."""
+        return self._numbers
+
+    def follow(self, means: Sequence[float], parties: int, step: int) -> None:
+        """Take the mean of the parties' results of `describe`, in a step of the run."""
+        of_mean, of_one, lasting = means
+        self._conditions = self._conditions._replace(efforts=(Effort(),) * parties, steps=step)
+        if of_one > 0:
+            # The rule expects the squared length of changes that were made with its factors.
+            decision = rule.decide(self._state, self._conditions)
+            square = of_one * (decision.boost * decision.stretch) ** 2
+            measured = Measured(min(1.0, of_mean / of_one), square, parties)
+            self._state = rule.update(self._state, self._conditions, 0, measured, 1.0)
+        is_early = step <= 2 * _WINDOWS * _WINDOW  # later on, noise may hide a difference that still does harm
+        if self._steps and self._steps % _WINDOW == 0 and len(self._lasting) < _WINDOWS and is_early:
+            self._lasting.append(lasting)
+            self.are_alike |= sum(self._lasting) / len(self._lasting) < _ALIKE
+
+    def measure(self, own: Tensor, mean: Tensor, unit: Tensor, normalises: bool) -> None:
+        """Compare samples (k,) of this party's gradient and of the mean.
+
+        Args:
+            normalises: Whether the optimizer divides each entry by its usual size, for which `unit` stands.
+        """
+        own, mean, unit = torch.stack([own, mean, unit]).cpu().double()
+        before, self._difference = self._difference, own - mean
+        if before is not None:
+            sign = self._signs.choice((-1, 1))  # or successive ones would cancel in the momentum
+            own = mean.add(self._difference - before, alpha=sign / sqrt(2))
+        decay = constants.FITTED.momentum
+        self._momenta = decay * self._momenta + (1 - decay) * torch.stack([mean, own])
+        steps = self._momenta / unit if normalises else self._momenta
+        of_mean, of_one = steps.square().sum(1).tolist()
+        self._steps += 1
+        self._numbers = [of_mean, self._weight * of_one, self._measure_lasting_share(self._difference / unit)]
+
+    def _measure_lasting_share(self, difference: Tensor) -> float:
+        """Return the mean correlation of the differences in a window at its end, and otherwise 0."""
+        self._window = self._window + difference
+        self._window_squares += float(difference.square().sum())
+        if self._steps % _WINDOW:
+            return 0.0
+        squares = self._window_squares
+        products = float(self._window.square().sum()) - squares
+        self._window = torch.zeros_like(self._window)
+        self._window_squares = 0.0
+        if not 1 / _SIMILAR_WEIGHT <= self._weight <= _SIMILAR_WEIGHT:
+            return float(len(self._conditions.efforts))
+        return products / (_WINDOW - 1) / squares if squares else 0.0
+
+    def decide(self, normalises: bool) -> tuple[float, float]:
+        """Return the factor of the learning rate, and the gain."""
+        return rule.decide_for_gradients(self._state, self._conditions, normalises)

@@ -1,0 +1,235 @@
+"""Replaces one optimizer's gradients by the parties' mean; the package has the equations."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf, isfinite, sqrt
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from quorate.core.layout import Layout
+from quorate.loops._parties import agreement, codes
+from quorate.loops._parties.batch_norm import CommonBatchNorm
+from quorate.loops._parties.party import Party
+from quorate.loops._parties.sums import Summed
+from quorate.loops.group._gradients_view import GradientsView, Marks
+from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._shared_rates import are_equal, describe_difference, follow_rates, read_rates
+
+_NEWEST_SHARE = 0.05  # of the mean squares
+_FLOOR = 0.1  # of a tensor's mean unit, since an entry without gradients, as of a rare token, may get one at any time
+_LEAST_UNIT = 1e-4  # of the model's mean unit, for a tensor without any gradient so far
+_SAMPLED = 4096  # entries, at least
+_REMEMBERED = 16  # lengths of this party's gradients
+_FAR = 0.25  # the relative difference of two rates from which on a script is told, if it lasts
+_FAR_STEPS = 32
+
+
+def _read_momentum(group: dict[str, Any]) -> float:
+    value = group["betas"][0] if isinstance(group.get("betas"), tuple | list) else group.get("momentum")
+    return float(value) if isinstance(value, float) else 0.0
+
+
+def _write_momentum(group: dict[str, Any], value: float) -> None:
+    if isinstance(group.get("betas"), tuple | list):
+        group["betas"] = (value, *group["betas"][1:])
+    else:
+        group["momentum"] = value
+
+
+class SharedGradients:
+    """The exchanges of one optimizer; all parties make the same calls.
+
+    Args:
+        number: That of the optimizer.
+        layout: That of its trained parameters.
+        norms: The model's, if their statistics travel with this optimizer's gradients.
+    """
+
+    def __init__(
+        self,
+        party: Party,
+        number: int,
+        optimizer: Optimizer,
+        gradients: GradientsView,
+        layout: Layout,
+        norms: CommonBatchNorm | None,
+    ) -> None:
+        self._party = party
+        self._number = number
+        self._optimizer = optimizer
+        self._gradients = gradients
+        self._layout = replace(layout, dtype=torch.promote_types(layout.dtype, torch.float32))
+        self._norms = norms
+        self._sizes = [shape.numel() for _, shape, _ in layout.places]
+        self._residual = gradients.template.new_zeros(layout.numel, dtype=self._layout.dtype)
+        self._stride = layout.numel // _SAMPLED | 1
+        self._lengths: deque[float] = deque(maxlen=_REMEMBERED)
+        self._far_steps = 0
+        self._rates: tuple[Sequence[float], Sequence[float]] = ((), ())  # this party's, and the mean
+        self._has_clocks = False
+        self.has_update = False
+        """Whether the last exchange has given the optimizer any gradients."""
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget all that the parties have computed alike, since one of them lacks it."""
+        self._squares: Tensor | None = None
+        self._unit = self._residual
+        self._steps = 0
+        self._mean_size = inf  # the root mean square of the last sum, over the root of the number of its terms
+        self._agreement = agreement.Agreement(self._party.weight, self._party.max_gain)
+        if self._norms is not None:
+            self._norms.restart()
+
+    @property
+    def are_alike(self) -> bool:
+        """Whether the parties have found that local steps would do, and gain more."""
+        return self._agreement.are_alike and self._has_clocks
+
+    @torch.no_grad()
+    def exchange(self, step: int, is_scaled: bool, scale: float = 1.0) -> None:
+        """Exchange the gradients of a step of the run.
+
+        Args:
+            is_scaled: Whether a `GradScaler` reads them; `scale` is its factor, if the parties' may differ.
+        """
+        whole = slice(0, self._layout.numel)
+        own = self._gradients.read(whole, torch.empty_like(self._residual))
+        if scale != 1:
+            own.div_(scale)
+        is_fault = self._is_fault(own)
+        summed = Summed(1)
+        if self._squares is None:
+            summed = self._agree_on_unit(own, is_fault, is_scaled)
+        mean = None
+        if summed.parties:
+            summed, mean = self._find_mean(own, step, is_fault, is_scaled)
+        elif self._norms is not None:
+            self._norms.follow(None)
+        self.has_update = mean is not None
+        if mean is None:
+            mean = own.fill_(inf if summed.has_overflow else 0.0)
+        elif scale != 1:
+            mean.mul_(scale)
+        self._gradients.write_aggregate(whole, self._layout, mean, Marks.NOWHERE)
+        if summed.numbers is not None:
+            self._gradients.drop_unused([summed.numbers[-len(self._sizes) :] > 0])
+        self._gradients.finish_writing()
+        self._gradients.drop_dense_copies()
+
+    def _is_fault(self, own: Tensor) -> bool:
+        """Return whether a gradient is not finite, or so far above the recent ones that it would ruin all models."""
+        length = float(torch.linalg.vector_norm(own))
+        if not isfinite(length):
+            return True
+        usual = max(self._lengths, default=0.0)
+        self._lengths.append(length)
+        return 0 < self._party.outlier_ratio**2 * usual < length
+
+    def _agree_on_unit(self, own: Tensor, is_fault: bool, is_scaled: bool) -> Summed:
+        """Begin with the mean size of each tensor's gradients."""
+        lengths = torch.stack([torch.linalg.vector_norm(each) for each in own.split(self._sizes)]).cpu().double()
+        sizes = lengths / lengths.new_tensor(self._sizes).clamp(min=1).sqrt()
+        summed = self._party.sums.add(f"sizes {self._number}", sizes, None, 0.0, is_fault, is_scaled)
+        if summed.numbers is None:
+            return summed
+        self._squares = torch.empty_like(own)
+        for part, size in zip(self._squares.split(self._sizes), summed.numbers.tolist(), strict=True):
+            part.fill_((size / summed.parties) ** 2)
+        self._update_unit()
+        return Summed(summed.parties)
+
+    def _update_unit(self) -> None:
+        assert self._squares is not None
+        self._unit = self._squares.sqrt()
+        least = _LEAST_UNIT * self._unit.mean() + torch.finfo(self._unit.dtype).tiny ** 0.5
+        for part in self._unit.split(self._sizes):
+            part += _FLOOR * part.mean() + least
+
+    def _find_mean(self, own: Tensor, step: int, is_fault: bool, is_scaled: bool) -> tuple[Summed, Tensor | None]:
+        party = self._party
+        sample = own[:: self._stride].clone()
+        values = torch.add(self._residual, own, alpha=party.weight).div_(self._unit)
+        # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
+        size = min(codes.measure(values), self._mean_size)
+        spacing = codes.choose_spacing(size, len(values))
+        parts = self._describe()
+        summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), values, spacing, is_fault, is_scaled)
+        if summed.numbers is None or summed.values is None:
+            if self._norms is not None:
+                self._norms.follow(None)
+            return summed, None
+        if not is_fault:
+            self._residual = values.mul_(self._unit)
+        (weights, clocks), measurements, rates, statistics, _ = summed.numbers.split([len(each) for each in parts])
+        self._mean_size = codes.measure(summed.values) / sqrt(summed.parties)
+        mean = summed.values.to(own).mul_(self._unit).div_(float(weights))
+        self._steps += 1
+        assert self._squares is not None
+        self._squares.lerp_(mean.square(), max(_NEWEST_SHARE, 1 / (self._steps + 1)))
+        self._update_unit()
+        self._has_clocks = round(float(clocks)) == summed.parties
+        self._agreement.follow((measurements / summed.parties).tolist(), summed.parties, step)
+        of_mean = mean[:: self._stride]
+        normalises = party.normalises(self._number)
+        self._agreement.measure(of_mean if is_fault else sample, of_mean, self._unit[:: self._stride], normalises)
+        self._follow_rates(rates.tolist())
+        if self._norms is not None:
+            self._norms.follow(statistics / weights)
+        return summed, mean
+
+    def _describe(self) -> list[Tensor]:
+        """Return the parts of the exact numbers of a term."""
+        party = self._party
+        rates = read_rates([self._optimizer])
+        self._rates = (rates, rates)
+        schedule = [1.0, *rates, *map(_read_momentum, self._optimizer.param_groups)]
+        parts = [
+            [1.0 if party.sums.hides_weights else party.weight, float(party.bears_gain)],
+            self._agreement.describe(),
+            [0.0 if party.is_behind() else each for each in schedule],
+        ]
+        tensors = [torch.tensor(each, dtype=torch.float64, device="cpu") for each in parts]
+        statistics = tensors[0][:0] if self._norms is None else party.weight * self._norms.describe().double()
+        return [*tensors, statistics, self._gradients.list_computed().double()]
+
+    def _follow_rates(self, sums: Sequence[float]) -> None:
+        """Take the mean of the parties' learning rates, since equal gradients must make equal steps."""
+        if sums[0] < 0.5:
+            return
+        groups = self._optimizer.param_groups
+        means = [each / sums[0] for each in sums[1:]]
+        own = self._rates[0]
+        rates = means[: len(groups)]
+        self._rates = (own, rates)
+        if self._party.has_own_schedules:
+            for group, momentum in zip(groups, means[len(groups) :], strict=True):
+                if _read_momentum(group):
+                    _write_momentum(group, momentum)
+            return
+        is_far = not are_equal(own, rates, _FAR) and not self._party.is_behind()
+        self._far_steps = self._far_steps + 1 if is_far else 0
+        if self._far_steps == _FAR_STEPS:
+            its, common = describe_difference(own, rates)
+            self._party.warn(
+                f"this party trains at the mean of all parties' learning rates, {common}, though its script has set"
+                f" {its}. If that rate depends on the length of its loader, use `len(quorate.split_work(loader))`"
+                " within the `with`; if it depends on a metric, use the result of `quorate.pool_metrics`"
+            )
+
+    def get_factors(self) -> RateFactors:
+        """Return the factors of the update that follows an exchange."""
+        own, common = self._rates
+        now = read_rates([self._optimizer])
+        # A script may set its rates after it has read the gradients.
+        rates = common if now == tuple(own) else follow_rates(now, own, common)
+        if not self._has_clocks:
+            return RateFactors(rates=rates)
+        boost, gain = self._agreement.decide(self._party.normalises(self._number))
+        return RateFactors(boost, rates=rates, gain=gain)

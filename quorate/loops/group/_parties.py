@@ -1,0 +1,163 @@
+"""The parties of `quorate.loops._parties` in a process group, where each process sums a part of each term."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from quorate.core.messages import Message, Ragged
+from quorate.loops._parties import codes
+from quorate.loops._parties.batch_norm import CommonBatchNorm
+from quorate.loops._parties.party import ALIKE, SHARING, Party, describe_traffic, describe_uncorrected_norm
+from quorate.loops._parties.shared_gradients import SharedGradients
+from quorate.loops._parties.sums import Pooled, Summed
+from quorate.loops.group._gradients_view import GradientsView, Marks
+from quorate.loops.group.optimizer_loop import OptimizerLoop
+from quorate.loops.group.replicas import Replicas
+from quorate.loops.script._boost import RateFactors
+
+_TAG = (1 << 19) + 2
+_HOST = torch.device("cpu")
+
+
+class GroupSums:
+    """See `Sums`."""
+
+    hides_weights = False
+
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self._residuals: dict[str, Tensor] = {}  # of this process's part of each sum
+
+    def count(self, name: str, numbers: Sequence[float]) -> Sequence[float]:
+        """Gather the numbers, and add them up."""
+        rows = self._replicas.gather_json(list(numbers))
+        return [len(rows), *map(sum, zip(*rows, strict=True))]
+
+    def pool(self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None) -> Pooled:
+        """Add up a validation; the script keeps its best model itself."""
+        parties, *sums = self.count("", [rows, *(rows * each for each in values.values())])
+        return Pooled(round(parties), sums, "validation")
+
+    def _exchange(self, messages: Sequence[Message], likes: Sequence[Message]) -> list[Message]:
+        """Send each process its message, and return the one that each has sent."""
+        node = self._replicas.node
+        others = [(node.rank + each) % node.size for each in range(1, node.size)]
+        sending = [node.send(each, Ragged(messages[each]), _TAG) for each in others]
+        arriving = {each: node.recv(each, Ragged(likes[each]), _TAG) for each in others}
+        received = {rank: each.wait()[1] for rank, each in arriving.items()} | {node.rank: messages[node.rank]}
+        for each in sending:
+            each.wait()
+        return [received[each] for each in range(node.size)]
+
+    def add(
+        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
+    ) -> Summed:
+        """Scatter the terms, and gather the sums. One process's fault is that of all, as with DDP."""
+        node = self._replicas.node
+        vector = torch.zeros(0, device=_HOST) if values is None else values
+        if is_fault:
+            vector.zero_()
+            numbers = torch.zeros_like(numbers)
+        parts = vector.tensor_split(node.size)
+        fault = torch.tensor([float(is_fault)], device=_HOST)
+        exact = [torch.cat([fault, each.float()]) for each in numbers.tensor_split(node.size)]
+        likes = [(*codes.describe(len(part)), each) for part, each in zip(parts, exact, strict=True)]
+        messages = [(*codes.take(part, spacing), each) for part, each in zip(parts, exact, strict=True)]
+        received = self._exchange(messages, [likes[node.rank]] * node.size)
+
+        length = len(parts[node.rank])
+        total = self._residuals.get(name)
+        if total is None or len(total) != length:
+            total = torch.zeros(length, device=vector.device)
+        for message in received:
+            total += codes.decode(message[:2], length, vector.device)
+        self._residuals[name] = total
+        own_sum = torch.stack([each[2] for each in received]).double().sum(0).float()
+        own = (*codes.take(total, codes.choose_spacing(codes.measure(total), len(vector))), own_sum)
+        received = self._exchange([own] * node.size, likes)
+
+        if own_sum[0] > 0:
+            return Summed(0, has_overflow=True)
+        sums = torch.cat([each[2][1:] for each in received]).double()
+        if values is None:
+            return Summed(node.size, sums)
+        pairs = zip(received, parts, strict=True)
+        return Summed(
+            node.size, sums, torch.cat([codes.decode(one[:2], len(part), part.device) for one, part in pairs])
+        )
+
+
+class GroupSharing:
+    """Gives "auto" the exchange of shared gradients, for each optimizer of a loop."""
+
+    def __init__(self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop]) -> None:
+        self._party = party
+        self._model = model
+        self._loops = loops
+        self._hooks = ExitStack()
+        self._norms: CommonBatchNorm | None = None
+        self._shared: dict[int, tuple[GradientsView, SharedGradients]] = {}
+
+    def offer(self) -> None:
+        """Tell the programs, before they start."""
+        for number, loop in enumerate(self._loops):
+            loop._share = partial(self._exchange, number)
+            loop.training.can_share_gradients = True
+            loop.training.shares_gradients = self._party.own is not None
+        if self._party.own is not None:
+            self._correct_norms()
+
+    def _correct_norms(self) -> CommonBatchNorm:
+        if self._norms is None:
+            self._norms = CommonBatchNorm(self._model, self._hooks)
+            for name in self._norms.uncorrected[:1]:
+                self._party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
+        return self._norms
+
+    def _exchange(self, number: int, is_scaled: bool) -> None:
+        loop = self._loops[number]
+        view = loop._gradients
+        if number not in self._shared or self._shared[number][0] is not view:  # the program has started again
+            norms = None if number else self._correct_norms()
+            shared = SharedGradients(self._party, number, loop.optimizer, view, loop.layout.parameters, norms)
+            self._shared[number] = (view, shared)
+            self._party.is_behind = self._is_absent
+            self._party.log(SHARING.format(size=describe_traffic(2 * loop.layout.parameters.numel)))
+        self._average_statistics(number)
+        self._shared[number][1].exchange(loop.steps - 1, is_scaled)
+        loop.training.are_data_alike = self._shared[number][1].are_alike
+
+    def _is_absent(self) -> bool:
+        return self._loops[0].training.rates.is_absent
+
+    def _average_statistics(self, number: int) -> None:
+        """Give all processes the weighted mean of their running statistics' changes."""
+        loop = self._loops[number]
+        if not loop.layout.buffers:
+            return
+        place = slice(loop.layout.parameters.numel, loop.layout.numel)
+        layout = loop.layout.between(place.start, place.stop)
+        view = loop._gradients
+        change = view.read_update(place, layout, view.old_statistics.clone(), Marks.NOWHERE)
+        mean = loop._replicas.all_reduce(change, self._party.weight / loop._replicas.size).wait()
+        view.write_aggregate(place, layout, mean, Marks.NOWHERE)
+
+    def take_factors(self, number: int) -> RateFactors | None:
+        """Return the factors of an update; None unless its gradients are shared ones."""
+        if self._loops[number]._has_shared:
+            return self._shared[number][1].get_factors()
+        if self._shared.pop(number, None) is not None:
+            self._party.log(f"step {self._loops[number].steps}: {ALIKE}")
+        if not number:
+            self.close()
+        return None
+
+    def close(self) -> None:
+        """Give the layers of BatchNorm their own statistics again."""
+        self._hooks.close()
+        self._norms = None
