@@ -44,8 +44,6 @@ SWITCHES = {
     "fixed_length": (1.0, "spelling"),
     "explosion": (inf, "hot-classifier"),
     "averaged_power": (1.0, "vae"),
-    "skewed_gain": (inf, "skewed-classifier"),
-    "skewed_stretch": (1.0, "skewed-classifier"),
 }
 """For each constant: the value that switches it off, and its case."""
 OF_AVERAGED_GRADIENTS = "averaged_power"

@@ -46,6 +46,7 @@ TOPICS = (
             Section("panel", "Is the model as good with any optimizer?"),
             Section("unequal_machines", "What do unequal or many machines gain?"),
             Section("nodes", "What do nodes with several GPUs gain?"),
+            Section("own_data", "Do parties get the pooled model?"),
             Section("masked_scripts", "What do masks cost a script?"),
             Section(
                 "eight_machines",

@@ -21,7 +21,6 @@ from pydantic import Field
 from torch import Tensor
 
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.layout import Layout
 from quorate.core.node import Node
 from quorate.core.trees import Tree, branch, leaf, map_tree
 from quorate.exchange.codec_candidates import build_candidate
@@ -30,7 +29,6 @@ from quorate.exchange.exchange import Exchange
 from quorate.programs import ExchangeUse, Plan, Traits, with_model_check, with_plan, with_traits
 from quorate.programs._deltas import require_single_message
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
-from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._rounds.choice import Chooser
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Hello, compute_checksum, compute_crc
 from quorate.programs._rounds.method import (
@@ -47,7 +45,7 @@ from quorate.programs._rounds.worker import PacedWorker
 from quorate.programs._schedulers import align_scheduler
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.lr_schedules.constant import constant
-from quorate.training.optimizer import Optimizer, state_key
+from quorate.training.optimizer import Optimizer
 from quorate.training.outer_optimizers import OuterOptimizer
 from quorate.training.outer_optimizers.momentum import Momentum
 from quorate.training.outer_optimizers.sgd import Sgd
@@ -220,8 +218,6 @@ async def _train(
             update.at(worker.step), model.flat.clone(), gradient, optimizer_state, factor, pace.boost, donate=True
         )
         model.flat.copy_(stepped)
-        if pace.corrects_drift and memory.squares is not None:
-            optimizer_state = model.watch_squares(optimizer_state, memory.squares, training.layout.parameters)
         drawn += 1
         await worker.after_step()
         for step in range(committed + 1, worker.step + 1):
@@ -254,17 +250,6 @@ class _FlatModel:
         self.parameters = self.flat[: len(flat) - buffers]
         self._statistics = self.flat[len(flat) - buffers :]
         self._dtype = torch.promote_types(flat.dtype, torch.float32)
-        self._squares: list[Square] = []
-
-    def watch_squares(self, state: Tree, beta: float, layout: Layout) -> Tree:
-        """Return a copy of Adam's state, whose mean squares a round may change."""
-        state = map_tree(Tensor.clone, state)
-        parts = [(0, state), *((offset, branch(state, state_key(name))) for name, _, offset in layout.places)]
-        self._squares = [Square.from_state(offset, each, beta) for offset, each in parts if "exp_avg_sq" in each]
-        return state
-
-    def list_squares(self) -> list[Square]:
-        return self._squares
 
     def read_parts(self) -> dict[str, Tensor]:
         return {PARAMETERS: self.parameters.to("cpu", self._dtype, copy=True), **self.read_extras()}

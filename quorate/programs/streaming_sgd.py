@@ -42,7 +42,6 @@ from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._local_steps.worker import LocalSteps
-from quorate.programs._scaling.constants import LONGEST_SKEWED_CYCLE
 from quorate.programs._scaling.lateness import Effort
 from quorate.programs._transfer import choose_state_device
 from quorate.training.lr_schedules import LearningRate
@@ -173,8 +172,6 @@ async def streaming_sgd(
     averager = averager_type(node, training, exchange, rounds, own, average)
     efforts = (Effort(),) * node.size if crew is None or crew.roster is None else crew.roster.list_efforts()
     skew = getattr(node, "skew", 0.0)
-    if skew and scatter and rounds.cycle <= LONGEST_SKEWED_CYCLE:
-        averager.shares_squares = optimizer._memory.squares is not None
 
     def set_conditions(step: int) -> None:
         has_clock = adaptive_rate and script is not None and script.has_clock

@@ -125,8 +125,5 @@ class Script(Protocol):
     def average_optimizer(self, node: Node) -> Awaitable[None]:
         """Give all workers the same state of the optimizer."""
 
-    def list_squares(self) -> Sequence[Any]:
-        """Return the `Square`s of an optimizer that is like Adam."""
-
     def report(self, text: str) -> None:
         """Print a note on the program's strategy."""

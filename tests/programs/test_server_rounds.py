@@ -12,15 +12,14 @@ from torch import nn
 import quorate
 from quorate.core.cluster import Cluster
 from quorate.core.errors import RecipeError, RunError
-from quorate.core.layout import Layout
 from quorate.engines.fault_schedule import FaultSchedule
 from quorate.engines.simulator.simulator import Simulator
 from quorate.exchange.aggregators.median import median
 from quorate.exchange.exchange import Exchange
 from quorate.programs import make_plan, require_trainable
-from quorate.programs.server_rounds import _FlatModel, server_rounds
+from quorate.programs.server_rounds import server_rounds
 from quorate.training._rate_tolerance import Tolerance
-from quorate.training.optimizer import Optimizer, state_key
+from quorate.training.optimizer import Optimizer
 from tests.programs.recorders import Memory
 from tests.tiny import classes, training
 
@@ -106,17 +105,3 @@ def test_64_workers_with_stragglers_and_crashes_learn(tmp_path):
 def test_wrong_settings_are_refused(size, settings, says):
     with pytest.raises(RecipeError, match=says):
         make_plan(partial(server_rounds, **settings), size)
-
-
-@pytest.mark.parametrize(("is_flat", "offset"), [(True, 0), (False, 6)])
-def test_a_round_changes_the_mean_squares_of_the_next_step_but_not_the_committed_ones(is_flat, offset):
-    adam = {"exp_avg_sq": torch.ones(8 - offset), "step": torch.tensor(4.0)}
-    model = _FlatModel(torch.zeros(8), 0)
-    key = state_key("bias")
-    state = model.watch_squares(adam if is_flat else {key: adam}, 0.99, Layout.from_module(nn.Linear(3, 2)))
-    (square,) = model.list_squares()
-    assert (square.offset, square.steps, square.beta) == (offset, 4, 0.99)
-
-    square.values.zero_()
-    assert not (state if is_flat else state[key])["exp_avg_sq"].any()
-    assert adam["exp_avg_sq"].all()

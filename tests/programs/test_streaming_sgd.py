@@ -315,21 +315,6 @@ def test_a_check_ends_the_rounds_early_and_hands_them_over():
     assert node.averager.rate == 2 + 2 / 4
 
 
-@pytest.mark.parametrize(
-    ("skew", "settings", "shares"),
-    [
-        (0.5, {}, True),
-        (0.0, {}, False),
-        (0.5, {"scatter": False}, False),
-        (0.5, {"interval": 3}, False),
-        (0.5, {"optimizer": Optimizer("sgd", {"lr": 0.1})}, False),
-    ],
-)
-def test_adam_shares_its_squares_on_different_data_in_short_scattered_cycles(skew, settings, shares):
-    node = run_chosen(facts={"skew": skew, "hands_over": True}, **{"scatter": True, "interval": 2} | settings)
-    assert node.averager.shares_squares == shares
-
-
 @pytest.mark.parametrize(("adaptive_rate", "boost"), [(False, 1.3), (True, 1.0)])
 def test_a_script_keeps_its_fixed_boost_unless_the_rate_adapts(adaptive_rate, boost):
     script = Script()

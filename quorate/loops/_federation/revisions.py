@@ -123,8 +123,8 @@ class Revision(NamedTuple):
         return self.reads(Released)
 
     @property
-    def corrects_drift(self) -> bool:
-        """Whether a server notices different data, and workers then average Adam's mean squares."""
+    def notices_skew(self) -> bool:
+        """Whether a server notices different data."""
         return "skew" not in self.list_unknown_fields(Pace)
 
     def _list_later(self) -> list[_Added]:

@@ -112,7 +112,7 @@ class OwnPasses:
             )
         copies = self._processes if is_split(iterable) else 1
         rows = find_length(iterable.sampler) if batch_size else None
-        return copies * (length if rows is None else rows / batch_size)
+        return copies * (rows / batch_size if rows and batch_size else length)
 
     def count_items(self, iterable: Any) -> int:
         """Return the length that an iterable would have with the data of all parties."""

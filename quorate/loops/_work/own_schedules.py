@@ -30,7 +30,7 @@ def _find_bottom(rate: Callable[[int], float], low: int, high: int) -> int:
     while True:
         stride = max(1, (high - low) // _POINTS)
         rates = {each: rate(each) for each in (*range(low, high, stride), high)}
-        best = min((each for each in rates if not isnan(rates[each])), key=rates.__getitem__)
+        best: int = min((each for each in rates if not isnan(rates[each])), key=rates.__getitem__)
         if stride == 1:
             return best
         low, high = max(low, best - stride), min(high, best + stride)

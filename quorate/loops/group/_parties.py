@@ -9,7 +9,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from quorate.core.messages import Message, Ragged
+from quorate.core.messages import Message
 from quorate.loops._parties import codes
 from quorate.loops._parties.batch_norm import CommonBatchNorm
 from quorate.loops._parties.party import ALIKE, SHARING, Party, describe_traffic, describe_uncorrected_norm
@@ -20,7 +20,6 @@ from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._boost import RateFactors
 
-_TAG = (1 << 19) + 2
 _HOST = torch.device("cpu")
 
 
@@ -44,15 +43,16 @@ class GroupSums:
         return Pooled(round(parties), sums, "validation")
 
     def _exchange(self, messages: Sequence[Message], likes: Sequence[Message]) -> list[Message]:
-        """Send each process its message, and return the one that each has sent."""
+        """Send each process its message, and return the one that each has sent; its first tensor has any length."""
         node = self._replicas.node
-        others = [(node.rank + each) % node.size for each in range(1, node.size)]
-        sending = [node.send(each, Ragged(messages[each]), _TAG) for each in others]
-        arriving = {each: node.recv(each, Ragged(likes[each]), _TAG) for each in others}
-        received = {rank: each.wait()[1] for rank, each in arriving.items()} | {node.rank: messages[node.rank]}
-        for each in sending:
-            each.wait()
-        return [received[each] for each in range(node.size)]
+        own = [(torch.tensor([len(each[0])], device=_HOST),) for each in messages]
+        lengths = [int(each) for (each,) in node.all_to_all(own, own).wait()]
+        expected = [
+            tuple(torch.empty_like(each, device=_HOST) for each in (like[0][:length], *like[1:]))
+            for like, length in zip(likes, lengths, strict=True)
+        ]
+        received: list[Message] = node.all_to_all(messages, expected).wait()
+        return received
 
     def add(
         self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool

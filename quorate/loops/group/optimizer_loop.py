@@ -243,7 +243,6 @@ class OptimizerLoop:
         else:
             self.flat = materialize(self._view)
         self.training.begin(self.layout, self.flat)
-        self.training._trained = list(self.trained.values())
         self.node = LoopNode(self._process, workers, self.training, state)
         exchange = replace(self.given_exchange, is_scaled=lambda: self._is_scaled).laid_out(self.layout)
         self._coroutine = self.program(self.node, training, exchange, optimizer=self.training, steps=UNLIMITED)

@@ -23,8 +23,6 @@ from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
-from quorate.loops.script.sharding import get_local
-from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training._step_response import StepResponse
@@ -227,7 +225,6 @@ class LoopTraining:
         self.has_nodes = False
         self.gather_shards: Callable[[Any], list[Any]] = lambda value: [value]
         self._is_reporting = True
-        self._trained: Sequence[Tensor] = ()
         self._collectives = ScriptCollectives()
         self._stopwatch = Stopwatch()
         self.shares: Sequence[int] | None = None
@@ -303,10 +300,6 @@ class LoopTraining:
         """Give all workers the same state of their optimizers, so that equal gradients mean equal steps."""
         processes = node.process if self.processes else node  # type: ignore[attr-defined]
         equalize_optimizer(self.layers, Replicas(processes, self._initial.device), self.written_keys)
-
-    def list_squares(self) -> list[Square]:
-        """See `Script`."""
-        return list_squares(self._optimizer, self._trained, get_local)
 
     def report(self, text: str) -> None:
         """Print the program's note on its chosen training strategy to standard error."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from math import ceil, inf
 from statistics import median
@@ -24,17 +23,13 @@ from quorate.programs._auto.ways import (
     DIFFERENT_DATA,
     OWN_WEIGHTS,
     PERIODS,
-    SCATTERED,
     STREAMED,
     Way,
 )
 from quorate.programs._load_balancing import LOAD, split_by_speed
 from quorate.programs._local_steps.planner import (
-    IN_GROUP,
     LOOP_STEPS,
-    Link,
     Workers,
-    plan_rounds,
 )
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.skew import describe_skew
@@ -45,7 +40,6 @@ _FIRST_PERIOD = 16  # the limit with which a loop begins on a slow link
 _FIRST_LIMITS = Limits(period=_FIRST_PERIOD, cycle=inf)  # of a loop that begins to stream
 _STREAMED_SECONDS = 120.0  # between two checks of a streaming loop, at most, until a quarter of its steps takes longer
 _COSTLY_CHECK, _CHECK_SHARE = 1.0, 0.01  # the seconds from which on checks get only this share of a loop's time
-_SQUARES_SIZE = 0.16  # of a piece of Adam's mean squares, relative to the changes of all fragments
 _SHARED, _JUDGED = 13, 80  # steps between two looks at the verdict of shared gradients, and those that may bring one
 _AFFORDABLE = 0.25  # seconds of an uncompressed exchange with which any loop may begin
 
@@ -73,9 +67,9 @@ class Chooser(Policy):
             limits = replace(limits, period=1, cycle=0.0, period_hold=3 * self.node.done)
         if self.node.crew is not None:
             self.node.crew.has_verdict |= drift.systematic is not None
-        if script is not None and limits.skew and not before.limits.skew:
+        if script is not None and limits.skew and not before.limits.skew and not before.way.is_synchronous:
             script.report(f"step {self.node.done + 1}: {describe_skew(limits.skew)}")
-        if script is not None and limits.skew and script.can_share_gradients:
+        if script is not None and limits.skew and script.can_share_gradients and script.has_clock:
             return await self._share_gradients(script, replace(before, limits=limits))
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
@@ -201,12 +195,8 @@ class Chooser(Policy):
         if self._must_stream and self.training.script is not None and self.training.script.has_clock:
             forecaster.options = replace(forecaster.options, longest_cycle=max(cycle, period))
             period = 1  # `local_sgd` measures no gain
-        way = None
-        if self._must_stream and workers.has_clock and limits.skew:
-            way = _plan_corrected_stream(forecaster.best(period, compression=0), options.streams, workers)
-        if way is None:
-            await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
-            way = forecaster.best(period, limits.compression)
+        await forecaster.time_exchanges(self.node.worker, period, limits.compression, done, LOOP_STEPS)
+        way = forecaster.best(period, limits.compression)
         forecaster.options = replace(options, longest_cycle=inf)
         way = self._add_reason(way, forecaster, limits, longest)
         if self._must_stream and limits.skew:
@@ -215,19 +205,6 @@ class Chooser(Policy):
             is_free = not limits.skew
             way = await self.node.crew.plan(way, last.way, timings, workers, self.exchange, done, is_free)
         return way, forecaster.timings
-
-
-def _plan_corrected_stream(usual: Way, links: Sequence[Link], workers: Workers) -> Way | None:
-    """Return a stream that corrects the drift of different data, if the usual way is to average gradients slowly."""
-    if usual.streams or not links or not workers.step_seconds:
-        return None
-    link = links[0]
-    if workers.is_adaptive:
-        link = link._replace(latency=link.latency + _SQUARES_SIZE * link.transfer)
-    best = plan_rounds([link], workers._replace(has_clock=False), IN_GROUP.tighten_for_skew(workers.is_adaptive))
-    if best is None or DIFFERS * best.seconds > usual.seconds:
-        return None
-    return replace(Way.from_rounds(best.rounds, workers.size), collective=SCATTERED, seconds=best.seconds)
 
 
 def _is_planned_stream(choice: Choice) -> bool:

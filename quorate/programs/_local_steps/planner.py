@@ -16,8 +16,6 @@ RESERVE = 1.15
 """Times a transfer's time that is planned for, since steps and transfers vary."""
 FOLLOWING_MARGIN = 1.06
 """Times the speed that followers must promise, since their last model costs time."""
-RISK_OF_SKEW = "the model may end far worse than one that is trained on the pooled data; check it on held-out data"
-"""What a script should know once its workers' data are found to differ."""
 _USUAL_CORRELATION, _USUAL_STEP = 0.08, 300  # of fresh changes, and of the workers, in forecasts
 _RARE, _FEWEST_CYCLES = 32, 20  # the steps of a cycle, and the cycles that a run then needs
 _CORRELATION_GROWTH = 0.4  # the power of the age by which it grows

@@ -27,14 +27,12 @@ class Sent(NamedTuple):
     Args:
         contexts: Those of the buckets.
         stretch: The factor by which the change of the parameters is too long.
-        squares: A piece of Adam's mean squares in host memory, which `ReduceScatter` averages, too.
     """
 
     fragment: Fragment
     change: Outgoing
     contexts: list[StepContext]
     stretch: float
-    squares: Tensor | None = None
 
     def iterate(self) -> Iterator[tuple[ChangeBucket, Message, StepContext]]:
         """Yield each bucket with its message, which may be read after `wait`, and its context."""
@@ -60,14 +58,12 @@ class Outcome(NamedTuple):
         agreement: The results of `measure_agreement`, if the route measures it.
         residuals: This worker's new residuals, by name.
         notes: Each worker's note, if the round has any.
-        squares: The mean of the workers' `Sent.squares`.
     """
 
     merge: Callable[[Tensor, Tensor], None]
     agreement: list[Tensor]
     residuals: dict[str, Tensor]
     notes: list[Tensor]
-    squares: Tensor | None = None
 
 
 class Route(Protocol):
@@ -243,8 +239,6 @@ class ReduceScatter:
             for rank, shard in enumerate(self._get_shards(bucket)):
                 if shard is not None:
                     parts[rank] += bucket.cut(message, shard.place)
-        if sent.squares is not None:
-            parts = [(*part, each) for part, each in zip(parts, sent.squares.tensor_split(len(parts)), strict=True)]
         new_residuals: dict[str, Tensor] = {}
 
         def combine(received: list[Message]) -> Message:
@@ -262,8 +256,6 @@ class ReduceScatter:
                 terms = _list_terms(messages, [each / sent.get_stretch(bucket) for each in shares], context)
                 mean, new_residuals[_name(shard)] = _encode_mean(shard, terms, residuals.get(_name(shard)), context)
                 result += mean
-            if sent.squares is not None:
-                result += (torch.stack([next(each) for each in readers]).mean(0),)
             return (*result, agreement if note is None else torch.cat([agreement, note]))
 
         length = 2 if note is None else 2 + len(note)
@@ -279,8 +271,7 @@ class ReduceScatter:
             sent.fragment.merge_answer(local, average, means, sent.change, sent.contexts)
 
         notes = [] if note is None else [each[-1][2:] for each in results]
-        squares = None if sent.squares is None else torch.cat([each[-2] for each in results])
-        return Outcome(merge, [each[-1][:2] for each in results], new_residuals, notes, squares)
+        return Outcome(merge, [each[-1][:2] for each in results], new_residuals, notes)
 
 
 def _name(shard: ChangeBucket) -> str:

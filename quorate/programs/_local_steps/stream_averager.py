@@ -20,7 +20,6 @@ from quorate.exchange.codecs._properties import get_fidelity, get_final_codec, l
 from quorate.exchange.exchange import Exchange, Weights
 from quorate.programs._local_steps.change_buckets import ChangeBucket, make_bucket, make_fragments, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment, join_buckets
-from quorate.programs._local_steps.mean_squares import gather_squares, load_squares, select_piece
 from quorate.programs._local_steps.remainders import REMAINDER, restore_rounding, view_unrounded
 from quorate.programs._local_steps.routes import AllGather, Outcome, ReduceScatter, Route, Sent
 from quorate.programs._local_steps.settings import Rounds
@@ -30,7 +29,6 @@ from quorate.training.training import Training
 
 OWN_STATE = ("sent", "residuals", "rate_control", REMAINDER)
 """The keys of a worker's state that are missing before the first step."""
-_PIECES = 48  # of the mean squares; more than a server has, since a worker here sends nearly twice its message
 
 
 class _InTransit(NamedTuple):
@@ -81,8 +79,6 @@ class StreamAverager:
         """Whether such a request has reached all workers."""
         self.has_waited = False
         """Whether a worker has held this one up that should not."""
-        self.shares_squares = False
-        """Whether the rounds also average the mean squares of a script's optimizer."""
         self._measured = rule.State()
         has_fixed_length = False
         if rounds.adaptive_rate and "rate_control" in own:
@@ -151,19 +147,12 @@ class StreamAverager:
         local = view_unrounded(self.local, self._rounding)
         change = buckets.take_messages(messages) if messages else buckets.encode(local, self.average, contexts)
         sent = Sent(buckets, change, contexts, stretch)
-        if self.shares_squares and self._script is not None:
-            sent = sent._replace(squares=gather_squares(self._script.list_squares(), self._find_piece(step)))
         outcome = self._route.start(fragment, sent, shares, self._residuals, note)
         self._in_transit[fragment] = _InTransit(step, shares, stretch, change.kept, outcome)
-
-    def _find_piece(self, step: int) -> slice:
-        return select_piece(self._layout.parameters.numel, step // self._rounds.interval, _PIECES)
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:
         """Wait for a fragment, and merge it."""
         outcome = await self._merge_fragment(fragment)
-        if outcome.squares is not None and self._script is not None:
-            load_squares(self._script.list_squares(), self._find_piece(sent), outcome.squares)
         if self.rate is not None:
             self._read_notes(outcome)
             self._add_round(fragment, *self._combine_shards(self._measure(outcome), self.rate))

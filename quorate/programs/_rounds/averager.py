@@ -13,11 +13,9 @@ from quorate.core.errors import NOT_FINITE, Diverged, QuorateError, RunError
 from quorate.core.log import Problem
 from quorate.core.messages import Message
 from quorate.core.terminal import escape_line
-from quorate.programs._local_steps.mean_squares import gather_squares, load_squares
 from quorate.programs._local_steps.merges import make_merge
 from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_messages, read_extras, read_model
 from quorate.programs._rounds.copy_check import CopyCheck
-from quorate.programs._rounds.different_data import SQUARES, find_piece, read_squares
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,
@@ -302,11 +300,8 @@ class ServerAverager:
             self._recover(self._faults + 1, "this worker's weights are not finite, or have jumped")
             update = update.model_copy(update={"faults": self._faults})
             changes = self._encode(free, update)
-        squares = self._model.list_squares() if self.state.pace.corrects_drift and len(changes) == 1 else ()
         for fragment, change in changes.items():
             extras = self._read_extras() if fragment == self._coding.count - 1 else {}
-            if squares:
-                extras[SQUARES] = gather_squares(squares, self._find_piece(step))
             tensors = self._packer.pack(fragment, change, extras, update)
             if tensors is None:
                 self._replica.take_back(change, is_late=False)
@@ -326,9 +321,6 @@ class ServerAverager:
             if buckets is not None:
                 changes[fragment] = self._replica.encode(buckets, context)
         return changes
-
-    def _find_piece(self, step: int) -> slice:
-        return find_piece(self._method.layout.numel, self.state.pace, step)
 
     def _read_extras(self) -> dict[str, Tensor]:
         extras = self._model.read_extras()
@@ -417,9 +409,6 @@ class ServerAverager:
         if answers:
             self._measured["download"] = _find_seconds_per_byte(arrival)
         self._load_extras(read_extras(tensors, self._method.templates), with_extras)
-        if SQUARES in tensors:
-            piece = self._find_piece(result.step)
-            load_squares(self._model.list_squares(), piece, read_squares(tensors, piece))
         self._adopt(result, tensors)
 
     def _merge(self, fragment: int, answer: Change | None, own: _InTransit | None) -> None:

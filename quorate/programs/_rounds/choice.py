@@ -191,7 +191,7 @@ class Chooser:
         links = [self._make_link(times, is_coarse) for is_coarse in self._sizes]
         limits = WITH_SERVER
         allowed = links
-        if pace.corrects_drift:
+        if pace.skew:
             limits = limits.tighten_for_skew(method.is_adaptive)
             workers = workers._replace(has_clock=False)
             allowed = links[:1]

@@ -1,9 +1,8 @@
-"""Notices that the workers of a server have different data, and averages the mean squares of their optimizers."""
+"""Notices that the workers of a server have different data."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
 from math import ceil, inf
 from statistics import mean
 
@@ -11,16 +10,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from quorate.core.messages import Message
-from quorate.programs._local_steps.mean_squares import SQUARES_DTYPE, select_piece
 from quorate.programs._local_steps.skew import LAG, find_skew, is_clear
-from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import Pace, Update
 from quorate.programs._rounds.rule import Round
 
 SQUARES = "squares"
-"""The name of a piece of Adam's mean squares in a packet."""
-PIECES = 17  # a bit for each parameter and round; a prime, so that a slow worker misses none
+"""The name of a tensor that workers of 0.7 send once their data are found to differ, and that a server ignores."""
 _WIDTH = 509  # entries of a sketch; a prime, so that the rows of a weight matrix don't fall on the same entries
 _WINDOW = 8  # steps whose changes are added up, at least
 _KEPT = 16  # windows
@@ -28,18 +23,6 @@ _MEASUREMENTS = 24  # whose mean counts
 _MATURE = 2000  # steps after which Adam has forgotten its start
 _SIMILAR_AGE = 0.75
 _OF_AGES = 0.5  # the skew that optimizers of different ages may show; 0.25 is usual
-
-
-def find_piece(entries: int, pace: Pace, step: int) -> slice:
-    """Return the mean squares that travel with the round at a step."""
-    return select_piece(entries, step // pace.period, PIECES)
-
-
-def read_squares(tensors: Mapping[str, Message], piece: slice) -> Tensor:
-    """Return the mean squares in a packet, or raise `InvalidMessage`."""
-    return read_message(tensors, SQUARES, (torch.empty(piece.stop - piece.start, dtype=SQUARES_DTYPE, device="meta"),))[
-        0
-    ]
 
 
 class SkewWatch:
@@ -127,26 +110,3 @@ class SkewWatch:
         self._measured.append(skew)
         skew = mean(self._measured)
         self.skew = skew if is_clear(skew, workers, inf if self.skew else independence * len(self._measured)) else 0.0
-
-
-class SquaresMean:
-    """The server's sums of the pieces that have arrived since their last round."""
-
-    def __init__(self, entries: int) -> None:
-        self._entries = entries
-        self._sums: dict[tuple[int, int], tuple[Tensor, int]] = {}
-
-    def add(self, piece: slice, squares: Tensor) -> None:
-        """Keep a piece until its turn."""
-        total, count = self._sums.get((piece.start, piece.stop), (0.0, 0))
-        self._sums[piece.start, piece.stop] = (squares.float() + total, count + 1)
-
-    def take(self, round: Round, pace: Pace) -> Tensor | None:
-        """Add the pieces in a round, and return the mean of that whose turn it is, if any worker has sent it."""
-        for contributions in round.contributions.values():
-            for each in contributions.values():
-                if each.change is not None and SQUARES in each.extras:
-                    self.add(find_piece(self._entries, pace, each.update.step), each.extras[SQUARES])
-        piece = find_piece(self._entries, pace, round.step)
-        found = self._sums.pop((piece.start, piece.stop), None)
-        return None if found is None else (found[0] / found[1]).to(SQUARES_DTYPE)

@@ -47,6 +47,7 @@ Counts = Annotated[
     dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
+Topic = Literal["count", "roll", "step", "pause", "pool"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
 
@@ -91,11 +92,6 @@ class Pace(_Header):
     def cycle(self) -> int:
         """The steps between two rounds of one fragment."""
         return self.period * self.fragments
-
-    @property
-    def corrects_drift(self) -> bool:
-        """Whether the data differ, so that rounds must be frequent, and carry Adam's mean squares."""
-        return self.skew > 0
 
     def has_same_rounds(self, other: Pace) -> bool:
         """Return whether an update for the other pace is valid under this one."""
@@ -422,7 +418,7 @@ class Term(_Header):
 
     kind: Literal["term"] = "term"
     sequence: Count
-    topic: Literal["count", "roll", "step", "pause", "pool"]
+    topic: Topic
     name: Name = ""
     step: Count = 0
     clock: Annotated[float, Field(ge=0, le=1e15)] = 0.0

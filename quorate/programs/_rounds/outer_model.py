@@ -24,7 +24,6 @@ from quorate.exchange.codecs.error_feedback import find_quantizer
 from quorate.programs._local_steps.agreement import measure_agreement
 from quorate.programs._local_steps.change_buckets import ChangeBucket
 from quorate.programs._rounds.coding import Change, Coding, as_messages, locate_context
-from quorate.programs._rounds.different_data import SQUARES, SquaresMean
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS, Pace
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.rule import Contribution, Round
@@ -86,7 +85,6 @@ class OuterModel:
         # With the rule of `streaming_sgd`, the common model follows an exact one. Their difference is what the codec
         # has left out, and leaves with the next answer.
         self._exact = leaf(state, "exact") if "exact" in state else None
-        self.squares = SquaresMean(method.layout.numel)
 
     def get_state(self) -> Tree:
         """Return all that the server needs after a crash; later rounds change these tensors."""
@@ -117,8 +115,6 @@ class OuterModel:
                 bounds.append(_find_largest(bucket.decode(message, context)))
             except (QuorateError, LookupError, RuntimeError) as error:
                 raise Unusable(f"has sent a change that can't be decoded ({error})") from error
-        if SQUARES in extras:
-            _find_largest(extras[SQUARES].float().sqrt())  # which also refuses negative ones
         largest = {PARAMETERS: max(bounds)}
         if STATISTICS in extras:
             largest[STATISTICS] = _find_largest(extras[STATISTICS] - self.tensors[STATISTICS])
@@ -165,10 +161,6 @@ class OuterModel:
             changed.append(fragment)
             messages |= answer.name_messages(fragment)
             messages |= as_messages(self._update_extras({each: contributions[each] for each in changes}, round.weights))
-        if not pace.corrects_drift:
-            self.squares = SquaresMean(self._method.layout.numel)
-        elif (squares := self.squares.take(round, pace)) is not None:
-            messages[SQUARES] = (squares,)
         return Answer(changed, messages, agreement)
 
     def _follow_exact(

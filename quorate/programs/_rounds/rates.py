@@ -7,11 +7,10 @@ from statistics import harmonic_mean, median
 
 from quorate.core.log import Problem
 from quorate.exchange.codecs._properties import get_fidelity
-from quorate.programs._local_steps.planner import RISK_OF_SKEW
 from quorate.programs._local_steps.settings import Rounds
-from quorate.programs._local_steps.skew import can_find_skew
+from quorate.programs._local_steps.skew import can_find_skew, describe_skew
 from quorate.programs._rounds.different_data import SkewWatch
-from quorate.programs._rounds.messages import Pace, Update
+from quorate.programs._rounds.messages import Update
 from quorate.programs._rounds.method import COARSE, Method
 from quorate.programs._rounds.record import Observer, Record
 from quorate.programs._rounds.rule import Contribution, Round
@@ -25,7 +24,7 @@ _LARGEST_ROBUST_BOOST = 2.0  # such an aggregator leaves more noise than the mea
 _SLOWEST = 1 / 1024
 _BLIND = (
     "the optimizer's momentum is unknown or above 0.97, so \"auto\" can't tell whether the workers' data differ, and"
-    ' assumes that they don\'t; if they do, use AdamW, or "local_sgd" with a short `period`'
+    " assumes that they don't; if they do, give `samples=`"
 )
 _UNCORRECTED = (
     "the workers' data differ, or some workers lie. A robust aggregator can't tell which, and may leave out what only"
@@ -138,10 +137,10 @@ class Rates:
         record = self._record
         if not self._method.is_robust:
             record.pace = record.pace.model_copy(update={"skew": skew})
-        elif skew:  # liars could slow the rounds, and falsify the mean squares
+        elif skew:  # liars could slow the rounds
             self._tell_once("skew", Problem(f"step {record.step}: {_UNCORRECTED}"))
-        if record.pace.corrects_drift:
-            self._tell_once("skew", Problem(f"step {record.step}: {describe_skew(record.pace)}"))
+        if record.pace.skew:
+            self._tell_once("skew", Problem(f"step {record.step}: {describe_skew(record.pace.skew)}"))
 
     def _tell_once(self, topic: str, text: str) -> None:
         if topic not in self._told:
@@ -177,12 +176,3 @@ class Rates:
 def _shorten(value: float) -> float:
     """Return a number with few digits, since each result carries it as text."""
     return round(value, 2)
-
-
-def describe_skew(pace: Pace) -> str:
-    """Return what different data cost."""
-    return (
-        f"the workers' data differ ({pace.skew:.0%} of their drift is systematic), so the rate and the clock hardly"
-        " rise. They exchange the whole model in every step or two, and wait if a link carries less than 4 bits for"
-        f" each parameter and step. Even so, {RISK_OF_SKEW}"
-    )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
 from typing import Protocol
 
 import torch
@@ -19,7 +18,6 @@ from quorate.exchange.codecs._properties import keeps_residual
 from quorate.exchange.encoding._cpu_kernels import allocate_apart
 from quorate.programs._local_steps.change_buckets import ChangeBucket, CompiledBucket, require_own_memory
 from quorate.programs._local_steps.fragments import Fragment
-from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._local_steps.merges import Blend
 from quorate.programs._local_steps.remainders import restore_rounding, view_unrounded
 from quorate.programs._local_steps.worker import divide
@@ -41,9 +39,6 @@ class OwnModel(Protocol):
 
     def write_extras(self, extras: dict[str, Tensor]) -> None:
         """Load the running statistics, the other buffers, or both."""
-
-    def list_squares(self) -> Sequence[Square]:
-        """Return the mean squares of its optimizers that are like Adam."""
 
 
 class Replica(ABC):

@@ -13,7 +13,7 @@ from quorate.core.trees import Tree
 from quorate.exchange.codecs.identity import Identity
 from quorate.programs._rounds.choice import Chooser, describe_pace
 from quorate.programs._rounds.coding import Coding, as_messages, read_extras, read_model
-from quorate.programs._rounds.different_data import SQUARES, find_piece, read_squares
+from quorate.programs._rounds.different_data import SQUARES
 from quorate.programs._rounds.health import Health
 from quorate.programs._rounds.history import Entry, History
 from quorate.programs._rounds.member import Member
@@ -483,13 +483,10 @@ class Server:
         names = {name for fragment, each in changes.items() for name in each.name_messages(fragment)}
         if unknown := sorted(tensors.keys() - names - {STATISTICS, BUFFERS, SQUARES}):
             raise InvalidMessage(f"an unexpected tensor {unknown[0]!r}")
-        record = self.record
         is_too_old = self._drops_old_update(worker, update)
         contributions = {}
         for fragment, change in changes.items():
             extras = read_extras(tensors, self._method.templates) if fragment == self._coding.count - 1 else {}
-            if SQUARES in tensors and len(changes) == 1:
-                extras[SQUARES] = read_squares(tensors, find_piece(self._method.layout.numel, record.pace, update.step))
             contributions[fragment] = Contribution(process, update, None, extras, {})
             if is_too_old or update.faults < member.faults:
                 continue
@@ -564,6 +561,7 @@ class Server:
         self._coding = Coding(self._method, pace)
         self._rule.change_pace(pace)
         self._rates = Rates(self._method, self.record, self._observer)
+        self._rates.adapt_pace()
 
     def _choose_pace(self, chooser: Chooser) -> None:
         record = self.record

@@ -35,7 +35,7 @@ Further modules add to that:
   little momentum gets more. Long memories are shortened by the gain. For steps of a fixed length, half of c counts.
 - `lateness`: a slow or distant worker's lag.
 - `explosions`: changes that suddenly grow halve g s, which then recovers slowly.
-- `rule`: different data limit the gain, and averaged gradients earn less of it.
+- `rule`: averaged gradients earn less of the gain, and local steps on different data none.
 - `without_clock`: the older factors of a script that skips no steps, and of recipes.
 
 Sources: a gain from the variance between workers, and a clock that follows it, are from Johnson, Agrawal, Gu and

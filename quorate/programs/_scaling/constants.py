@@ -9,7 +9,7 @@ LARGEST_BOOST = 32.0
 FRESH_AGE = 2.0
 """The age of changes, in steps, on a fast link: two fragments, each merged after one step."""
 LONGEST_SKEWED_CYCLE = 2
-"""The longest cycle in which the drift of different data can be corrected."""
+"""The longest cycle of workers with different data that can't share their gradients."""
 
 
 @dataclass(frozen=True)
@@ -29,8 +29,6 @@ class Constants:
         explosion: Times the usual squared length of a change, from which on the rate is halved. Without that,
             `hot-classifier` diverges.
         averaged_power: The power of the gain that averaged gradients earn, which have no lookahead.
-        skewed_gain: The largest gain with different data, whose short local steps damp no oscillation.
-        skewed_stretch: The factor of those local steps, which keeps the workers' models close to the common one.
     """
 
     memory: float = 0.8
@@ -42,8 +40,6 @@ class Constants:
     fixed_length: float = 0.5
     explosion: float = 4.0
     averaged_power: float = 0.75
-    skewed_gain: float = 1.4
-    skewed_stretch: float = 0.15
 
 
 FITTED = Constants()

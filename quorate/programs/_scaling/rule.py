@@ -59,7 +59,7 @@ class Conditions(NamedTuple):
     @property
     def limit(self) -> float:
         """The lowest of the limits of the boost."""
-        skewed = constants.FITTED.skewed_gain if self.skew else inf
+        skewed = 1.0 if self.skew else inf  # local steps on different data don't average out
         return min(self.largest, self.max_gain or inf, skewed)
 
 
@@ -133,18 +133,11 @@ def decide(state: State, conditions: Conditions) -> Decision:
     else:
         risk = 1.0
         worth = 0.0
-        boost = without_clock.find_boost(state.agreement, conditions.skew, conditions.has_fixed_length)
+        boost = without_clock.find_boost(state.agreement, conditions.has_fixed_length)
         boost = min(max(1.0, boost), largest)
         stretch = without_clock.find_stretch(boost, rounds)
     stretch = min(stretch, state.ceiling.factor / boost)
-    return Decision(boost, stretch * _find_shortening(conditions), worth, risk, state.ceiling.held_until > 0)
-
-
-def _find_shortening(conditions: Conditions) -> float:
-    """Return the factor that keeps the models of workers with different data close to the common one."""
-    if conditions.skew and conditions.rounds.cycle <= constants.LONGEST_SKEWED_CYCLE:  # older ones would oscillate
-        return constants.FITTED.skewed_stretch
-    return 1.0
+    return Decision(boost, stretch, worth, risk, state.ceiling.held_until > 0)
 
 
 def decide_for_gradients(state: State, conditions: Conditions, normalises: bool) -> tuple[float, float]:
@@ -204,7 +197,7 @@ def _watch_length(state: State, conditions: Conditions, fragment: int, square: f
         limit = constants.FITTED.explosion if conditions.efforts else ROUGH_LIMIT
         lengths[fragment], explodes = add_length(lengths[fragment], square, factor, rate, conditions.rounds, limit)
         if explodes:
-            ceiling = ceiling.halve(factor / _find_shortening(conditions), state.rounds)
+            ceiling = ceiling.halve(factor, state.rounds)
     return state._replace(ceiling=ceiling, lengths=tuple(lengths))
 
 

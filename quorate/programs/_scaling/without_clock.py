@@ -31,10 +31,8 @@ def follow_agreement(before: float, measured: float, rounds_done: float, interva
     return before + share * (measured - before)
 
 
-def find_boost(agreement: float, skew: float, has_fixed_length: bool) -> float:
+def find_boost(agreement: float, has_fixed_length: bool) -> float:
     """Return the factor of the learning rate."""
-    if skew:  # only the rest of the workers' differences is noise
-        agreement /= agreement + (1 - skew) * (1 - agreement)
     return float(agreement ** -get_power(has_fixed_length))
 
 

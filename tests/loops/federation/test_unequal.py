@@ -115,4 +115,4 @@ def test_a_server_says_when_it_cannot_correct_different_data(monkeypatch, beta, 
         world.start(fit, number, rate=4 * FOUR_BITS)
     world.run()
     assert sum(says in each for each in world.lines) == 1
-    assert not any(each.pace.corrects_drift for each in world.rounds)
+    assert not any(each.pace.skew for each in world.rounds)

@@ -19,13 +19,12 @@ def test_a_new_program_begins_without_the_factors_and_followers_of_the_last():
     run_workers(script, 1)
 
 
-def test_a_program_can_average_the_optimizers_and_read_their_mean_squares():
+def test_a_program_can_average_the_optimizers():
     def script(worker):
         (group,) = worker.optimizer.param_groups
         group.update(betas=(0.5, 0.75), distance=4 + worker.rank)
         with worker.open(make_program()):
             worker.step()
-            assert len(worker.training.list_squares()) == 2
             drive(worker.training.average_optimizer(worker.node))
             worker.training.written_keys.add("distance")
             drive(worker.training.average_optimizer(worker.node))

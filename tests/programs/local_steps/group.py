@@ -63,13 +63,9 @@ class Script:
     def __init__(self):
         self.rates = Rates()
         self.sits_out = False
-        self.squares = []
 
     def gather_shards(self, value):
         return [value]
-
-    def list_squares(self):
-        return self.squares
 
 
 class Network:

@@ -8,7 +8,6 @@ from torch.testing import assert_close
 
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.stream_averager import OWN_STATE, StreamAverager
 from quorate.programs._scaling import rule
@@ -59,20 +58,6 @@ def test_the_rule_gets_the_agreement_the_length_and_the_number_of_workers():
     workers[0].rate = 0.3
     run_round(workers)
     assert rounds == [(0, pytest.approx((0.8, 25, 2)), 0.3)]
-
-
-@pytest.mark.parametrize("shares_squares", [False, True])
-def test_a_round_averages_one_of_48_pieces_of_the_mean_squares(shares_squares):
-    workers, scripts = make_workers(Rounds(1, interval=2, scatter=True), torch.ones(2, 192), statistics=48)
-    squares = torch.outer(torch.tensor([1.0, 3.0]), torch.arange(144.0))
-    expected = squares.clone()
-    if shares_squares:
-        expected[:, 6:9] = squares[:, 6:9].mean(0)
-    for worker, script, values in zip(workers, scripts, squares, strict=True):
-        worker.shares_squares = shares_squares
-        script.squares = [Square(0, values, torch.tensor(1.0), 0.5)]
-    run_round(workers, step=5)
-    assert squares.equal(expected)
 
 
 def test_the_last_average_has_a_finer_codec():

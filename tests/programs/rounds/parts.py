@@ -100,16 +100,12 @@ class Model:
     def __init__(self, entries=2, dtype=torch.float32):
         self.extras = make_parts(entries)
         self.parameters = self.extras.pop("parameters").to(dtype)
-        self.squares = []
 
     def read_extras(self):
         return dict(self.extras)
 
     def write_extras(self, extras):
         self.extras |= extras
-
-    def list_squares(self):
-        return self.squares
 
 
 class Link:

@@ -12,7 +12,6 @@ from quorate.exchange.codecs.error_feedback import ErrorFeedback
 from quorate.exchange.codecs.int2 import Int2
 from quorate.exchange.codecs.int4 import Int4
 from quorate.exchange.exchange import Exchange
-from quorate.programs._local_steps.mean_squares import Square
 from quorate.programs._rounds.averager import OtherRun, ServerAverager
 from quorate.programs._rounds.messages import Farewell, Pace, Packet, Report, WantsModel
 from quorate.programs._rounds.packer import Packer
@@ -124,23 +123,10 @@ def test_a_worker_that_cannot_reload_diverges():
         averager.send(0, 1)
 
 
-@pytest.mark.parametrize(("skew", "expected"), [(0.0, None), (0.5, [12, 14])])
-def test_with_different_data_a_single_fragment_carries_mean_squares(skew, expected):
-    averager, link, model = connect(Pace(period=2, fragments=3, skew=skew), entries=34)
-    model.squares = [Square(0, torch.arange(34.0), torch.tensor(1.0), 0.5)]
-    averager.send(0, 6)
-    link.queue_result(4, lag=4)
-    run(averager.handle_next())
-    averager.answer(7)
-    assert [read_lists(each.tensors).get("squares") for each in link.sent] == [expected, None]
-
-
-def test_a_result_replaces_the_statistics_and_the_mean_squares_of_its_step():
+def test_a_result_replaces_the_statistics_and_the_mean_squares_of_an_older_server_are_ignored():
     averager, link, model = connect(entries=17)
-    model.squares = [Square(0, torch.ones(17), torch.tensor(1.0), 0.5)]
     link.queue_result(3, {"squares": torch.tensor([10.0]).bfloat16(), "statistics": torch.tensor([4.0])})
     run(averager.handle_next())
-    assert model.squares[0].values.tolist() == [1] * 3 + [5] + [1] * 13
     assert model.extras["statistics"] == 4
 
 

@@ -1,4 +1,4 @@
-"""How a server notices different data, and averages mean squares."""
+"""How a server notices different data."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import torch
 from torch.nn import functional
 
 from quorate.programs._rounds import different_data
-from quorate.programs._rounds.different_data import SkewWatch, SquaresMean, find_piece, read_squares
-from quorate.programs._rounds.messages import InvalidMessage, Pace, Schedule
+from quorate.programs._rounds.different_data import SkewWatch
+from quorate.programs._rounds.messages import Pace, Schedule
 from tests.programs.rounds.parts import WHOLE, contribute, make_change, make_method, make_round, vary
 from tests.tiny import randn
 
@@ -116,29 +116,6 @@ def test_large_negative_or_known_skews_count_despite_a_young_optimizer():
     for each in (-0.02, 0.5, 0.42):
         watch.add_measurement(each, 99, 1.0)
     assert watch.skew == pytest.approx(0.3)
-
-
-def test_each_round_has_the_next_of_17_pieces():
-    pace = Pace(period=3, fragments=2)
-    assert [find_piece(34, pace, step) for step in (6, 48, 51)] == [slice(4, 6), slice(32, 34), slice(0, 2)]
-
-
-def test_mean_squares_of_another_length_are_refused():
-    with pytest.raises(InvalidMessage):
-        read_squares({"squares": (torch.ones(6).bfloat16(),)}, slice(4, 6))
-
-
-def test_a_piece_is_averaged_in_float32_and_a_late_one_waits_for_its_turn():
-    def send(value, step, **fields):
-        return contribute(extras={"squares": torch.tensor([value]).bfloat16()}, step=step, **fields)
-
-    mean = SquaresMean(17)
-    sent = [send(256, 3), send(1, 3), send(1, 3), send(999, 3, change=None), send(7, 2), contribute()]
-    first = mean.take(make_round(enumerate(sent), 3), WHOLE)
-    assert first.dtype == torch.bfloat16
-    assert first == 258 / 3
-    assert mean.take(make_round(step=17 + 2), WHOLE) == 7
-    assert mean.take(make_round(step=17 + 3), WHOLE) is None
 
 
 def test_a_fragment_without_entries_is_not_measured():

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from quorate.programs._rounds.coding import Coding
-from quorate.programs._rounds.outer_model import OuterModel, Unusable
+from quorate.programs._rounds.outer_model import OuterModel
 from quorate.programs._rounds.rule import Total
 from quorate.programs._scaling.measure import Measured
 from tests.programs.rounds.parts import (
@@ -49,23 +49,6 @@ def test_a_total_counts_with_the_weights_of_its_workers(pace):
     assert read_lists(answer.messages) == {"0.0": [2, -1], "statistics": [7]}
     assert model.tensors["statistics"] == 7
     assert answer.agreement == ({0: total.measured} if pace.adaptive_rate else {})
-
-
-@pytest.mark.parametrize(("skew", "expected"), [(0.5, {"squares": [3]}), (0.0, {})])
-def test_waiting_mean_squares_are_dropped_when_the_skew_ends(skew, expected):
-    method = make_method(17)
-    model = OuterModel(method, {"model": make_parts(17)})
-    model.squares.add(slice(2, 3), torch.tensor([3.0]))
-    assert model.update(make_round(step=1), None, 0, vary(WHOLE, skew=skew)).messages == {}
-    assert read_lists(model.update(make_round(step=2), None, 1, vary(WHOLE, skew=0.5)).messages) == expected
-
-
-def test_negative_or_infinite_mean_squares_are_unusable():
-    method = make_method()
-    model = OuterModel(method, {"model": make_parts()})
-    for value in (-1.0, torch.inf):
-        with pytest.raises(Unusable):
-            model.measure(make_change(method, [1.0, 2.0]), {"squares": torch.tensor([1.0, value]).bfloat16()})
 
 
 def test_the_answer_to_several_totals_has_all_their_fragments():

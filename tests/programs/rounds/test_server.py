@@ -164,11 +164,11 @@ def test_a_restarted_server_screens_its_first_round(monkeypatch):
         assert run.observer.problems == problems
 
 
-def test_mean_squares_are_averaged_and_other_tensors_refused(monkeypatch):
-    run = Run(monkeypatch, pace=vary(WHOLE, skew=0.5), step=7)  # of two entries, the piece of step 8 has the first
+def test_the_mean_squares_of_older_workers_are_ignored_and_other_tensors_refused(monkeypatch):
+    run = Run(monkeypatch, pace=vary(WHOLE, skew=0.5), step=7)
     for worker, value in ((1, 2.0), (2, 5.0)):
         run.send(worker, 8, extras={"squares": torch.tensor([value]).bfloat16()})
-    assert read_lists(run.advance()[1].tensors)["squares"] == [3.5]
+    assert "squares" not in run.advance()[1].tensors
     with pytest.raises(InvalidMessage, match="unexpected tensor 'other'"):
         run.send(1, 9, extras={"other": torch.ones(1)})
 

@@ -15,9 +15,7 @@ from quorate.loops._federation.masks.words import (
 )
 from quorate.loops._federation.questions import Tensors, Waiting, run_together
 from quorate.loops._federation.trust_settings import FEWEST_SUMMED
-from quorate.programs._local_steps.mean_squares import select_piece
 from quorate.programs._rounds.coding import read_message
-from quorate.programs._rounds.different_data import PIECES
 from quorate.programs._rounds.messages import (
     MOST_VALUES,
     InvalidMessage,
@@ -30,16 +28,17 @@ LAST_VALUES_SECONDS = 60.0
 class Means:
     """Keeps each worker's last upload of each name, until enough others have that name."""
 
-    def __init__(self, unmasking: Unmasking, entries: int) -> None:
+    def __init__(self, unmasking: Unmasking) -> None:
         self._unmasking = unmasking
         self._committee: Committee | None = None
         self._uploads: dict[str, dict[int, Message]] = {}
         self._overdue: set[str] = set()
-        self.pieces = {f"{PIECE}{each}": select_piece(entries, each, PIECES) for each in range(PIECES)}
 
     def add(self, worker: int, name: str, tensors: Tensors) -> None:
         """Take a worker's upload, or raise `InvalidMessage`."""
-        if not (name.startswith(LOGGED) or name == SKEW or name in self.pieces) or not tensors[name]:
+        if name.startswith(PIECE):
+            return
+        if not (name.startswith(LOGGED) or name == SKEW) or not tensors[name]:
             raise InvalidMessage(f"an unexpected tensor {name!r}")
         committee = self._unmasking.committee
         if committee is None or tensors[name][0].tolist() != [committee.number]:
@@ -47,9 +46,8 @@ class Means:
         if committee is not self._committee:
             self._committee = committee
             self._uploads.clear()
-        piece = self.pieces.get(name, slice(0, 1))
-        message = read_message(tensors, name, committee.describe_upload((describe_numbers(piece.stop - piece.start),)))
-        if name not in self._uploads and len(self._uploads) > MOST_VALUES + PIECES:
+        message = read_message(tensors, name, committee.describe_upload((describe_numbers(1),)))
+        if name not in self._uploads and len(self._uploads) > MOST_VALUES:
             return
         uploads = self._uploads.setdefault(name, {})
         if worker in uploads:

@@ -13,7 +13,6 @@ from quorate.loops._federation.masks.holder import Holder, add_masks
 from quorate.loops._federation.masks.own_skew import OwnSkew
 from quorate.loops._federation.masks.words import (
     LOGGED,
-    PIECE,
     ROOM,
     SKEW,
     TERMS,
@@ -26,7 +25,6 @@ from quorate.privacy.secure_aggregation._openings import open_masks
 from quorate.privacy.secure_aggregation.key_holders import KeyHolders
 from quorate.programs._local_steps.fragments import Fragment
 from quorate.programs._rounds.coding import Change, PendingMessages
-from quorate.programs._rounds.different_data import PIECES, SQUARES
 from quorate.programs._rounds.messages import (
     BUFFERS,
     PARAMETERS,
@@ -45,7 +43,6 @@ from quorate.programs._scaling.lateness import find_lag, find_trust
 _USUAL_BATCH = 32  # samples with a weight of 1
 _SLOWEST = 1 / 64
 _RISK = 0.3  # for the weight of late changes; a server that could set it could silence a worker
-_SQUARES_EVERY = 4  # rounds; a masked piece is eight times as large as a plain one
 _FIRST_MARGIN = 100.0  # times `outlier_ratio`, while the usual change is unknown
 _CLIPPED = 2.0  # times its limit that the typical block of a last change may have without a warning
 _LARGEST_NUMBER = 1e12
@@ -133,10 +130,6 @@ class MaskingPacker(Packer):
         has_only_statistics = statistics is not None and not any(peaks.any() for _, peaks in change.messages)
         if not has_only_statistics and not any(words.any() for words, _ in change.messages):  # zeros hide nobody
             return None
-        assert self._pace is not None
-        round_number = update.step // self._pace.period
-        if SQUARES in extras and round_number % _SQUARES_EVERY == 0:
-            self._numbers[f"{PIECE}{round_number % PIECES}"] = extras[SQUARES]
         self._made[fragment] = update.made
         terms = self._terms[fragment]
         words = join_words(change, statistics, find_weight(self._method, update), update, self._factor)

@@ -30,7 +30,7 @@ PRECISE = MultiplePrecision(MOST_WORKERS)
 TERMS = "terms."
 """Begins the name of a fragment's terms in a packet."""
 LOGGED, SKEW, PIECE = "~", "skew", "squares."
-"""Begin the names of sums apart from the changes: a logged value, a measurement of the skew, and mean squares."""
+"""Begin the names of sums apart from the changes: a logged value, the skew, and what only workers of 0.7 send."""
 ROOM = {8: 2.5, 16: 16.0, 32: 1024.0}
 """A block's limit over its mean peak, by the bits of a word."""
 _PER_OCTAVE = 4  # exponents

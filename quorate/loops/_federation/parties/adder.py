@@ -56,7 +56,7 @@ class Adder:
 
     def find_committee(self) -> Committee | None:
         """Return the key holders for the next terms; None without masks, or with too few workers."""
-        committee = self._unmasking and self._unmasking.renew_committee()
+        committee = None if self._unmasking is None else self._unmasking.renew_committee()
         if committee is not None:
             self._committees[committee.number] = committee
             if len(self._committees) > _KEPT_COMMITTEES:

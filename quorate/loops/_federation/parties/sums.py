@@ -21,7 +21,7 @@ from quorate.loops._parties import codes
 from quorate.loops._parties.sums import Pooled, Summed
 from quorate.loops.script._clock import Clock
 from quorate.programs._rounds.coding import read_message
-from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Total
+from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Topic, Total
 
 _LARGEST_NUMBER = 1e12  # of a term; masks encode no larger one
 _MOST_OBJECTIONS = 3
@@ -60,7 +60,7 @@ class ServerSums:
         self.report: Callable[[], Mapping[str, Any]] = dict
         """Returns the fields of a step's term that tell the server how the parties train."""
 
-    def _make_term(self, worker: PartyWorker, topic: str, **fields: Any) -> Term:
+    def _make_term(self, worker: PartyWorker, topic: Topic, **fields: Any) -> Term:
         self._sequence += 1
         clock = self._clock.time + self._clock.credit if self._clock.is_used else 0.0
         return Term(
@@ -96,7 +96,7 @@ class ServerSums:
         return total, packet
 
     async def _add_numbers(
-        self, worker: PartyWorker, topic: str, numbers: Sequence[float], is_passive: bool = False, **fields: Any
+        self, worker: PartyWorker, topic: Topic, numbers: Sequence[float], is_passive: bool = False, **fields: Any
     ) -> tuple[Total, list[float]] | None:
         """Return a total with its numbers; None if a passive wait was interrupted."""
         own = torch.tensor(numbers, dtype=torch.float64, device="cpu")

@@ -70,7 +70,7 @@ class GuardedServer(Server):
         self._settings = setup.settings
         self._questions = Questions(self._send)
         self._unmasking = Unmasking(self._questions, observer)
-        self._means = Means(self._unmasking, method.layout.numel)
+        self._means = Means(self._unmasking)
         self._audits = Audits(setup.settings, self._questions, observer, self._count_fault)
         self._sums: Sums | None = None
         self._settling: Waiting[Round] | None = None
@@ -256,8 +256,6 @@ class GuardedServer(Server):
         for name, mean in means.items():
             if name == SKEW:
                 self._rates.watch.add_measurement(min(1.0, float(mean)), len(self._present), independence=0.5)
-            elif name in self._means.pieces:
-                self.model.squares.add(self._means.pieces[name], mean.clamp(min=0))
             else:
                 values[name.removeprefix(LOGGED)] = float(mean)
         return values

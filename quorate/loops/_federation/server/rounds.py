@@ -31,7 +31,7 @@ from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
 from quorate.network.identity.credentials import ServerIdentity
-from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Update
+from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Term, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
 from quorate.runs import run_folder
@@ -44,8 +44,8 @@ _FORGOTTEN = (
     " so are later revocations: repeat each `quorate federation revoke`"
 )
 _COUNTS_ANEW = "this server continues a lost run; the curves, the time, the traffic and the workers' steps begin here"
-_OWN_SCALES = (
-    "runs quorate {release}, which keeps Adam's own scales, so with such different data the model may end worse;"
+_CANNOT_SHARE = (
+    "runs quorate {release}, which can't share gradients, so with such different data the model may end far worse;"
     " upgrade that worker, and start it again"
 )
 _HEALTHY_ROUNDS = 100  # after which a fault is only in the list of events
@@ -198,14 +198,14 @@ class Rounds:
         self.progress.write_if_due()
 
     def _name_uncorrected_workers(self, server: Server) -> None:
-        """Say once of each process that it lacks a part of the correction for different data."""
-        if not (server.has_model and server.record.pace.corrects_drift and self._method.is_adaptive):
+        """Say once of each process that it keeps the others from sharing their gradients."""
+        if not (server.has_model and server.record.pace.skew):
             return
         for worker, connection in self._joined.items():
             revision = connection.session.revision
-            if not revision.corrects_drift and connection.process not in self._uncorrected:
+            if not revision.reads(Term) and connection.process not in self._uncorrected:
                 self._uncorrected.add(connection.process)
-                self.note_problem(worker, "differs", _OWN_SCALES.format(release=revision.release))
+                self.note_problem(worker, "differs", _CANNOT_SHARE.format(release=revision.release))
 
     def _advance(self, server: Server, now: float) -> list[tuple[int, Packet]]:
         """Let the server do what is due, and tell it how long its rounds take, unless they take next to no time."""

@@ -332,7 +332,7 @@ class GrpcLink(ReconnectingClient[None]):
             text += f"; the server runs quorate {self._revision.release}"
         if not self._revision.has_sessions:
             text += ". It does not record what is logged after the last step"
-        if self._setup.settings.program == "auto" and not self._revision.corrects_drift:
+        if self._setup.settings.program == "auto" and not self._revision.notices_skew:
             text += ". Its `auto` does not notice if the workers' data differ, and may then lose accuracy"
         self._log(text)
         return self._line

@@ -26,7 +26,6 @@ from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
 from quorate.loops.script.sharding import get_local, is_sharded, reshard
 from quorate.loops.script.wrappers import _name_parameters
-from quorate.programs._local_steps.mean_squares import Square, list_squares
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
 from quorate.training._rate_tolerance import Tolerance, find_tolerance
 
@@ -211,13 +210,6 @@ class ModelParts:
             values = piece.clone().view(buffer.dtype).view(buffer.shape).to(buffer.device)
             if not torch.equal(buffer, values):  # a constant may be an expanded tensor, which can't be written
                 buffer.data.copy_(values)
-
-    def list_squares(self) -> list[Square]:
-        """See `OwnModel`."""
-        squares = []
-        for optimizer in () if self.is_replicated else self._optimizers:
-            squares += list_squares(optimizer, self.trained.values())
-        return squares
 
     def reset_optimizers(self) -> None:
         """Drop the optimizers' states, which may hold the numbers of a fault."""

@@ -48,11 +48,11 @@ from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.sharding import reshard
 from quorate.loops.script.wrappers import _count_optimizer_steps
 from quorate.programs._local_steps.planner import describe_rare_averages
+from quorate.programs._local_steps.skew import describe_skew
 from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Cursor, Ending, Hello, Report, Schedule, State
-from quorate.programs._rounds.rates import describe_skew
 from quorate.training._rate_tolerance import find_memory
 from quorate.training._step_response import StepResponse
 
@@ -441,14 +441,9 @@ class ServerTransport:
         self._news = news
         if before is not None and describe_pace(self._state.pace) != describe_pace(before.pace):
             self._print_choice()
-        if self._state.pace.corrects_drift and not self._has_told_skew:
+        if self._state.pace.skew and not self._has_told_skew and self.party.own is None:
             self._has_told_skew = True
-            self.log(f"step {self.step}: {describe_skew(self._state.pace)}")
-            if self._parts.is_replicated and self._parts.setup.is_adaptive:
-                self.warn(
-                    "a worker of several processes keeps Adam's own scales, so with such data the model may end"
-                    " worse; start each process as a worker of its own"
-                )
+            self.log(f"step {self.step}: {describe_skew(self._state.pace.skew)}")
         if self._state.same_batch:
             self.warn(
                 "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"

@@ -21,7 +21,7 @@ class Server:
     def __init__(self, workers):
         self.unmasking = PlainUnmasking(workers)
         self.unmasking.renew_committee()
-        self.means = Means(self.unmasking, 34)  # two entries in each piece
+        self.means = Means(self.unmasking)
 
     def add(self, values, name="~loss", age=0):
         for worker, value in values.items():
@@ -39,10 +39,10 @@ def test_each_name_has_its_own_mean_once():
     assert server.open() == {}
     server.add({1: 1, 2: 2, 3: 9})
     server.add({1: 0, 2: 0.25, 3: 0.5}, "skew")
-    server.add({1: [1, 0], 2: [2, 6], 3: [3, 9]}, "squares.16")
+    server.add({1: [1, 0], 2: [2, 6], 3: [3, 9]}, "squares.16")  # which only workers of 0.7 send
     assert server.means.list_logged() == {"loss"}
-    assert server.open() == {"~loss": [4], "skew": [0.25], "squares.16": [2, 5]}
-    assert [subject for subject, _ in server.unmasking.asked] == [b"~loss", b"skew", b"squares.16"]
+    assert server.open() == {"~loss": [4], "skew": [0.25]}
+    assert [subject for subject, _ in server.unmasking.asked] == [b"~loss", b"skew"]
     assert server.open(is_final=True) == {}
 
 
@@ -98,7 +98,7 @@ def test_a_mean_counts_only_the_uploads_that_were_opened():
 
 def test_the_number_of_waiting_names_is_limited():
     server = Server(3)
-    most = MOST_VALUES + 17 + 1  # with the pieces and the skew
+    most = MOST_VALUES + 1  # with the skew
     for number in range(most + 1):
         server.add({1: 1}, f"~{number}")
     assert len(server.means.list_logged()) == most
@@ -107,9 +107,9 @@ def test_the_number_of_waiting_names_is_limited():
 
 
 def test_without_a_committee_uploads_are_only_checked():
-    means = Means(PlainUnmasking(2), 34)
+    means = Means(PlainUnmasking(2))
     means.add(1, "~loss", {"~loss": (torch.tensor([1]),)})
     assert not means.list_logged()
-    for name, message in {"squares.17": (torch.tensor([1]),), "~loss": ()}.items():
+    for name, message in {"other": (torch.tensor([1]),), "~loss": ()}.items():
         with pytest.raises(InvalidMessage, match="unexpected tensor"):
             means.add(1, name, {name: message})

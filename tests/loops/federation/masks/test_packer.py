@@ -148,15 +148,6 @@ def test_a_single_word_or_peak_in_a_bucket_counts():
     assert worker.send([0] * 512 + [0.1])
 
 
-def test_mean_squares_leave_in_every_fourth_round():
-    worker = Worker()
-    for made, round_number in enumerate([4, 5, 6, 20], 1):
-        worker.send(extras={"squares": torch.tensor([made, 0.5])}, made=made, step=4 * round_number)
-    worker.send(made=5, step=32)
-    assert worker.take_numbers() == {"squares.4": [1, 0.5], "squares.3": [4, 0.5]}  # of 17 pieces
-    assert worker.take_numbers() == {}
-
-
 @pytest.mark.parametrize(("typical", "has_ended", "count"), [(3.9, True, 0), (4.1, True, 1), (4.1, False, 0)])
 def test_a_last_change_of_over_twice_its_limit_gets_a_warning(typical, has_ended, count):
     worker = Worker(make_terms([4, 4, 4]))

@@ -45,9 +45,20 @@ def test_equal_weighting_minimises_the_mean_of_the_parties_losses(world):
 
 @MASKS
 def test_fedavg_weights_each_party_by_its_rows(world, masks):
-    start(world, program="local_sgd", period=1, overlap=0, secure_aggregation=masks, epochs=4)
-    weight = world.run()[0].weight
-    assert solve(SIZES)(weight) < 1.15 < solve(SIZES, weighting="equal")(weight)
+    def pull(machine, federation, rows):
+        model = torch.nn.Linear(1, 1, bias=False)
+        torch.nn.init.zeros_(model.weight)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        settings = {"samples": rows, "workers": 3, "period": 2, "overlap": 0, "secure_aggregation": masks}
+        with quorate.distributed(model, optimizer, "local_sgd", federation=federation, **settings):
+            for _ in range(12):
+                model.weight.grad = model.weight.detach() - machine.number
+                optimizer.step()
+        return model.weight.item()
+
+    for party, rows in enumerate(SIZES):
+        world.start(pull, party, rows=rows)
+    assert world.run() == pytest.approx([(SIZES[1] + 2 * SIZES[2]) / sum(SIZES)] * 3, rel=0.01)
 
 
 def test_with_masks_the_server_gets_no_size_and_no_metric(world):
@@ -152,8 +163,9 @@ def test_a_restarted_party_catches_up_and_gets_the_pooled_model(world, masks):
 def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(world, keeps_folder):
     machines = start(world, secure_aggregation=True)
     world.at(2.0, lambda: world.crash(1.0, keeps_folder))
-    world.at(16.0, machines[2].kill)
-    newcomer = world.start(train, 2, at=17.0, rows=SIZES[2], workers=3, secure_aggregation=True)
+    later = 6.0 if keeps_folder else 16.0  # a server without a model first waits for workers that have one
+    world.at(later, machines[2].kill)
+    newcomer = world.start(train, 2, at=later + 1, rows=SIZES[2], workers=3, secure_aggregation=True)
     runs = world.run()
     assert any(f"of the {sum(SIZES)} rows of 3 parties" in each for each in newcomer.lines)
     assert solve(SIZES)(runs[0].weight) < 1.03

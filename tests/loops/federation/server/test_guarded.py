@@ -216,24 +216,19 @@ def test_sums_have_the_runs_cycle_and_words_and_the_keys_of_present_workers():
 
 def test_a_masked_round_passes_each_mean_to_its_user(monkeypatch):
     skews = []
-    squares = []
     run = Run(MASKED)
     monkeypatch.setattr(
         run.server._rates.watch, "add_measurement", lambda *given, **named: skews.append((*given, named))
     )
-    monkeypatch.setattr(
-        type(run.server.model.squares), "add", lambda _, piece, mean: squares.append((piece, mean.tolist()))
-    )
     for sequence, skew in ((1, 0.125), (2, 3.0)):
         for worker in (1, 2, 3):
-            numbers = {"~loss": [1.5], "skew": [skew], "squares.1": [-1.0, 2.0]}
+            numbers = {"~loss": [1.5], "skew": [skew]}
             tensors = {name: (worker * torch.tensor(each),) for name, each in numbers.items()}
             run.update(worker, {"0": WORDS, **tensors}, sequence=sequence, step=40 + 4 * sequence)
         assert "notice False False" in run.advance()[1].tensors
     assert "notice True False" in run.welcomes[1].tensors
     assert run.values == [{"loss": 3}] * 2
     assert skews == [(0.25, 3, {"independence": 0.5}), (1, 3, {"independence": 0.5})]
-    assert squares == [(Means(None, 64).pieces["squares.1"], [0, 4])] * 2
 
 
 def test_old_and_outdated_changes_stay_out_of_a_sum():

@@ -1,0 +1,178 @@
+"""The model and the time of eight parties with different data, against one machine with the pooled data.
+
+QUORATE_DATA names the folder of the data.
+
+Reading: each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`, with one seed. A
+lower metric is better, and its change is over the mean of the pooled machine's three seeds. A model is as good if its
+metric is no worse than their worst, or than their mean with 90 % of the steps. The rule was designed on `shops`,
+`cameras`, `writers` and `languages`; `clinics` and `banks` ran only afterwards. `party_workloads.py` describes them.
+
+With shared gradients, each step waits for all parties, so the model does not depend on the link. It is therefore
+trained on loopback. The time of a step is measured in a shorter run with padded steps and emulated links, whose budget
+is in bits for each trained parameter and step. Nine processes share two cores there, and all need them at once.
+
+FedAvg and SCAFFOLD are emulated, with models of 8 bits, which are assumed to lose nothing. Their periods give them the
+bytes of our run. They make all of the pooled script's steps, at the best of three learning rates.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from math import isnan
+from pathlib import Path
+from statistics import geometric_mean, mean
+from typing import Any
+
+from benchmarks.support import party_baselines, party_workloads, rented_lab
+from benchmarks.support.figures import figure, run
+from benchmarks.support.forked_machines import FORK
+from benchmarks.support.ordinary_runs import Job, Runs, _watch
+from benchmarks.support.party_workloads import PARTIES
+
+SECONDS = {"shops": 0.4, "cameras": 0.8, "writers": 0.5, "languages": 0.8, "clinics": 0.3, "banks": 1.6}
+"""Of a padded step: long enough that the cores are idle for most of it."""
+WAYS = {
+    "`federation=`": ("federation", "{}"),
+    "with masks": ("federation", json.dumps({"secure_aggregation": True})),
+    "process group": ("auto", "{}"),
+}
+_TIMED_STEPS = 50  # of the pooled script
+_RATES = (0.5, 1.0, 2.0)
+_BASELINE_BITS = 8
+
+
+class PartyRuns(Runs):
+    """Runs the parties' script; one that is given must take `split` and `samples` after the seed."""
+
+    def find_workload(self, name: str) -> Any:
+        kind = name.title().replace("-", "")
+        return self._script.get(kind) or getattr(party_workloads, kind)
+
+    def _work(self, job: Job, ready: Any) -> None:
+        os.environ["SETTINGS"] = job.settings
+        arguments = (_watch(self.find_workload(job.workload), ready), job.way, job.share, job.step, job.seed)
+        if job.workload.title() in self._script:
+            self._script["train"](*arguments, True, True)
+        else:
+            party_workloads.train(*arguments)
+
+
+def find_limit(runs: Runs, workload: str, share: float, reached: float) -> tuple[float, float]:
+    """Return the pooled machine's mean metric, and the worst one that is as good."""
+    pooled = [Job(workload, "pooled", seed=seed, share=share) for seed in range(3)]
+    metrics = [each.metric for each in runs.run_together(pooled)]
+    if reached <= max(metrics):
+        return mean(metrics), max(metrics)
+    shorter = runs.run_together([each._replace(share=0.9 * share) for each in pooled])
+    return mean(metrics), max(*metrics, mean(each.metric for each in shorter))
+
+
+def show_change(runs: Runs, workload: str, share: float, metric: float, table: str, column: str) -> None:
+    """Record how a metric compares with the pooled machine's."""
+    pooled, limit = find_limit(runs, workload, share, metric)
+    change = 100 * (metric / pooled - 1)
+    most = 100 * (limit / pooled - 1)
+    place = {"table": table, "row": workload, "unit": "%"}
+    figure(
+        f"{workload}: {column}", change, column=column, metric=metric, pooled=pooled, as_good=change <= most, **place
+    )
+
+
+def show_quality(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    table = "change of the metric"
+    worst = 0.0
+    for name in options.way:
+        way, settings = WAYS[name]
+        metric = runs.run(Job(workload, way, PARTIES, share=options.share, settings=settings)).metric
+        show_change(runs, workload, options.share, metric, table, name)
+        worst = max(worst, metric)
+    pooled, limit = find_limit(runs, workload, options.share, worst)
+    figure(
+        f"{workload}: limit", 100 * (limit / pooled - 1), unit="%", table=table, row=workload, column="as good up to"
+    )
+
+
+def count_parameters(workload: str) -> int:
+    with ProcessPoolExecutor(1, FORK) as pool:  # a tokenizer's threads must not precede the forks of the parties
+        return pool.submit(_count_parameters, workload).result()
+
+
+def _count_parameters(workload: str) -> int:
+    work = getattr(party_workloads, workload.title().replace("-", ""))()
+    return sum(each.numel() for each in work.model.parameters() if each.requires_grad)
+
+
+def time_steps(runs: Runs, workload: str, bits: float, share: float) -> tuple[float, float]:
+    """Return the speed-up on emulated links, and the bits that a party sends for each parameter and step."""
+    step = SECONDS[workload]
+    parameters = count_parameters(workload)
+    steps = runs.run(Job(workload, "pooled", share=share)).steps
+    link = (round(bits * parameters / step / 1000), "10ms")
+    timed = runs.run(Job(workload, "federation", PARTIES, share=share * _TIMED_STEPS / steps, step=step, link=link))
+    alone = runs.run(Job(workload, "pooled", share=share * 8 / steps, step=step))
+    whole = runs.run(Job(workload, "federation", PARTIES, share=share))
+    sent = int(re.findall(r"^bytes of a step (\d+)", timed.log, re.MULTILINE)[0])
+    return alone.count_seconds(steps) / timed.count_seconds(whole.steps), 8 * sent / parameters
+
+
+def show_speed(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    place = {"table": "time with `federation=`", "row": workload}
+    steps = runs.run(Job(workload, "pooled", share=options.share)).steps
+    fewer = steps / runs.run(Job(workload, "federation", PARTIES, share=options.share)).steps
+    figure(f"{workload}: fewer steps", fewer, column="times fewer steps", **place)
+    gain, bits = time_steps(runs, workload, 4.0, options.share)
+    figure(f"{workload}: bits", bits, column="bits sent in a step", **place)
+    figure(f"{workload}: speed-up", gain, 0.9, column="speed-up at 4 bits", **place)
+    options.gains.append(gain)
+
+
+def show_baselines(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    steps = runs.run(Job(workload, "pooled", share=options.share)).steps
+    ours = runs.run(Job(workload, "federation", PARTIES, share=options.share)).steps
+    bits = ours * time_steps(runs, workload, 4.0, options.share)[1]
+    kind = getattr(party_workloads, workload.title())
+    for name, vectors in (("FedAvg", 1), ("SCAFFOLD", 2)):
+        period = max(1, int(steps * vectors * _BASELINE_BITS / bits))
+        with ProcessPoolExecutor(2, FORK) as pool:
+            tasks = [
+                pool.submit(party_baselines.train, kind, period, each, vectors > 1, 0, options.share) for each in _RATES
+            ]
+        best = min((each.result() for each in tasks if not isnan(each.result())), default=sys.float_info.max)
+        show_change(runs, workload, options.share, best, "change of the metric", name)
+
+
+CASES = {"quality": show_quality, "speed": show_speed, "baselines": show_baselines}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", action="store_true", help="a tenth of one workload, with `federation=`")
+    parser.add_argument("--case", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--workload", nargs="+", default=list(SECONDS))
+    parser.add_argument("--way", nargs="+", choices=WAYS, default=list(WAYS))
+    parser.add_argument("--script", type=Path, help="file whose `train` and workloads replace this package's")
+    parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
+    parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
+    options = parser.parse_args()
+    options.share = 1.0
+    options.gains = []
+    if options.quick:
+        options.share = 0.1
+        options.workload = options.workload[:1]
+        options.way = options.way[:1]
+    runs = PartyRuns(rented_lab.require_lab(options.netlab, *party_workloads.FILES), options.store, options.script)
+    for case in options.case:
+        for workload in options.workload:
+            CASES[case](runs, workload, options)
+    if options.gains:
+        place = {"table": "time with `federation=`", "row": "geometric mean", "column": "speed-up at 4 bits"}
+        figure("speed-up", geometric_mean(options.gains), 1.3, **place)
+
+
+if __name__ == "__main__":
+    run(main)

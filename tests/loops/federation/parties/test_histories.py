@@ -1,0 +1,119 @@
+"""Parties finish, fail and return in random orders, and no run hangs; QUORATE_ALL_CASES=1 runs 1,000 histories."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+
+import quorate
+from quorate.core.errors import RunError
+from quorate.programs._rounds.messages import PARAMETERS
+from tests.loops.federation.histories import ALL_CASES, PROGRAMS
+from tests.loops.federation.parties.scripts import INPUTS, make_rows
+from tests.loops.federation.virtual import World
+
+pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+SECONDS, BATCH = 0.1, 8
+OF_SERVER = ("restart", "older folder", "lost folder")
+
+
+class History:
+    """Starts a new process whenever one has failed, unless the history says that its party is gone."""
+
+    def __init__(self, world, seed):
+        self.draws = draws = random.Random(seed)
+        self.world = world
+        self.has_samples = draws.random() < 0.75
+        self.splits = self.has_samples and draws.random() < 0.6
+        self.spread = draws.choice([0.0, 1.0])
+        count = draws.choice([3, 3, 4])
+        self.rows = [draws.choice([8, 24, 48]) for _ in range(count)] if self.spread else [96] * count
+        self.epochs = [draws.choice([3, 3, 3, 1]) for _ in range(count)]
+        self.settings = dict(PROGRAMS[0] if draws.random() < 0.7 else draws.choice(PROGRAMS))
+        self.settings |= {"workers": count, "secure_aggregation": draws.random() < 0.5, "timeout": 40}
+        if not self.splits and draws.random() < 0.3:
+            self.settings["steps"] = 3 * max(self.rows) // BATCH
+        self.machines = {}
+        self.pending = {}
+        self.errors = []
+        self.folders = []
+        for party in range(count):
+            self.start(party, 0.0)
+        kinds = ["kill", "kill", "hang", "pause", "cut", "fault", *OF_SERVER, *["gone"] * self.has_samples]
+        for kind in draws.choices(kinds, k=draws.randint(1, 4)):
+            time = draws.uniform(0.05, draws.choice([1.5, 4, 15]))
+            world.at(time, partial(self.cause, kind, draws.randrange(count), draws.choice([0.1, 1, 8, 50])))
+            world.at(time * draws.random(), lambda: self.folders.append(world.stored))
+
+    def start(self, party, delay):
+        link = {"latency": self.draws.choice([0.001, 0.04]), "rate": self.draws.choice([2e4, 1e6])}
+        self.machines[party] = self.world.start(self.run, party, at=self.world.now + delay, **link)
+
+    def run(self, machine, federation):
+        try:
+            return self.train(machine, federation)
+        except RunError as error:
+            self.errors.append(error.problem)
+            if machine is self.machines[machine.number] and len(self.errors) < 10:
+                self.start(machine.number, 2.0)
+
+    def train(self, machine, federation):
+        x, y = make_rows(machine.number, self.rows[machine.number], self.spread)
+        batches = list(zip(x.split(BATCH), y.split(BATCH), strict=True))
+        model = nn.Linear(INPUTS, 1, bias=False)
+        nn.init.constant_(model.weight, 0.1)
+        optimizer = torch.optim.Adam(model.parameters(), 0.05)
+        settings = self.settings | {"samples": len(x) if self.has_samples else None}
+        with quorate.distributed(
+            model, optimizer, federation=federation, scheduler=[], sampler=[], scaler=[], **settings
+        ) as loop:
+            for _ in range(self.epochs[machine.number]):
+                for inputs, targets in quorate.split_work(batches) if self.splits else batches:
+                    machine.sleep(SECONDS)
+                    self.pending.pop(machine, lambda model: None)(model)
+                    optimizer.zero_grad()
+                    (model(inputs) - targets).square().mean().backward()
+                    optimizer.step()
+                if self.has_samples:
+                    quorate.pool_metrics(loss=(model(x) - y).square().mean(), samples=len(x))
+        return model.weight.detach()[0] if loop.is_over else None
+
+    def cause(self, kind, party, seconds):
+        machine = self.machines[party]
+        world = self.world
+        if kind in OF_SERVER:
+            if world.stored is None or not world.stored[0].is_over:  # a finished run needs no server
+                if kind == "older folder":
+                    world.stored = self.folders[-1]
+                world.crash(min(seconds, 8), keeps_folder=kind != "lost folder")
+        elif kind == "kill" and not machine.has_ended:
+            machine.kill()
+            self.start(party, seconds)
+        elif kind == "gone" and world.rounds and all(each.is_connected for each in self.machines.values()):
+            machine.kill()
+        elif kind == "fault":
+            self.pending[machine] = lambda model: model.weight.data.fill_(float("nan"))
+        elif kind in ("hang", "pause", "cut"):
+            if kind != "hang":
+                machine.cut(seconds)
+            if kind != "cut":
+                self.pending[machine] = lambda model: machine.sleep(seconds)
+
+
+def list_seeds():
+    slow = range(4, 1000 if ALL_CASES else 24)
+    return [*range(4), *(pytest.param(each, marks=pytest.mark.integration) for each in slow)]
+
+
+@pytest.mark.parametrize("seed", list_seeds())
+def test_all_parties_end_with_one_model(seed, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    world = World(monkeypatch, store_every=[1, 7, 1000][seed % 3])
+    history = History(world, seed)
+    weights = [each for each in world.run(until=600) if each is not None]
+    assert all("reloaded" in each or "holds an" in each for each in history.errors), history.errors
+    assert all(each.isfinite().all() and each.equal(world.stored[1]["model"][PARAMETERS]) for each in weights)
