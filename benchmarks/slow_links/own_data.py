@@ -57,7 +57,7 @@ class PartyRuns(Runs):
         os.environ["SETTINGS"] = job.settings
         arguments = (_watch(self.find_workload(job.workload), ready), job.way, job.share, job.step, job.seed)
         if job.workload.title() in self._script:
-            self._script["train"](*arguments, True, True)
+            self._script["train"](*arguments, job.way != "pooled", True)
         else:
             party_workloads.train(*arguments)
 

@@ -210,8 +210,9 @@ def test_a_framework_learns_the_class_of_the_loop():
 
 
 def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_work(monkeypatch):
-    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run):
+    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own):
         loop = nullcontext()
+        loop._transport = SimpleNamespace(party=SimpleNamespace(own=own))
         loop._script = SimpleNamespace()
         loop._has_server = False
         loop.settings = (chosen.steps, timeout, offload, audited, run)

@@ -87,6 +87,9 @@ class SimulatedScript:
         self.max_gain = max_gain
         self.undoes_merges = optimizer._tolerance.undoes_merges
         self.has_same_data = training.any_data
+        self.can_share_gradients = False
+        self.shares_gradients = False
+        self.are_data_alike = False
         self.rates = _EqualRates()
         self.streams = False
         self.followers: Mapping[int, float] = {}

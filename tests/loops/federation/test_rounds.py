@@ -49,7 +49,7 @@ def applied(monkeypatch):
 @pytest.fixture
 def sums(monkeypatch):
     """Make rounds add the changes up, so that each entry of a column of `count_up` counts its worker's steps."""
-    monkeypatch.setattr(rule, "compute_weights", lambda efforts, _: dict.fromkeys(efforts, 1.0))
+    monkeypatch.setattr(rule, "compute_weights", lambda efforts, *_: dict.fromkeys(efforts, 1.0))
 
 
 @pytest.mark.parametrize("weighting", ["samples", "equal"])

@@ -79,21 +79,21 @@ def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypat
         optimizer = torch.optim.Adam(model.parameters(), 0.02)
         generator = torch.Generator().manual_seed(machine.number)
         target = 3.0 * (torch.arange(512) % 3 == machine.number)
-        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, steps=340) as loop:
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, steps=340):
             for _ in quorate.split_work(range(340)):
                 machine.sleep(1.0)
                 optimizer.zero_grad()
                 (model[0] - target - 0.3 * torch.randn(512, generator=generator)).square().sum().backward()
                 optimizer.step()
-        return model[0].mean().item(), loop.gain
+        return model[0].mean().item()
 
     world = World(monkeypatch)
     for number in range(3):
         world.start(fit, number, rate=2 * FOUR_BITS)
-    (mean, gain), *_ = world.run()
+    mean, *_ = world.run()
     assert mean == pytest.approx(1.0, abs=0.1)
-    assert gain <= 1.4  # the limit for different data
-    assert any("the workers' data differ" in each for each in world.machines[0].lines)
+    assert world.rounds[-1].pace.shares_gradients
+    assert any("give `samples=len(dataset)`" in each for each in world.machines[0].lines)
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from unittest import mock
 
 import torch
 
+from quorate.loops._parties.party import Party
 from quorate.loops._work.work import Work
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock, Place, Share
@@ -25,6 +26,7 @@ class Link(Transport):
     steps_locally = reads_gradients = extrapolates = False
     workers = 4
     shards = 1
+    party = Party(None, None, None, print, print)
 
     def __init__(self, clock):
         self.clock = clock

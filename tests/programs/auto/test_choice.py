@@ -9,14 +9,13 @@ import torch
 
 from quorate.engines.processes.coroutines import drive
 from quorate.programs._auto import choice
-from quorate.programs._auto.choice import Chooser, _plan_corrected_stream
+from quorate.programs._auto.choice import Chooser
 from quorate.programs._auto.drift import SKETCH_BYTES, Drift, Limits
 from quorate.programs._auto.policy import Choice
 from quorate.programs._auto.timings import Forecaster, Timings
 from quorate.programs._auto.ways import DIFFERENT_DATA, NO_REASON, OWN_WEIGHTS, SCATTERED, Way
 from quorate.programs._load_balancing import LOAD
 from quorate.programs._local_steps.gpu_costs import GpuSeconds
-from quorate.programs._local_steps.planner import Link, Workers
 from quorate.programs._scaling.lateness import Effort
 from quorate.training._step_response import StepResponse
 from tests.programs.auto.stand_ins import ENTRIES, STREAM, Answers, Recipe, Script, make_policy
@@ -189,24 +188,6 @@ def test_on_a_slow_link_a_cycle_is_as_long_as_data_and_optimizer_allow():
 def test_a_clock_on_different_data_streams_only_where_gradients_are_slow(exchanging, streams):
     way, is_free = pick(SKEWED, exchanging, has_clock=True)
     assert (way.streams, way.period, way.reason, way.evidence, is_free) == (streams, 1, DIFFERENT_DATA, 0.5, False)
-
-
-def test_a_corrected_stream_must_be_a_quarter_faster_with_adams_squares_on_the_link():
-    links = [Link(0.5, 10.0, 0.0, 0.0), Link(0.0, 1.0, 0.0, 0.0, is_coarse=True)]
-    sgd = Workers(2, 1.0, adaptive_rate=True, has_clock=True)
-    for workers, period, delay in ((sgd, 1, 10.5), (sgd._replace(is_adaptive=True), 2, (10.5 + 1.6) / 2)):
-        seconds = 1.15 * delay  # with the planner's reserve
-        way = _plan_corrected_stream(Way(seconds=1.26 * seconds), links, workers)
-        assert (way.period, way.codec, way.collective, way.seconds) == (
-            period,
-            "int2",
-            SCATTERED,
-            pytest.approx(seconds),
-        )
-        assert _plan_corrected_stream(Way(seconds=1.24 * seconds), links, workers) is None
-    assert _plan_corrected_stream(replace(STREAM, seconds=99.0), links, sgd) is None
-    assert _plan_corrected_stream(Way(seconds=99.0), [], sgd) is None
-    assert _plan_corrected_stream(Way(seconds=99.0), links, Workers(2, 0.0)) is None
 
 
 def test_gpus_learn_only_from_a_planned_stream_and_with_its_codec():

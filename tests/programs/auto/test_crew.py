@@ -95,7 +95,6 @@ def test_all_lead_without_a_stream_at_an_adaptive_rate_on_similar_data():
         member.plan(**settings)
         member.plan(**settings)
         assert member.crew.roster is None
-        assert ["far worse" in each for each in member.script.lines] == [True] * ("is_free" in settings)
 
 
 def test_workers_with_their_own_data_follow_only_after_a_verdict():

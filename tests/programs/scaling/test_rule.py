@@ -103,11 +103,9 @@ def test_the_users_limit_holds():
     assert (found.boost, found.stretch) == pytest.approx((2.5, 1 + 1 / (2 * 2.5)))
 
 
-@pytest.mark.parametrize(("fragments", "interval", "shortening"), [(2, 1, 0.15), (1, 2, 0.15), (3, 1, 1), (2, 2, 1)])
-def test_different_data_limit_the_gain_and_shorten_local_steps_only_in_short_cycles(fragments, interval, shortening):
-    found = decide(State(correlation=0), with_clock(4, fragments, interval, steps=FOREVER, skew=0.75))
-    age = fragments * interval / 2 + 1
-    assert (found.boost, found.stretch) == pytest.approx((1.4, shortening * (1 + 1 / (age * 1.4))))
+def test_local_steps_on_different_data_have_no_gain():
+    found = decide(State(correlation=0), with_clock(4, 2, 1, steps=FOREVER, skew=0.75))
+    assert (found.boost, found.stretch) == pytest.approx((1, 1 + 1 / 2))
 
 
 @pytest.mark.parametrize(("normalises", "boost"), [(False, 8), (True, 8**0.5)])

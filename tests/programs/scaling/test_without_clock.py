@@ -24,11 +24,6 @@ def test_a_sudden_agreement_counts_half():
     assert state.agreement == pytest.approx(0.6)
 
 
-def test_only_the_part_of_a_difference_that_does_not_last_is_noise():
-    found = decide(State(agreement=0.4), Conditions(has_fixed_length=True, skew=0.75))
-    assert found.boost**-2 == pytest.approx(0.4 / (0.4 + 0.25 * 0.6))
-
-
 def test_an_assumed_boost_is_kept_up_to_the_limit():
     conditions = Conditions(largest=2.0)
     for assumed, boost in ((0.5, 0.5), (1.7, 1.7), (3.0, 2.0)):

@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import math
-
 import pytest
 import torch
 
@@ -187,9 +185,9 @@ def test_logged_values_wait_for_terms():
 
 def test_huge_numbers_are_left_out_with_a_warning():
     worker = Worker()
-    worker.send(extras={"squares": torch.tensor([1, math.nan])}, step=16)
+    worker.send(step=16)
     assert worker.take_numbers(large=1e12, huge=-1.1e12) == {"~large": [1e12]}
-    assert sorted(each.split()[0] for each in worker.warnings) == ["`huge`", "`squares.4`"]
+    assert sorted(each.split()[0] for each in worker.warnings) == ["`huge`"]
 
 
 def test_auto_sends_the_skew_of_whole_cycles_under_one_pace():

@@ -52,13 +52,13 @@ def test_fedavg_weights_each_party_by_its_rows(world, masks):
         settings = {"samples": rows, "workers": 3, "period": 2, "overlap": 0, "secure_aggregation": masks}
         with quorate.distributed(model, optimizer, "local_sgd", federation=federation, **settings):
             for _ in range(12):
-                model.weight.grad = model.weight.detach() - machine.number
+                model.weight.grad = model.weight.detach() - machine.number - 1
                 optimizer.step()
         return model.weight.item()
 
     for party, rows in enumerate(SIZES):
         world.start(pull, party, rows=rows)
-    assert world.run() == pytest.approx([(SIZES[1] + 2 * SIZES[2]) / sum(SIZES)] * 3, rel=0.01)
+    assert world.run() == pytest.approx([1 + (SIZES[1] + 2 * SIZES[2]) / sum(SIZES)] * 3, rel=0.01)
 
 
 def test_with_masks_the_server_gets_no_size_and_no_metric(world):

@@ -87,7 +87,7 @@ class Link:
 
 
 class Rounds:
-    """Stands for `PacedWorker` and its averager."""
+    """Stands for `PartyWorker` and its averager."""
 
     def __init__(self, welcome):
         self.averager = self
@@ -128,7 +128,7 @@ class Rounds:
         self.updates.append(self.describe())
         self.on_exchange()
 
-    async def finish(self, clock):
+    async def finish(self, clock, ending):
         self.endings.append(("finish", clock))
         self.is_over |= self.ends_with_worker
         self.state = self.state.model_copy()
@@ -201,7 +201,7 @@ class Process:
         patch = self._monkeypatch.setattr
         patch(transport, "read_invitation", lambda *_: Invitation(SimpleNamespace(name="fleet", number=0), True))
         patch(transport, "GrpcLink", self.link.open)
-        patch(transport, "PacedWorker", self.rounds.open)
+        patch(transport, "PartyWorker", self.rounds.open)
         patch(transport, "Preemption", self.signal.open)
         patch(transport, "print_event", self.link.log)
         patch(draws, "reseed_generators", lambda rand: self.global_seeds.append(rand.seed))
