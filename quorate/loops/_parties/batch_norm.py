@@ -55,13 +55,13 @@ class _Layer:
         # The gradient is that of this batch's part in the variance of all, which is taken around their common mean.
         spread = (x - mean.detach().view(shape)).square().mean(others)
         own_variance = (spread.detach() - self._offsets[_MEAN].square()).clamp_(min=0)
-        corrected = (own_variance + _FLOOR * self._common[_VARIANCE]) * self._offsets[_VARIANCE].exp()
+        corrected = self._raise_floor(own_variance) * self._offsets[_VARIANCE].exp()
         variance = corrected + (spread - spread.detach())
         self._sums[:_MEAN_GRADIENT] += torch.stack([own_mean.detach(), own_variance])
         self._calls += 1
         if mean.requires_grad:
-            mean.register_hook(partial(self._correct_gradient, _MEAN_GRADIENT))
-            variance.register_hook(partial(self._correct_gradient, _VARIANCE_GRADIENT))
+            mean.register_hook(partial(self._correct_gradient, _MEAN_GRADIENT, (corrected + module.eps).sqrt()))
+            variance.register_hook(partial(self._correct_gradient, _VARIANCE_GRADIENT, corrected + module.eps))
         self._update_running_statistics(mean.detach(), corrected, x.numel() // x.shape[1])
         scale = (variance + module.eps).rsqrt()
         if module.weight is not None:
@@ -69,10 +69,14 @@ class _Layer:
         shift = -mean * scale if module.bias is None else module.bias - mean * scale
         return torch.addcmul(shift.view(shape), x, scale.view(shape)).to(inputs.dtype)
 
-    def _correct_gradient(self, row: int, gradient: Tensor) -> Tensor:
-        self._sums[row] += gradient.detach()
+    def _raise_floor(self, variance: Tensor) -> Tensor:
+        return variance + _FLOOR * self._common[_VARIANCE] + self._module.eps
+
+    def _correct_gradient(self, row: int, unit: Tensor, gradient: Tensor) -> Tensor:
+        """Add an offset that is kept in units of the normalised values; any other would grow stale as weights grow."""
+        self._sums[row] += gradient.detach() * unit
         self._backward_calls += row == _MEAN_GRADIENT
-        return gradient + self._offsets[row]
+        return gradient + self._offsets[row] / unit
 
     def _update_running_statistics(self, mean: Tensor, variance: Tensor, count: int) -> None:
         module = self._module
@@ -105,8 +109,8 @@ class _Layer:
         if mean_change is not None and self._calls and self._sums.isfinite().all():
             own = self._find_own()
             offsets = self._common - own
-            variance = self._common[_VARIANCE] + self._module.eps
-            offsets[_VARIANCE] = (variance / (own[_VARIANCE] + _FLOOR * variance + self._module.eps)).log()
+            variance = self._common[_VARIANCE].clamp(min=_FLOOR * self._module.eps)
+            offsets[_VARIANCE] = (variance / self._raise_floor(own[_VARIANCE])).log()
             self._steps += 1
             self._offsets = self._offsets.lerp(offsets, max(_NEWEST_SHARE, 1 / self._steps))
         self._sums = torch.zeros_like(self._sums)

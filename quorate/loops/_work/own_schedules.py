@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from math import ceil, isnan
+from types import SimpleNamespace
 from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler
@@ -40,6 +41,12 @@ def find_length(scheduler: Any) -> int:
     """Return the calls after which a scheduler's rate first stops falling; 0 if it never does, or can't tell."""
     if inner := vars(scheduler).get("_schedulers"):
         return int(max(vars(scheduler).get("_milestones", [0]))) + max(map(find_length, inner))
+    stand_in = SimpleNamespace(param_groups=[dict(each) for each in scheduler.optimizer.param_groups])
+    with replace_attributes(scheduler, optimizer=stand_in):  # computing a rate may also set a momentum
+        return _scan(scheduler)
+
+
+def _scan(scheduler: Any) -> int:
     positions = [0]
     rates = [_compute_rate(scheduler, 0)]
     while positions[-1] < _LONGEST:

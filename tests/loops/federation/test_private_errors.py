@@ -104,6 +104,8 @@ def test_a_refusal_is_the_only_free_text_that_a_worker_can_send():
         for part in (schema, *schema.get("$defs", {}).values()):
             for name, field in part.get("properties", {}).items():
                 options = field.get("anyOf", [field.get("items", field)])
-                if any(each.get("type") == "string" and not each.keys() & {"const", "enum", "pattern"} for each in options):
+                if any(
+                    each.get("type") == "string" and not each.keys() & {"const", "enum", "pattern"} for each in options
+                ):
                     texts.add(name)
     assert texts == {"refusal"}

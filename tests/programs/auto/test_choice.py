@@ -184,10 +184,20 @@ def test_on_a_slow_link_a_cycle_is_as_long_as_data_and_optimizer_allow():
     assert (way.is_synchronous, way.reason) == (True, OWN_WEIGHTS)
 
 
-@pytest.mark.parametrize(("exchanging", "streams"), [(0.01, False), (8.0, True)])
-def test_a_clock_on_different_data_streams_only_where_gradients_are_slow(exchanging, streams):
+@pytest.mark.parametrize("exchanging", [0.01, 8.0])
+def test_a_clock_on_different_data_that_cannot_share_gradients_averages_them(exchanging):
     way, is_free = pick(SKEWED, exchanging, has_clock=True)
-    assert (way.streams, way.period, way.reason, way.evidence, is_free) == (streams, 1, DIFFERENT_DATA, 0.5, False)
+    assert (way.streams, way.period, way.reason, way.evidence, is_free) == (False, 1, DIFFERENT_DATA, 0.5, False)
+
+
+def test_a_clock_on_different_data_leaves_the_exchange_to_its_script_and_names_the_argument():
+    script = Script(has_clock=True, can_share_gradients=True)
+    chooser = make_policy(Chooser, script)
+    chooser.node.change_to = Answers(None)
+    chooser._measure_drift = Answers((Drift(0.5), 1.0, SKEWED))
+    assert drive(chooser.check(Choice(STREAM, FREE, TIMED))).way.is_synchronous
+    assert script.shares_gradients
+    assert "`samples=len(dataset)`" in script.lines[0]
 
 
 def test_gpus_learn_only_from_a_planned_stream_and_with_its_codec():

@@ -183,6 +183,7 @@ def test_an_update_describes_the_script(make_process):
     assert second == {
         "first_batch": first["first_batch"],
         "samples": 24,
+        "passes": 0.0,
         "rate": 2.0,
         "scale": None,
         "cursor": None,
@@ -260,13 +261,9 @@ def test_auto_prints_each_new_pace_and_what_a_long_cycle_means_for_a_clock(proce
     assert process.count_lines("only every 40 steps") == has_clock
 
 
-@pytest.mark.parametrize(("has_team", "has_adam"), [(True, True), (True, False), (False, True)])
-def test_different_data_are_named_once_with_a_warning_for_a_replicated_adam(process, has_team, has_adam):
-    if has_adam:
-        use_adam(process)
-    process.join(Group() if has_team else None, program="auto")
-    with warns("keeps Adam's own scales", when=has_team and has_adam):
-        process.step(pace={"skew": 0.4})
+def test_different_data_are_named_once(process):
+    process.join(program="auto")
+    process.step(pace={"skew": 0.4})
     process.step()
     assert process.count_lines("data differ (40%") == 1
 

@@ -1,0 +1,98 @@
+"""Cases of `test_processes.py`, on three ranks, each of which is a party."""
+
+from __future__ import annotations
+
+import io
+from contextlib import redirect_stderr
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import quorate
+from tests.integrations.launch import flatten, run_cases
+from tests.loops.federation.parties.scripts import INPUTS, make_rows, solve
+
+SIZES = (320, 96, 32)
+
+
+def join():
+    if not dist.is_initialized():
+        dist.init_process_group("gloo")
+    return dist.get_rank()
+
+
+def assert_replicated(model):
+    own = torch.cat([each.flatten().double() for each in model.state_dict().values()])
+    first = own.clone()
+    dist.broadcast(first, 0)
+    assert own.equal(first)
+
+
+def train(model, sizes=SIZES, spread=1.0, epochs=6, program="auto", **settings):
+    """Return the pooled losses and the last index of each epoch, and what was printed."""
+    x, y = make_rows(join(), sizes[dist.get_rank()], spread)
+    loader = DataLoader(TensorDataset(x, y), 16, shuffle=True)
+    optimizer = torch.optim.Adam(model.parameters())
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=epochs * len(loader))
+    scaler = torch.amp.GradScaler("cpu", init_scale=2.0**127, backoff_factor=2.0**-110)  # its first step overflows
+    seen = []
+    with (
+        redirect_stderr(io.StringIO()) as log,
+        quorate.distributed(model, optimizer, program, samples=len(x), **settings),
+    ):
+        for _ in range(epochs):
+            for index, (inputs, targets) in quorate.split_work(enumerate(loader)):  # noqa: B007
+                optimizer.zero_grad()
+                scaler.scale((model(inputs) - targets).square().mean()).backward()
+                scaler.step(optimizer)
+                scaler.update()
+                schedule.step()
+            model.eval()
+            seen.append((quorate.pool_metrics(loss=(model(x) - y).square().mean(), samples=len(x))["loss"], index))
+            model.train()
+    assert schedule.last_epoch >= schedule.total_steps - 2
+    assert_replicated(model)
+    return seen, log.getvalue()
+
+
+def find_pooled_loss(model):
+    x, y = map(torch.cat, zip(*map(make_rows, range(3), SIZES), strict=True))
+    return (model.eval()(x) - y).square().mean().item()
+
+
+def case_parties_find_the_least_squares_of_their_pooled_rows(_):
+    model = nn.Linear(INPUTS, 1, bias=False)
+    seen, _ = train(model)
+    assert solve(SIZES)(flatten(model)[None]) < 1.02
+    assert [index for _, index in seen] == [sum(SIZES) // 16 - 1] * 6
+    assert seen[-1][0] == pytest.approx(find_pooled_loss(model), rel=1e-4)
+
+
+def case_exact_gradients_are_weighted_by_rows_too(_):
+    model = nn.Linear(INPUTS, 1, bias=False)
+    train(model, program="synchronous_sgd")
+    assert solve(SIZES)(flatten(model)[None]) < 1.03
+
+
+def case_batch_norm_keeps_what_tells_the_parties_apart(_):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.BatchNorm1d(INPUTS), nn.Linear(INPUTS, 1))
+    train(model, epochs=10)
+    x, y = map(torch.cat, zip(*map(make_rows, range(3), SIZES), strict=True))
+    x = torch.cat([x, torch.ones(len(x), 1)], 1)
+    assert find_pooled_loss(model) < 1.05 * (x @ torch.linalg.lstsq(x, y).solution - y).square().mean()
+
+
+def case_parties_with_equal_data_go_on_with_local_steps(_):
+    model = nn.Linear(INPUTS, 1, bias=False)
+    sizes = (800,) * 3
+    _, log = train(model, sizes, spread=0.0, epochs=2)
+    assert dist.get_rank() or "data are alike" in log
+    assert solve(sizes, spread=0.0)(flatten(model)[None]) < 1.05
+
+
+if __name__ == "__main__":
+    run_cases(globals())
