@@ -61,7 +61,8 @@ def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
         (39, 40)
     """
     if not (OPEN.get() or dist.is_initialized() or under_torchrun()):
-        UNSPLIT[:] = [_describe_place(sys._getframe(1))]
+        caller = sys._getframe(1)
+        UNSPLIT[:] = [(caller.f_code, caller.f_lineno)]
         return iterable
     return cast("Iterable[_Item]", _SplitWork(iterable))
 

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from os.path import basename
+from traceback import walk_stack
 from types import CodeType
 from typing import Any
 
@@ -34,8 +36,8 @@ from quorate.loops.script._script_objects import ScriptObjects
 
 OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
 """Those of the contexts of `quorate.distributed` that are open."""
-UNSPLIT: list[str] = []
-"""Where `split_work` has last returned its argument."""
+UNSPLIT: list[tuple[CodeType, int]] = []
+"""The code and the line where `split_work` has last returned its argument."""
 _NOTES = {
     Verdict.SPLIT: (
         "each process has its own part of the data, so `split_work` leaves its passes and rates as they are. As with"
@@ -123,9 +125,14 @@ class Work:
             self._own = OwnPasses(self._party, len(loop.shares) if loop._has_server else 1)
         self._stretched: list[Any] = []
         if loop._has_server and UNSPLIT:
-            loop._transport.warn(
-                f"`quorate.split_work` at {UNSPLIT.pop()} came before the federation was known, and so has no effect;"
-                " call it within the `with`"
+            self._warn_of_early_call(*UNSPLIT.pop())
+
+    def _warn_of_early_call(self, code: CodeType, line: int) -> None:
+        # A function that has trained alone before, and now opens a context, comes to that line again.
+        if not any(frame.f_code is code and now < line for frame, now in walk_stack(sys._getframe())):
+            self.loop._transport.warn(
+                f"`quorate.split_work` at {basename(code.co_filename)}:{line} came before the federation was known, and"
+                " so has no effect; call it within the `with`"
             )
 
     @contextmanager

@@ -266,7 +266,7 @@ class GroupTransport:
         self.party.responses = responses
         for number, loop in enumerate(self.loops):
             loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
-            loop.training.rates.patience = _CLOCKS_APART
+            loop.training.rates.patience = sys.maxsize if self.party.has_own_schedules else _CLOCKS_APART
             loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
             loop.training._collectives.is_active = self._traits.chooses_strategy

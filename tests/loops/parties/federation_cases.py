@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
+from quorate.core.errors import QuorateWarning
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation
 from tests.loops.federation.parties.scripts import INPUTS, make_rows, solve
@@ -74,8 +75,8 @@ def case_without_samples_a_longer_loop_goes_on_alone(where):
         assert "Give `samples=len(dataset)`" in machines[0].log
 
 
-def run_hospital(number, federation, folder):
-    sys.argv = ["hospitals.py", f"{folder}/processed.{HOSPITALS[number]}.data", "--invitation", str(federation)]
+def run_hospital(number, federation, data):
+    sys.argv = ["hospitals.py", f"{data}/processed.{HOSPITALS[number]}.data", "--invitation", str(federation)]
     runpy.run_path(str(EXAMPLE), run_name="__main__")
 
 
@@ -98,14 +99,15 @@ def case_the_hospitals_get_the_pooled_model_and_the_server_keeps_each_validated_
     with Federation(where) as federation:
         real = Path(os.environ.get("QUORATE_DATA", "none")).resolve() / "heart"
         folder = real if real.is_dir() else write_hospitals(federation.folder)
-        logs = [each.wait() for each in [federation.join(run_hospital, number, folder=folder) for number in range(4)]]
+        logs = [each.wait() for each in [federation.join(run_hospital, number, data=folder) for number in range(4)]]
         print(*logs, sep="\n")
         lines = [json.loads(each) for each in (federation.run / "validations.jsonl").read_text().splitlines()]
         out = federation.folder / "third.safetensors"
         federation.command("export", federation.run, "--step", lines[2]["step"], "--out", out).wait()
-    assert all("alone: loss" in each and "together: loss" in each for each in logs)
+    assert all("alone: loss" in each and "together: loss" in each and "no effect" not in each for each in logs)
     training, held_out = example["read_rows"]([folder / f"processed.{each}.data" for each in HOSPITALS])
-    pooled = [example["train"](training, held_out, None, seed) for seed in range(3)]
+    with pytest.warns(QuorateWarning, match="outside `with"):  # this process has torchrun's variables
+        pooled = [example["train"](training, held_out, None, seed) for seed in range(3)]
     losses = [example["validate"](each, *held_out.tensors)["loss"] for each in pooled]
     print("pooled:", [example["validate"](each, *held_out.tensors) for each in pooled])
     assert (len(lines), lines[-1]["samples"]) == (example["EPOCHS"], len(held_out))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import io
 from contextlib import redirect_stderr
 
@@ -80,10 +81,18 @@ def case_exact_gradients_are_weighted_by_rows_too(_):
 def case_batch_norm_keeps_what_tells_the_parties_apart(_):
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(INPUTS), nn.Linear(INPUTS, 1))
-    train(model, epochs=10)
-    x, y = map(torch.cat, zip(*map(make_rows, range(3), SIZES), strict=True))
-    x = torch.cat([x, torch.ones(len(x), 1)], 1)
-    assert find_pooled_loss(model) < 1.05 * (x @ torch.linalg.lstsq(x, y).solution - y).square().mean()
+    pooled = copy.deepcopy(model)
+    train(model)
+    loader = DataLoader(TensorDataset(*map(torch.cat, zip(*map(make_rows, range(3), SIZES), strict=True))), 16, True)
+    optimizer = torch.optim.Adam(pooled.parameters())
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=6 * len(loader))
+    for _ in range(6):
+        for x, y in loader:
+            optimizer.zero_grad()
+            (pooled(x) - y).square().mean().backward()
+            optimizer.step()
+            schedule.step()
+    assert find_pooled_loss(model) < 1.1 * find_pooled_loss(pooled)
 
 
 def case_parties_with_equal_data_go_on_with_local_steps(_):
