@@ -36,8 +36,6 @@ class Workload:
     epochs: int
     rows: int
     clip: float | None = None
-    concentration: float | None = None
-    """That of a Dirichlet split of its `labels` among simulated workers; None for equal data."""
     model: nn.Module
     optimizer: torch.optim.Optimizer
 

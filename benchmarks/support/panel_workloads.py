@@ -252,13 +252,6 @@ class HotClassifier(Classifier):
         return torch.optim.SGD(parameters, rate, momentum=0.9)
 
 
-class SkewedClassifier(Classifier):
-    """The same with Adam and a larger batch, where each worker has mostly one or two classes."""
-
-    batch, rate, concentration = 128, 0.016, 0.1
-    make_optimizer = torch.optim.Adam
-
-
 # The half on which it was tested first.
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Sequence
-from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -25,7 +24,6 @@ from quorate.programs._auto.ways import CHOICE, Way
 from quorate.programs._local_steps.roster import Machine
 from quorate.programs.auto import auto
 from quorate.tasks import Data, Task
-from quorate.tasks.partitions.dirichlet import dirichlet
 from quorate.tasks.partitions.iid import iid
 from quorate.training.optimizer import Optimizer
 from quorate.training.own_optimizer import OwnOptimizer
@@ -122,13 +120,8 @@ def _make_cluster(work: Workload, machines: Sequence[Machine], bits: float, enco
 def _make_training(work: Workload, workers: int, seed: int) -> Training:
     """Return a training whose samples are the numbers of the workload's rows."""
     rows = torch.arange(work.rows)
-    labels = rows
-    partition = iid
-    if work.concentration is not None:
-        labels = work.labels[: work.rows]
-        partition = partial(dirichlet, alpha=work.concentration)
-    task = Task(lambda: Loss(work), lambda loss, _: loss, Data(rows, labels), Data(rows[:2], labels[:2]))
-    return Training(task, partition, workers, Rand(seed))
+    task = Task(lambda: Loss(work), lambda loss, _: loss, Data(rows, rows), Data(rows[:2], rows[:2]))
+    return Training(task, iid, workers, Rand(seed))
 
 
 def simulate(

@@ -17,6 +17,7 @@ The end of the loop undoes these changes, except those that are said to stay:
 - with `split_work`: the public methods of other libraries' scheduler classes; `AveragedModel.update_parameters`; the
   momentum of normalisation layers until each step's update; the seeds of a stream's own generators, and
   `torch.save`, which stay.
+- while parties share gradients: `forward` of BatchNorm layers.
 - `torch.distributed.checkpoint`: `set_up_planner` of its default planners, which stays.
 - in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,
   `__next__` of loaders.
