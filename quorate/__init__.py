@@ -66,8 +66,8 @@ _PUBLIC = {
     "iteration_weight": "loops._work.weights",
     "load": "api",
     "log": "loops._log",
-    "pool_metrics": "loops._parties.metrics",
     "own_training": "tasks.own_training",
+    "pool_metrics": "loops._parties.metrics",
     "resume": "api",
     "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
     "simulate": "api",

@@ -237,7 +237,7 @@ DIFFERENCES = {
         "has become trainable",
     ),
     "calls `loop.synchronize()`": (make_script(after_step=lambda *given: given[2].synchronize()), "", "don't wait"),
-    "undoes merges": (with_optimizer(optimizers.MasterWeights), "average their gradients", "exchanges no gradients"),
+    "undoes merges": (with_optimizer(optimizers.MasterWeights), "average their gradients", "would undo each average"),
     "two optimizers": (
         make_script(make=lambda model: [torch.optim.SGD(model.parameters(), 0.02) for _ in range(2)]),
         "several optimizers have",

@@ -198,7 +198,7 @@ def case_different_data_raise_no_clock_and_end_the_stream_also_on_a_slow_worker(
             run.step(own)
         assert loop.gain < 1.2
     assert "don't wait" not in read_output()
-    assert "synchronous_sgd" in read_output(), read_output()
+    assert "share their gradients" in read_output(), read_output()
     assert "the workers' data differ" in read_output(), read_output()
 
 

@@ -195,7 +195,7 @@ def test_a_clock_on_different_data_leaves_the_exchange_to_its_script_and_names_t
     chooser = make_policy(Chooser, script)
     chooser.node.change_to = Answers(None)
     chooser._measure_drift = Answers((Drift(0.5), 1.0, SKEWED))
-    assert drive(chooser.check(Choice(STREAM, FREE, TIMED))).way.is_synchronous
+    assert drive(chooser.check(Choice(replace(STREAM, until=100), FREE, TIMED))).way.is_synchronous
     assert script.shares_gradients
     assert "`samples=len(dataset)`" in script.lines[0]
 
