@@ -56,7 +56,8 @@ def pool_metrics(
     Args:
         values: Means over rows, such as a loss or an accuracy, by name; likewise the keyword arguments. Take the root
             of a mean square, or a ratio of two means, after this call.
-        samples: The number of this party's held-out rows; 0 if it has none.
+        samples: The number of this party's held-out rows; 0 if it has none. The processes of one party divide these
+            rows among them, and each gives its own part.
         minimize: The metric that is lowest for the best model. The default is "loss", if there is such a metric.
         maximize: In its place, the metric that is highest.
 

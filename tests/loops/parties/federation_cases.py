@@ -18,6 +18,7 @@ import quorate
 from quorate.core.errors import QuorateWarning
 from tests.integrations.launch import run_cases
 from tests.loops.federation.machines import Federation
+from tests.loops.federation.node_cases import start_node
 from tests.loops.federation.parties.scripts import INPUTS, make_rows, solve
 
 EXAMPLE = Path(__file__).parents[3] / "examples/federation/hospitals.py"
@@ -73,6 +74,30 @@ def case_without_samples_a_longer_loop_goes_on_alone(where):
         machines = [federation.join(train_without_samples, number) for number in range(3)]
         assert solve(SIZES[:1])(machines[0].result()) < 2
         assert "Give `samples=len(dataset)`" in machines[0].log
+
+
+def train_on_node(number, rank, size, federation):
+    model, optimizer, loader = make_script(number)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 8 * len(loader))
+    x, y = (each[rank::size] for each in loader.dataset.tensors)
+    with quorate.distributed(model, optimizer, "auto", federation=federation, workers=2, samples=SIZES[number]):
+        for _ in range(8):
+            for batch in quorate.split_work(loader):
+                take_step(model, optimizer, *batch)
+                schedule.step()
+            with torch.no_grad():
+                pooled = quorate.pool_metrics(loss=(model(x) - y).square().mean(), samples=len(x))
+    return model.weight.detach(), pooled["loss"]
+
+
+def case_a_party_of_two_processes_counts_by_its_rows(where):
+    with Federation(where) as federation:
+        processes = [*start_node(federation, train_on_node, 0, 1), *start_node(federation, train_on_node, 1, 2)]
+        weights, losses = zip(*(each.result() for each in processes), strict=True)
+    assert all(each.equal(weights[0]) for each in weights)
+    assert solve(SIZES[:2])(weights[0]) < 1.03
+    x, y = (torch.cat(each) for each in zip(*map(make_rows, (0, 1), SIZES), strict=True))
+    assert losses == pytest.approx([float((x @ weights[0].T - y).square().mean())] * 3, rel=1e-4)
 
 
 def run_hospital(number, federation, data):
