@@ -6,9 +6,9 @@ Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 3
 for one machine. A lower metric is better; its change is over one machine's mean, and the limit is the largest change
 that still counts as good. The rule was fitted on twelve workloads. In their first runs, 10 of the twelve held-out ones
 were as good, and 4 of the six later ones; `autoencoder` and `student` have shaped the rule since. A further table
-switches off one constant at a time, on one workload; `averaged_power` has real processes and `"synchronous_sgd"`. For its
-forecast of real runs, the simulator gets one machine's measured times of a step and of encoding. It knows neither the
-start of processes, nor that eight of them share two cores.
+switches off one constant at a time, on one workload; `averaged_power` has real processes and `"synchronous_sgd"`. For
+its forecast of real runs, the simulator gets one machine's measured times of a step and of encoding. It knows neither
+the start of processes, nor that eight of them share two cores.
 """
 
 from __future__ import annotations
