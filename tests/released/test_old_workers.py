@@ -120,20 +120,17 @@ def train_by_local_sgd():
 
 
 @pytest.mark.parametrize(
-    ("workers", "optimizer", "uncorrected", "most_lost"),
-    [
-        (["0.6"] * 3, "sgd", [], 0.04),
-        (["0.7"] * 3, "adam", [], 0.04),
-        (["0.6", "0.6", MAIN], "adam", [0, 1], 0.12),  # workers of 0.6 can't share Adam's mean squares
-    ],
+    ("workers", "optimizer", "most_lost"),
+    [(["0.6"] * 3, "sgd", 0.04), (["0.7"] * 3, "adam", 0.04), (["0.6", "0.6", MAIN], "adam", 0.12)],
     ids=["0.6", "0.7", "mixed"],
 )
-def test_old_workers_with_different_data_finish_a_run_of_auto(fleet, workers, optimizer, uncorrected, most_lost):
+def test_old_workers_with_different_data_finish_a_run_of_auto(fleet, workers, optimizer, most_lost):
     accuracy = compute_accuracy(fleet.train(MAIN, workers, AUTO | {"optimizer": optimizer}))
     log = fleet.read_log("server")
     assert "the workers' data differ" in log
     assert "momentum is unknown" not in log
-    assert [number for number in range(WORKERS) if f"`w{number}` runs quorate 0.6" in log] == uncorrected
+    for number, release in enumerate(workers):
+        assert (f"`w{number}` runs quorate {release}, which can't share gradients" in log) == (release != MAIN)
     assert accuracy > compute_accuracy(train_on_pooled_data(optimizer)) - most_lost
 
 

@@ -24,7 +24,7 @@ SHARDED = (
     "`samples` does not support a model that FSDP2 shards",
     "leave out `samples`, and expect a worse model if the data differ; or train adapters, which need no shards",
 )
-_BITS = 1.6  # of a usual message, for each parameter
+_BITS = 2.5  # of a usual message, for each parameter
 _LOCAL_STEPS = (
     '"{program}" takes local steps, so the model may end far worse than one that is trained on the pooled data if the'
     ' parties\' data differ; "auto" prevents that'
