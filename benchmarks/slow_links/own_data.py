@@ -2,7 +2,7 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`, with one seed. A
+Reading: Each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`, with one seed. A
 lower metric is better, and its change is over the mean of the pooled machine's three seeds. A model is as good if its
 metric is no worse than their worst, or than their mean with 90 % of the steps. The rule was designed on `shops`,
 `cameras`, `writers` and `languages`; `clinics` and `banks` ran only afterwards. `party_workloads.py` describes them.
