@@ -62,8 +62,9 @@ class LostQuorum:
         self._since = min(self._since, now)
         waited = now - self._since
         if self._may_regain():
-            is_over = self._method.own_data and waited > self.patience
-            return f"the missing parties have not returned within `timeout`, {self.patience:g} seconds" * is_over
+            if self._method.own_data and waited > self.patience:
+                return f"the missing parties have not returned within `timeout`, {self.patience:g} seconds"
+            return ""
         grace = _LAST_STEPS_SECONDS if self._method.own_data else _REPLACEMENT_SECONDS
         if not self._method.summed or not (is_blocked or waited > grace):
             return ""

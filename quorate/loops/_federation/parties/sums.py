@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -145,7 +145,8 @@ class ServerSums:
             version = worker.averager.state.version if is_common else -1
             fields = {"names": tuple(values), "name": name, "maximizes": maximizes, "version": version}
             answer = None
-            with suppress(*[RunError] * worker.is_over):  # the server of a finished run may be gone
+            # The server of a finished run may be gone.
+            with suppress(RunError) if worker.is_over else nullcontext():
                 answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, **fields)
             if answer is None:
                 return 0, [], _INTERRUPTED
