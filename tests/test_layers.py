@@ -44,6 +44,8 @@ MAY_WAIT = (
     *MAY_LOOP,
     "programs/",
     "engines/",
+    "loops/_federation/parties/sums.py",
+    "loops/_federation/parties/worker.py",
     "loops/_federation/worker/departure.py",
     "loops/ddp/",
     "loops/group/",
