@@ -54,6 +54,11 @@ class Agreement:
         self.are_alike = False
         """Whether the parties' data have been found to be alike; all parties find that in the same step."""
 
+    @property
+    def parties(self) -> int:
+        """The number of parties in the last step."""
+        return len(self._conditions.efforts)
+
     def describe(self) -> Sequence[float]:
         """Return this party's measurements of the last step, which are to be averaged over the parties."""
         return self._numbers
@@ -102,7 +107,7 @@ class Agreement:
         self._window = torch.zeros_like(self._window)
         self._window_squares = 0.0
         if not 1 / _SIMILAR_WEIGHT <= self._weight <= _SIMILAR_WEIGHT:
-            return float(len(self._conditions.efforts))
+            return float(self.parties)
         return products / (_WINDOW - 1) / squares if squares else 0.0
 
     def decide(self, normalises: bool) -> tuple[float, float]:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from quorate.core.layout import Layout
 from quorate.loops._parties import agreement, codes
 from quorate.loops._parties.batch_norm import CommonBatchNorm
-from quorate.loops._parties.party import Party
+from quorate.loops._parties.party import MORE_PASSES, Party
 from quorate.loops._parties.sums import Summed
 from quorate.loops.group._gradients_view import GradientsView, Marks
 from quorate.loops.script._boost import RateFactors
@@ -28,6 +28,7 @@ _SAMPLED = 4096  # entries, at least
 _REMEMBERED = 16  # lengths of this party's gradients
 _FAR = 0.25  # the relative difference of two rates from which on a script is told, if it lasts
 _FAR_STEPS = 32
+_SETTLED_STEPS = 40  # after which the parties know whether they go on sharing
 
 
 def _read_momentum(group: dict[str, Any]) -> float:
@@ -73,6 +74,7 @@ class SharedGradients:
         self._far_steps = 0
         self._rates: tuple[Sequence[float], Sequence[float]] = ((), ())  # this party's, and the mean
         self._has_clocks = False
+        self._has_noted_passes = False
         self.has_update = False
         """Whether the last exchange has given the optimizer any gradients."""
         self.restart()
@@ -232,4 +234,13 @@ class SharedGradients:
         if not self._has_clocks:
             return RateFactors(rates=rates)
         boost, gain = self._agreement.decide(self._party.normalises(self._number))
+        self._note_passes(gain)
         return RateFactors(boost, rates=rates, gain=gain)
+
+    def _note_passes(self, gain: float) -> None:
+        """Say once how much more of the data the run takes than its clock counts."""
+        if self._number or self._has_noted_passes or self._steps < _SETTLED_STEPS:
+            return
+        self._has_noted_passes = True
+        parties = self._agreement.parties
+        self._party.log(MORE_PASSES.format(parties=parties, gain=gain, passes=parties / gain))

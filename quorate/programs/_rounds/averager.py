@@ -18,6 +18,7 @@ from quorate.programs._rounds.coding import Change, Coding, PendingMessages, as_
 from quorate.programs._rounds.copy_check import CopyCheck
 from quorate.programs._rounds.messages import (
     BUFFERS,
+    MOST_PARTS,
     PARAMETERS,
     STATISTICS,
     Arrival,
@@ -133,8 +134,8 @@ class ServerAverager:
         """Whether the connection outlasts the run, until `say_farewell`."""
         self.welcomes = 0
         """How often the server has welcomed this worker, each time without its earlier terms."""
-        self.total: Packet | None = None
-        """The answer to the last term, until whoever waits for it takes it."""
+        self.totals: deque[Packet] = deque(maxlen=MOST_PARTS)
+        """The answers to the last terms, until whoever waits for them takes them."""
         self._faults = 0
         self._recent_faults = 0
         self._good_changes = 0  # that rounds have taken since the last fault
@@ -381,7 +382,7 @@ class ServerAverager:
             if PARAMETERS in tensors:
                 self._measured["model_download"] = _find_seconds_per_byte(arrival)
         elif isinstance(header, Total):
-            self.total = arrival.packet
+            self.totals.append(arrival.packet)
         elif not self.training or not isinstance(header, Call | Result):
             raise InvalidMessage(f"the server has sent an unexpected `{header.kind}`")
         elif isinstance(header, Call):

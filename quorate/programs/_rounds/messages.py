@@ -28,6 +28,8 @@ LONGEST_NOTICE = 500
 """The limit of a text for a worker's user."""
 MOST_VALUES = 32
 """The limit of the names that scripts log."""
+MOST_PARTS = 8
+"""The limit of the terms into which a party splits its gradients."""
 MOST_COUNTS = 32
 """The limit of the things that parties count together, and of the numbers of each."""
 PARAMETERS, STATISTICS, BUFFERS = "parameters", "statistics", "buffers"
@@ -403,9 +405,10 @@ class Term(_Header):
 
     Args:
         sequence: Its number among this process's terms.
-        topic: Something to count once in a run, a wish to join the roll, a part of a step, a wish for the model to stay
+        topic: Something to count once in a run, a wish to join the roll, a step's vector, a wish for the model to stay
             as it is, or a validation.
-        name: That of the count or of the step's part; for a validation, the metric that chooses the best model.
+        name: That of the count or of the step's vector; for a validation, the metric that chooses the best model.
+        part: Its place among the `parts` of a step's vector, which are sent without waiting for their totals.
         clock: The script's, with its credit.
         roll: The number of the party's roll, and `parties` its size.
         committee: The number of the key holders for which it is masked.
@@ -420,6 +423,8 @@ class Term(_Header):
     sequence: Count
     topic: Topic
     name: Name = ""
+    part: Annotated[int, Field(ge=0, lt=MOST_PARTS)] = 0
+    parts: Annotated[int, Field(ge=1, le=MOST_PARTS)] = 1
     step: Count = 0
     clock: Annotated[float, Field(ge=0, le=1e15)] = 0.0
     roll: Count = 0

@@ -41,7 +41,10 @@ class QuorumWatch:
         if len(active) < self._needed:
             text = f"step {step}: waiting for workers; a round needs {self._needed}, and has {len(active)}"
             missing = [each for each in self._members if each not in active]
-            text += f": {self.describe_workers(missing)}" if missing else ""
+            reasons = [self.describe_workers(missing)] if missing else []
+            if len(self._members) < self._needed:
+                reasons.append(f"only {self._name_members()} connected since this server started")
+            text += f": {'; '.join(reasons)}"
         self._observer.note_waiting(text)
         if self._notice_due == inf:
             self._notice_due = now + _FIRST_NOTICE
@@ -50,6 +53,12 @@ class QuorumWatch:
         self._notice_due = now + _REMINDER
         packet = Packet(Call(step=0, waiting=text[:LONGEST_NOTICE]))
         return [(worker, packet) for worker in active if self._present[worker].is_welcome]
+
+    def _name_members(self) -> str:
+        names = [f"`{self._observer.name(each)}`" for each in sorted(self._members)]
+        if not 0 < len(names) <= _MOST_NAMED:
+            return f"{len(names)} workers have"
+        return ", ".join(names) + (" has" if len(names) == 1 else " have")
 
     def describe_workers(self, workers: Iterable[int]) -> str:
         """Name some workers that are waited for, beginning with those that were heard last."""

@@ -149,6 +149,12 @@ class RoundRule:
         """Whether a worker has reached the step of a regular round that has not ended."""
         return self._find_next_step() is not None
 
+    @property
+    def lacks_quorum(self) -> bool:
+        """Whether such a round can't end, since too few workers have reached it."""
+        step = self._find_next_step()
+        return step is not None and not self._has_quorum(step)
+
     def list_awaited(self) -> list[int]:
         """Return those of `awaited` that have not reached the round that is due."""
         ready = self._list_ready(self._find_next_step() or 0)

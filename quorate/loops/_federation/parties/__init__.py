@@ -2,6 +2,7 @@
 
 A party sends a `Term`, and waits for its `Total`. The server only adds terms up, with or without masks (`adder`), once
 all parties that it expects have sent theirs (`meetings`). None of that is stored: a lost term costs one step.
+A step's gradients are several terms, so that a link carries them and their totals in both directions at once.
 
 While the parties share gradients, their models are equal, but the server has none of their steps. So they also send
 their changes now and then, as in any other run. These rounds give the server its model, bring newcomers up to date, and

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
 from math import inf
 from typing import Any, NamedTuple, Protocol
@@ -17,7 +17,7 @@ from quorate.loops._federation.parties.adder import Adder, Received, Sum
 from quorate.loops._federation.questions import Tensors, Waiting
 from quorate.loops._parties import codes
 from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import MOST_COUNTS, InvalidMessage, Packet, Term, Total
+from quorate.programs._rounds.messages import MOST_COUNTS, MOST_PARTS, InvalidMessage, Packet, Term, Total
 from quorate.programs._rounds.method import Method
 from quorate.programs._rounds.record import Record
 
@@ -56,6 +56,10 @@ class Host(Protocol):
     def has_open_round(self) -> bool:
         """Whether the model is about to change."""
 
+    @property
+    def lacks_updates(self) -> bool:
+        """Whether a round is due that too few workers have reached."""
+
     def keep_model(self) -> None:
         """Keep the present model, which parties may validate."""
 
@@ -64,7 +68,7 @@ class Host(Protocol):
 
 
 class Meetings:
-    """The terms that wait. Each worker has at most one, since it waits for the total.
+    """The terms that wait. One of each worker is up for a sum, and only the further parts of its step may follow it.
 
     Args:
         present: The connected workers.
@@ -86,13 +90,15 @@ class Meetings:
         self._send = send
         self.waiting: Group = {}
         self._summed: Group = {}
+        self._following: dict[int, deque[Received]] = {}
         self._task: Waiting[None] | None = None
         self.roll: set[int] = set()
         self._roll_number = 0
         self._left: dict[int, float] = {}  # when the connections of the roll's workers have ended
-        self._residuals: dict[str, Tensor] = {}
+        self._residuals: dict[tuple[str, int], Tensor] = {}
         self._needs_round = False
         self._round = (-inf, 0.0)  # the end of the last one, and its seconds
+        self._round_called: float | None = None
         self.patience = inf
         """The seconds after which a count or a validation goes on without a worker."""
         self.awaited: list[int] = []
@@ -112,13 +118,29 @@ class Meetings:
             raise InvalidMessage("a validation whose numbers don't match its names")
         if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
             raise InvalidMessage(f"a count of {term.numbers} numbers")
-        self._summed.pop(worker, None)
-        self.waiting[worker] = Received(term, self._adder.read(worker, term, tensors), time)
+        received = Received(term, self._adder.read(worker, term, tensors), time)
+        if not term.part:  # the worker has given up any earlier term
+            self._drop_terms(worker)
+        following = self._following.setdefault(worker, deque())
+        if len(following) == MOST_PARTS:
+            raise InvalidMessage(f"more than {MOST_PARTS} parts of a step")
+        following.append(received)
+        self._move_up()
 
-    def leave(self, worker: int, now: float) -> None:
-        """Drop the term of a worker whose connection has ended."""
+    def _move_up(self) -> None:
+        """Put up the next term of each worker whose last one has been answered."""
+        for worker, following in self._following.items():
+            if following and worker not in self.held:
+                self.waiting[worker] = following.popleft()
+
+    def _drop_terms(self, worker: int) -> None:
         self.waiting.pop(worker, None)
         self._summed.pop(worker, None)
+        self._following.pop(worker, None)
+
+    def leave(self, worker: int, now: float) -> None:
+        """Drop the terms of a worker whose connection has ended."""
+        self._drop_terms(worker)
         if worker in self.roll:
             self._left.setdefault(worker, now)
 
@@ -132,9 +154,11 @@ class Meetings:
         self._roll_number = 0
         self.are_alike = False
 
-    def note_round(self, now: float, seconds: float) -> None:
-        """Learn that a round has ended, and how long it has waited for its changes."""
+    def note_round(self, now: float) -> None:
+        """Learn that a round has ended; one that was called here also shows how long the changes take to arrive."""
+        seconds = self._round[1] if self._round_called is None else now - self._round_called
         self._round = (now, seconds)
+        self._round_called = None
 
     def advance(self, now: float) -> None:
         """Send the totals that are due."""
@@ -168,12 +192,13 @@ class Meetings:
 
     def _choose_task(self, now: float) -> Waiting[None] | None:
         self.awaited = []
+        self._move_up()
         if not self.waiting:
             return None
         self._answer_at_once()
         for topic, answer in (("count", self._count), ("pause", self._pause), ("pool", self._pool)):
             group = self._select(topic)
-            if not group or (topic == "pause" and self._host.has_open_round):
+            if not group or (topic == "pause" and self._awaits_round(group)):
                 continue
             oldest = min(group.values(), key=lambda each: each.time)
             if topic != "pause":
@@ -185,12 +210,21 @@ class Meetings:
             self.awaited += awaited
         return self._choose_step_task(now)
 
+    def _awaits_round(self, paused: Group) -> bool:
+        """Return whether a pause begins only after the open round.
+
+        A round that needs further local steps of the paused workers can't end before the pause does.
+        """
+        are_enough = len(paused) >= self._method.needed_updates
+        needs_paused = self._host.lacks_updates and are_enough and not self._shares_gradients
+        return self._host.has_open_round and not needs_paused
+
     def _answer_at_once(self) -> None:
         counts = self._host.record.counts
         for worker, (term, tensors, _) in list(self.waiting.items()):
             if term.topic in _OF_STEPS:
                 if not self._shares_gradients:  # which the worker learns from a result
-                    del self.waiting[worker]
+                    self._drop_terms(worker)
                 continue
             committee = self._adder.find_committee() if term.numbers else None
             if term.topic == "count" and term.name in counts:
@@ -302,7 +336,8 @@ class Meetings:
 
     def _add_step(self, group: Group, has_newcomer: bool, now: float) -> Waiting[None]:
         place = self._describe_place(group)
-        current = {worker: each for worker, each in group.items() if each.term.roll == self._roll_number}
+        # A party that the others have left behind still has the roll's number, but has missed totals.
+        current = {w: each for w, each in group.items() if w in self.roll and each.term.roll == self._roll_number}
         kinds = Counter(terms.describe_sum(each.term) for each in current.values())
         usual = max(kinds, key=kinds.__getitem__, default=None)
         alike = {worker: each for worker, each in current.items() if terms.describe_sum(each.term) == usual}
@@ -322,28 +357,33 @@ class Meetings:
         calls_roll = has_newcomer or len(alike) < len(group)
         is_urgent = calls_roll or self.are_alike or self._needs_round or (bool(faults) and not has_overflow)
         is_due = has_quorum and (is_urgent or self._is_round_due(place["step"] + 1, now))
-        self._needs_round &= not is_due
+        if is_due:
+            self._needs_round = False
+            self._round_called = now
         fields = {"calls_roll": calls_roll, "calls_round": is_due, "has_overflow": has_overflow, **place}
         if found is None:
             self._answer(alike, {}, **fields)
         else:
-            name = next(iter(alike.values())).term.name
-            self._answer(alike, self._encode(name, found), parties=len(found.workers), **fields)
+            term = next(iter(alike.values())).term
+            self._answer(alike, self._encode(term, found), parties=len(found.workers), **fields)
 
     def _is_round_due(self, step: int, now: float) -> bool:
         gap = step - self._host.record.step
         ended, seconds = self._round
         return gap >= _LONGEST_GAP or (gap >= _SHORTEST_GAP and now - ended >= _STEPS_PER_ROUND * seconds)
 
-    def _encode(self, name: str, found: Sum) -> dict[str, Message]:
+    def _encode(self, term: Term, found: Sum) -> dict[str, Message]:
         """Return the tensors of a step's total; what rounding leaves out goes with the next one."""
         tensors: dict[str, Message] = {terms.NUMBERS: (found.numbers.float(),)}
         if found.values is None:
             return tensors
         values = found.values
+        name = (term.name, term.part)
         if name in self._residuals and self._residuals[name].shape == values.shape:
             values += self._residuals[name]
-        tensors[terms.VALUES] = codes.take(values, codes.choose_spacing(codes.measure(values), len(values)))
-        if name in self._residuals or len(self._residuals) < _MOST_OPTIMIZERS:
+        tensors[terms.VALUES] = codes.take(
+            values, codes.choose_spacing(codes.measure(values), term.parts * len(values))
+        )
+        if name in self._residuals or len(self._residuals) < _MOST_OPTIMIZERS * MOST_PARTS:
             self._residuals[name] = values
         return tensors

@@ -28,9 +28,6 @@ class LostQuorum:
         self.patience = inf
         """The seconds for which parties wait for those that may return."""
 
-    def _count_training(self) -> int:
-        return sum(not (each.has_ended or each.is_stalled) for each in self._present.values())
-
     def _count_finished(self) -> int:
         return sum(each.has_finished for each in self._members.values())
 
@@ -49,24 +46,38 @@ class LostQuorum:
         absent = [worker for worker, each in self._members.items() if worker not in self._present or each.is_stalled]
         return [each for each in absent if not self._members[each].has_finished]
 
-    def judge(self, now: float, is_blocked: bool) -> str:
+    def judge(self, now: float, is_blocked: bool, is_ending: bool) -> str:
         """Return why the run has to end; "" if it goes on, or waits.
 
         Args:
             is_blocked: Whether a party waits for the others' gradients, so that its loop has not ended.
+            is_ending: Whether only the last round is left, for which workers count whose loops have ended.
         """
         needed = self._method.needed_updates
-        if self._count_training() >= needed or not self._present:
+        available = [each for each in self._present.values() if not each.is_stalled]
+        if not is_ending:
+            available = [each for each in available if not each.has_ended]
+        if len(available) >= needed or not self._present:
             self._since = inf
             return ""
         self._since = min(self._since, now)
         waited = now - self._since
         if self._may_regain():
-            if self._method.own_data and waited > self.patience:
-                return f"the missing parties have not returned within `timeout`, {self.patience:g} seconds"
+            if waited > self.patience and not self._waits_without_limit():
+                return f"the missing workers have not returned within `timeout`, {self.patience:g} seconds"
             return ""
         grace = _LAST_STEPS_SECONDS if self._method.own_data else _REPLACEMENT_SECONDS
         if not self._method.summed or not (is_blocked or waited > grace):
             return ""
         finished = self._count_finished()
         return f"the loops of {finished} of its {self._size} workers have ended, and a masked sum needs {needed}"
+
+    def _waits_without_limit(self) -> bool:
+        """Return whether enough workers are known to have steps left, and any machine may take their places.
+
+        A worker that has not connected to this server may have finished with the previous one, and never return.
+        """
+        if self._method.own_data:
+            return False
+        unfinished = len(self._members) - self._count_finished()
+        return not self._method.summed or unfinished >= self._method.needed_updates

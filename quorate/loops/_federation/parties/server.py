@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from math import inf
 from typing import Protocol
 
 from quorate.core.log import Problem
@@ -51,7 +50,6 @@ class PartiesServer(GuardedServer):
         self._validations = observer
         self._now = now
         self._kept: dict[int, tuple[Record, Tree]] = {}  # by version
-        self._round_began = inf
         self._meetings: Meetings | None = None
         super().__init__(setup, observer, now, training, saved)
         method = self._method
@@ -73,10 +71,12 @@ class PartiesServer(GuardedServer):
     def join(self, worker: int, hello: Hello) -> None:
         """Also take the time for which the parties wait for each other."""
         super().join(worker, hello)
-        if self._method.own_data and hello.patience:
+        if not hello.patience:
+            return
+        self._lost_quorum.patience = hello.patience
+        if self._method.own_data:
             self._parties.patience = hello.patience
             self._health.least_seconds = hello.patience
-            self._lost_quorum.patience = hello.patience
 
     def leave(self, worker: int) -> None:
         """Also drop its term."""
@@ -103,7 +103,7 @@ class PartiesServer(GuardedServer):
         for worker in meetings.held:
             self._members[worker].heard = now  # it is not its turn
         if self.has_model:
-            self._prepare_rounds(now)
+            self._prepare_rounds()
         packets = super().advance(now)
         if self.has_model:
             for member in self._present.values():
@@ -112,12 +112,10 @@ class PartiesServer(GuardedServer):
         outbox, self._outbox = self._outbox, []
         return packets + outbox
 
-    def _prepare_rounds(self, now: float) -> None:
+    def _prepare_rounds(self) -> None:
         shares = self.record.pace.shares_gradients
         self._rule.awaited = frozenset(self._parties.roll if shares else ())
         self._rule.expects_return = self._lost_quorum.expects_return()
-        if shares and self.has_open_round:
-            self._round_began = min(self._round_began, now)
 
     # For the meetings.
 
@@ -125,6 +123,11 @@ class PartiesServer(GuardedServer):
     def has_open_round(self) -> bool:
         """Whether the model is about to change."""
         return not self.record.is_over and (self._settling is not None or self._rule.has_due_round)
+
+    @property
+    def lacks_updates(self) -> bool:
+        """Whether a round is due that too few workers have reached."""
+        return self._settling is None and self._rule.lacks_quorum
 
     def keep_model(self) -> None:
         """Keep a copy of the present model, since other workers may train on while some validate it."""
@@ -173,8 +176,7 @@ class PartiesServer(GuardedServer):
                 self._observer.log(SHARING.format(size=describe_traffic(self._method.layout.numel)))
                 self._change_pace(Pace(period=1, fragments=1, shares_gradients=True, skew=pace.skew))
             return
-        self._parties.note_round(self._now, max(0.0, self._now - self._round_began))
-        self._round_began = inf
+        self._parties.note_round(self._now)
         self.record.pace = pace.model_copy(update={"boost": self._parties.gain})
         are_alike = self._parties.are_alike and not pace.skew
         if may_change and (are_alike or not self._can_all_share):
@@ -205,10 +207,11 @@ class PartiesServer(GuardedServer):
 
     def _take_round(self, now: float) -> Round | None:
         round = super()._take_round(now)
-        if round is not None or self._settling is not None or self._rule.is_ending:
+        if round is not None or self._settling is not None:
             return round
+        is_ending = self._rule.is_ending
         is_blocked = any(each.term.topic == "step" for each in self._parties.waiting.values())
-        why = self._lost_quorum.judge(now, is_blocked and not self.has_open_round)
+        why = self._lost_quorum.judge(now, is_blocked and not (self.has_open_round or is_ending), is_ending)
         if not why:
             return None
         text = f"the run ends with its model of step {self.record.step}, since {why}"

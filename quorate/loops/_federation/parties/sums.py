@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from typing import Any
 
@@ -83,9 +83,11 @@ class ServerSums:
     async def _ask(
         self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message], is_passive: bool = False
     ) -> tuple[Total, Packet] | None:
-        packet = await worker.ask(term, tensors, is_passive)
-        if packet is None:
-            return None
+        packets = await worker.ask([Packet(term, tensors)], is_passive)
+        return None if packets is None else (self._read_total(packets[0]), packets[0])
+
+    def _read_total(self, packet: Packet) -> Total:
+        """Return the header of a total, and keep the keys that have come with it."""
         total = packet.header
         assert isinstance(total, Total)
         if terms.HOLDERS in packet.tensors:
@@ -93,7 +95,7 @@ class ServerSums:
                 raise InvalidMessage("keys of another form")
             self._holders = packet.tensors[terms.HOLDERS][0].clone()
             self._committee = total.committee
-        return total, packet
+        return total
 
     async def _add_numbers(
         self, worker: PartyWorker, topic: Topic, numbers: Sequence[float], is_passive: bool = False, **fields: Any
@@ -177,25 +179,31 @@ class ServerSums:
     ) -> Summed:
         """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
         is_fault |= not numbers.abs().max() <= _LARGEST_NUMBER
+        # A key holder's reply would wait behind its further parts, so masked terms gain nothing from them.
+        parts = [terms.Part(numbers, values)] if self.hides_weights else terms.split(numbers, values)
+
+        def make_packets(worker: PartyWorker) -> Iterator[Packet]:
+            common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
+            common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
+            for part, (exact, rounded) in enumerate(parts):
+                entries = 0 if rounded is None else len(rounded)
+                term = self._make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
+                yield Packet(term, {} if is_fault else self._pack(term, exact, rounded, spacing))
 
         async def ask(worker: PartyWorker) -> tuple[int, bool, float | None, list[float]]:
             if not worker.is_in_roll or worker.averager.called.is_final:
                 return 0, False, None, []
-            fields = {"name": name, "roll": worker.roll, "parties": self._parties, "numbers": len(numbers)}
-            fields |= {"entries": 0 if values is None else len(values), "is_fault": is_fault, "is_scaled": is_scaled}
-            term = self._make_term(worker, "step", **fields, **self.report())
-            answer = await self._ask(worker, term, {} if is_fault else self._pack(term, numbers, values, spacing))
-            if answer is None:
+            packets = await worker.ask(make_packets(worker))
+            if packets is None:
                 return 0, False, None, []
-            total, packet = answer
-            self._follow(worker, total)
-            if not total.parties:
-                return 0, total.has_overflow, total.clock, []
-            if values is not None:
-                message = read_message(packet.tensors, terms.VALUES, codes.describe(len(values)))
-                self._values = codes.decode(message, len(values), values.device)
-            sums = read_message(packet.tensors, terms.NUMBERS, (numbers.float(),))[0]
-            return total.parties, False, total.clock, sums.tolist()
+            totals = [self._read_total(each) for each in packets]
+            self._follow(worker, totals)
+            first = totals[0]
+            # If a party has left between two parts, its weight would be in the sum without all of its values.
+            if not first.parties or any(each.parties != first.parties for each in totals):
+                return 0, any(each.has_overflow for each in totals), first.clock, []
+            sums, self._values = terms.join(packets, parts)
+            return first.parties, False, first.clock, sums.tolist()
 
         parties, has_overflow, self.position, sums = self._run(ask)
         if not parties:
@@ -207,12 +215,14 @@ class ServerSums:
             self._team.follow_tensors([summed])
         return Summed(parties, torch.tensor(sums, dtype=torch.float64, device="cpu"), summed)
 
-    def _follow(self, worker: PartyWorker, total: Total) -> None:
-        self._calls_roll |= total.calls_roll
-        worker.is_round_due |= total.calls_round
-        worker.step = max(worker.step, total.step)
-        self._objections = self._objections + 1 if total.note else 0
+    def _follow(self, worker: PartyWorker, totals: Sequence[Total]) -> None:
+        for total in totals:
+            self._calls_roll |= total.calls_roll
+            worker.is_round_due |= total.calls_round
+            worker.step = max(worker.step, total.step)
+        note = totals[0].note
+        self._objections = self._objections + 1 if note else 0
         if self._objections == _MOST_OBJECTIONS:
             raise RunError(
-                f"this party can't share gradients: {escape_line(total.note)}", "run the same script at all parties"
+                f"this party can't share gradients: {escape_line(note)}", "run the same script at all parties"
             )

@@ -2,16 +2,53 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from math import isqrt
+from typing import NamedTuple
+
 import torch
 from torch import Tensor
 
 from quorate.core.digests import digest_of_json
-from quorate.programs._rounds.messages import Term
+from quorate.loops._parties import codes
+from quorate.programs._rounds.coding import read_message
+from quorate.programs._rounds.messages import MOST_PARTS, Packet, Term
 
 NUMBERS, VALUES, MASKED, HOLDERS = "numbers", "values", "masked", "holders"
 WORD_SPACING = 1 / 16
 """That of masked gradients, in their unit. It adds under 0.1 % to the variance of the mean."""
 _MOST_IN_SHORT_WORDS = 32  # parties, each of which may then send 64 units
+_PACKET_ENTRIES = 2000  # take as many bytes as the headers of a packet, down to those of TCP
+
+
+class Part(NamedTuple):
+    """The exact numbers and the values of one term."""
+
+    numbers: Tensor
+    values: Tensor | None
+
+
+def split(numbers: Tensor, values: Tensor | None) -> list[Part]:
+    """Return views of the parts of a step's vector, so that the first total returns while later terms still leave.
+
+    With k parts, the transfer of n values takes as long as that of n + n / k in one direction, and of k headers.
+    """
+    if values is None:
+        return [Part(numbers, None)]
+    count = max(1, min(isqrt(len(values) // _PACKET_ENTRIES), MOST_PARTS, len(numbers)))
+    return list(map(Part, numbers.tensor_split(count), values.tensor_split(count)))
+
+
+def join(totals: Sequence[Packet], parts: Sequence[Part]) -> Part:
+    """Return the whole sum from the totals of some parts, or raise `InvalidMessage`."""
+    numbers = []
+    values = []
+    for total, part in zip(totals, parts, strict=True):
+        numbers.append(read_message(total.tensors, NUMBERS, (part.numbers.float(),))[0])
+        if part.values is not None:
+            message = read_message(total.tensors, VALUES, codes.describe(len(part.values)))
+            values.append(codes.decode(message, len(part.values), part.values.device))
+    return Part(torch.cat(numbers), torch.cat(values) if values else None)
 
 
 def choose_word_type(parties: int) -> torch.dtype:
@@ -31,7 +68,7 @@ def take_words(values: Tensor, parties: int) -> Tensor:
 def describe_sum(term: Term) -> tuple[object, ...]:
     """Return all in which the terms of one sum agree."""
     model = term.version if term.topic == "pool" else None
-    return term.topic, term.name, term.roll, term.parties, term.numbers, term.entries, term.names, model
+    return term.topic, term.name, term.part, term.roll, term.parties, term.numbers, term.entries, term.names, model
 
 
 def compute_subject(term: Term) -> bytes:

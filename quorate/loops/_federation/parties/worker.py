@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from quorate.programs._rounds.messages import Ending, Packet, Term, Total
@@ -35,8 +36,8 @@ class PartyWorker(PacedWorker):
         """Whether this worker has got all totals since the roll was called."""
         return bool(self.roll) and self._welcomes == self.averager.welcomes
 
-    async def ask(self, term: Term, tensors: Any, is_passive: bool = False) -> Packet | None:
-        """Send a term, and return its total; None if the connection or the run has changed so that none will come.
+    async def ask(self, packets: Iterable[Packet], is_passive: bool = False) -> list[Packet] | None:
+        """Send some terms, and return their totals; None if the connection or the run has changed so that none come.
 
         Args:
             is_passive: Whether results wait meanwhile, since the model holds other values than the worker's own.
@@ -44,21 +45,24 @@ class PartyWorker(PacedWorker):
         averager = self.averager
         welcomes = averager.welcomes
         began = self._link.now()
-        self._link.send(Packet(term, tensors))
-        is_of_step = term.topic in ("roll", "step")
-        while (packet := averager.total) is None or not _answers(packet, term):
+        terms = []
+        for packet in packets:  # each one leaves while the next is made
+            self._link.send(packet)
+            assert isinstance(packet.header, Term)
+            terms.append(packet.header)
+        is_of_step = terms[0].topic in ("roll", "step")
+        while (totals := _find_totals(averager.totals, terms)) is None:
             is_dropped = is_of_step and (not self.shares_gradients or averager.called.is_final)
             if averager.welcomes != welcomes or is_dropped or (is_passive and averager.must_reconnect):
-                packet = None
                 break
             if is_passive:
                 await averager.set_next_aside()
             else:
                 await averager.handle_next()
                 await self._pass_rounds()
-        averager.total = None
+        averager.totals.clear()
         self._step_began += self._link.now() - began
-        return packet
+        return totals
 
     def join_roll(self, total: Total) -> None:
         """Continue at the step of the other parties."""
@@ -136,5 +140,8 @@ class PartyWorker(PacedWorker):
             await super()._keep_in_step()
 
 
-def _answers(packet: Packet, term: Term) -> bool:
-    return isinstance(packet.header, Total) and packet.header.sequence == term.sequence
+def _find_totals(packets: Iterable[Packet], terms: Sequence[Term]) -> list[Packet] | None:
+    """Return the total of each term; None if one is missing."""
+    by_sequence = {each.header.sequence: each for each in packets if isinstance(each.header, Total)}
+    found = [by_sequence[each.sequence] for each in terms if each.sequence in by_sequence]
+    return found if len(found) == len(terms) else None

@@ -20,6 +20,10 @@ pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarn
 SECONDS, BATCH = 0.1, 8
 OF_SERVER = ("restart", "older folder", "lost folder")
 
+# A new server lacks a finished worker (62, 311), the last round lacks its quorum (185, 801), and a round needs a
+# further step of parties that validate (214).
+RARE = (62, 185, 214, 311, 801)
+
 
 class History:
     """Starts a new process whenever one has failed, unless the history says that its party is gone."""
@@ -105,7 +109,7 @@ class History:
 
 
 def list_seeds():
-    slow = range(4, 1000 if ALL_CASES else 24)
+    slow = range(4, 1000) if ALL_CASES else [*range(4, 24), *RARE]
     return [*range(4), *(pytest.param(each, marks=pytest.mark.integration) for each in slow)]
 
 

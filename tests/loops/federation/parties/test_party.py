@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import deque
 
 import pytest
@@ -35,6 +36,14 @@ def test_parties_of_different_sizes_find_the_least_squares_of_their_pooled_rows(
     assert solve(SIZES)(runs[0].weight) < 1.02
     assert all(each.indices == [sum(SIZES) // BATCH - 1] * 6 for each in runs)
     assert [each.schedule.last_epoch for each in runs] == [each.total for each in runs]
+
+
+def test_the_run_says_once_that_it_takes_more_batches_than_the_pooled_script(world):
+    machines = start(world)
+    world.run()
+    (line,) = [each for each in machines[0].lines if "close to overfitting" in each]
+    gain, batches = map(float, re.findall(r"\d\.\d", line))
+    assert gain * batches == pytest.approx(len(SIZES), rel=0.1)
 
 
 def test_equal_weighting_minimises_the_mean_of_the_parties_losses(world):
