@@ -42,6 +42,8 @@ WAYS = {
     "process group": ("auto", "{}"),
 }
 _TIMED_STEPS = 50  # of the pooled script
+_THIN_BITS = 0.4  # for the pooled machine's step, which is not padded
+_EQUAL_SECONDS = 0.25
 _RATES = (0.5, 1.0, 2.0)
 _BASELINE_BITS = 8
 
@@ -107,12 +109,17 @@ def _count_parameters(workload: str) -> int:
     return sum(each.numel() for each in work.model.parameters() if each.requires_grad)
 
 
+def describe_link(workload: str, bits: float, step: float) -> tuple[int, str]:
+    """Return the kbit/s and the delay of a link with a budget."""
+    return round(bits * count_parameters(workload) / step / 1000), "10ms"
+
+
 def time_steps(runs: Runs, workload: str, bits: float, share: float) -> tuple[float, float]:
     """Return the speed-up on emulated links, and the bits that a party sends for each parameter and step."""
     step = SECONDS[workload]
     parameters = count_parameters(workload)
     steps = runs.run(Job(workload, "pooled", share=share)).steps
-    link = (round(bits * parameters / step / 1000), "10ms")
+    link = describe_link(workload, bits, step)
     timed = runs.run(Job(workload, "federation", PARTIES, share=share * _TIMED_STEPS / steps, step=step, link=link))
     alone = runs.run(Job(workload, "pooled", share=share * 8 / steps, step=step))
     whole = runs.run(Job(workload, "federation", PARTIES, share=share))
@@ -131,6 +138,30 @@ def show_speed(runs: Runs, workload: str, options: argparse.Namespace) -> None:
     options.gains.append(gain)
 
 
+def show_thin_link(runs: Runs, workload: str, options: argparse.Namespace) -> None:
+    alone = runs.run(Job(workload, "pooled", share=options.share))
+    link = describe_link(workload, _THIN_BITS, round(alone.step_seconds, 3))
+    metric = runs.run(Job(workload, "federation", PARTIES, share=options.share, link=link)).metric
+    show_change(runs, workload, options.share, metric, "change of the metric", f"at {_THIN_BITS} bits")
+
+
+def show_equal_data(runs: Runs, options: argparse.Namespace) -> None:
+    """Compare whole timed runs on rows that are dealt at random, with and without `samples`."""
+    workload = "equal-writers"
+    steps = runs.run(Job(workload, "pooled", share=options.share)).steps
+    alone = runs.run(Job(workload, "pooled", share=options.share * 8 / steps, step=_EQUAL_SECONDS))
+    link = describe_link(workload, 4.0, _EQUAL_SECONDS)
+    table = "`writers` with equal data, at 4 bits"
+    for row, settings in (("with `samples`", "{}"), ("without", json.dumps({"samples": None}))):
+        job = Job(workload, "federation", PARTIES, share=options.share, step=_EQUAL_SECONDS, link=link)
+        result = runs.run(job._replace(settings=settings))
+        gain = alone.count_seconds(steps) / result.seconds
+        figure(f"equal data, {row}: speed-up", gain, table=table, row=row, column="speed-up")
+        pooled, _ = find_limit(runs, workload, options.share, 0.0)
+        change = 100 * (result.metric / pooled - 1)
+        figure(f"equal data, {row}: change", change, unit="%", table=table, row=row, column="change of the metric")
+
+
 def show_baselines(runs: Runs, workload: str, options: argparse.Namespace) -> None:
     steps = runs.run(Job(workload, "pooled", share=options.share)).steps
     ours = runs.run(Job(workload, "federation", PARTIES, share=options.share)).steps
@@ -146,13 +177,13 @@ def show_baselines(runs: Runs, workload: str, options: argparse.Namespace) -> No
         show_change(runs, workload, options.share, best, "change of the metric", name)
 
 
-CASES = {"quality": show_quality, "speed": show_speed, "baselines": show_baselines}
+CASES = {"quality": show_quality, "speed": show_speed, "thin": show_thin_link, "baselines": show_baselines}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", action="store_true", help="a tenth of one workload, with `federation=`")
-    parser.add_argument("--case", nargs="+", choices=CASES, default=list(CASES))
+    parser.add_argument("--case", nargs="+", choices=[*CASES, "equal"], default=[*CASES, "equal"])
     parser.add_argument("--workload", nargs="+", default=list(SECONDS))
     parser.add_argument("--way", nargs="+", choices=WAYS, default=list(WAYS))
     parser.add_argument("--script", type=Path, help="file whose `train` and workloads replace this package's")
@@ -165,8 +196,12 @@ def main() -> None:
         options.share = 0.1
         options.workload = options.workload[:1]
         options.way = options.way[:1]
+        options.case = [each for each in options.case if each in ("quality", "speed", "baselines")]
     runs = PartyRuns(rented_lab.require_lab(options.netlab, *party_workloads.FILES), options.store, options.script)
     for case in options.case:
+        if case == "equal":
+            show_equal_data(runs, options)
+            continue
         for workload in options.workload:
             CASES[case](runs, workload, options)
     if options.gains:

@@ -7,6 +7,7 @@ import json
 import os
 import re
 import runpy
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -119,7 +120,10 @@ class Runs:
     def __init__(self, netlab: str, store: Path | None, script: Path | None) -> None:
         self._netlab = netlab
         self._store = store
-        self._script = {} if script is None else runpy.run_path(str(script))
+        self._script: dict[str, Any] = {}
+        if script is not None:
+            sys.path.insert(0, str(script.parent))  # as for `python script.py`
+            self._script = runpy.run_path(str(script))
         self._results = {}
         if store is not None and store.exists():
             self._results = dict(map(json.loads, store.read_text().splitlines()))

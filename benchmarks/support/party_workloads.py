@@ -145,7 +145,7 @@ def count_steps(work: ordinary.Workload, share: float = 1.0) -> int:
 def _distribute(work: ordinary.Workload, way: str, rows: int, steps: int) -> AbstractContextManager[object]:
     if way == "pooled":
         return nullcontext()
-    settings = json.loads(os.environ.get("SETTINGS", "{}")) | {"samples": rows}
+    settings = {"samples": rows} | json.loads(os.environ.get("SETTINGS", "{}"))
     if way == "federation":
         settings |= {"federation": os.environ["INVITATION"], "workers": int(os.environ["WORKERS"]), "steps": steps}
     return quorate.distributed(work.model, work.optimizer, "auto", **settings)
