@@ -81,12 +81,17 @@ class TimeReport:
             return
         alone = own_ended - self._own_began + (self._skipped + self._sat_out) * median(self._step_seconds)
         gain = (made + self._skipped) / made
+        has_own_data = self._transport.party.own is not None
+        machine = "one such machine with the pooled data" if has_own_data else "this machine alone"
         text = (
-            f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; this machine alone would need"
+            f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; {machine} would need"
             f" about {_format(alone)}: if the model is as good, a speed-up of {alone / seconds:.2f}"
         )
         if self.steps_wait:
             text += " at most, since the script's own collective calls count as this machine's time"
+        if has_own_data:  # a party is there for its data, so none can be spared
+            self._transport.log(text)
+            return
         if alone < _NO_GAIN * seconds:
             text += ". One machine would do as well, or better"
         elif workers > _IDLE * gain:

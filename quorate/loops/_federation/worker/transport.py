@@ -716,9 +716,9 @@ class ServerTransport:
                 self._longer_loop.find_loader()
             if not self._protections.hides_data and self._script.describe_data():
                 self._script.tell_of_repeated_data("if the other workers read the same data")
-            self._first_batch_checksum = self._script.first_batch._compute_checksum(self._model.parameters()) % (
-                1 << 52
-            )
+            # Shared gradients are the same at all parties, whatever their batches are.
+            parameters = () if self._party.is_sharing else self._model.parameters()
+            self._first_batch_checksum = self._script.first_batch._compute_checksum(parameters) % (1 << 52)
         self._made += 1
         self._is_in_step = False
         self._end.count_step()

@@ -59,6 +59,12 @@ def test_totals_return_while_later_parts_of_the_gradients_leave(world):
     assert find_error(weights[-1], range(3)) < 0.15
 
 
+def test_equal_shared_gradients_are_not_taken_for_equal_batches(world):
+    machines = [world.start(pull, party, steps=12) for party in range(3)]
+    world.run()
+    assert not any(getattr(packet.header, "same_batch", False) for each in machines for packet in each.received)
+
+
 def test_the_rounds_that_bring_the_server_up_to_date_take_little_of_a_slow_link(world):
     for party in range(3):
         world.start(pull, party, rate=RATE, steps=80)

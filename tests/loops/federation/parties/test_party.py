@@ -46,6 +46,14 @@ def test_the_run_says_once_that_it_takes_more_batches_than_the_pooled_script(wor
     assert gain * batches == pytest.approx(len(SIZES), rel=0.1)
 
 
+def test_the_last_line_compares_with_the_pooled_data_and_spares_no_party(world):
+    machines = start(world, epochs=1)
+    world.run()
+    (line,) = [each for each in machines[0].lines if "did the work of" in each]
+    assert "one such machine with the pooled data would need" in line
+    assert "would do" not in line
+
+
 def test_equal_weighting_minimises_the_mean_of_the_parties_losses(world):
     start(world, weighting="equal")
     weight = world.run()[0].weight
