@@ -2,14 +2,16 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: Each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`, with one seed. A
-lower metric is better, and its change is over the mean of the pooled machine's three seeds. A model is as good if its
-metric is no worse than their worst, or than their mean with 90 % of the steps. The rule was designed on `shops`,
-`cameras`, `writers` and `languages`; `clinics` and `banks` ran only afterwards. `party_workloads.py` describes them.
+Reading: Each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`. That has one seed,
+unless a column says otherwise. A lower metric is better, and its change is over the mean of the pooled machine's three
+seeds. A model is as good if its metric is no worse than their worst, or than their mean with 90 % of the steps. The
+rule was designed on `shops`, `cameras`, `writers` and `languages`; `clinics` and `banks` ran only afterwards.
+`party_workloads.py` describes them.
 
 With shared gradients, each step waits for all parties, so the model does not depend on the link. It is therefore
-trained on loopback. The time of a step is measured in a shorter run with padded steps and emulated links, whose budget
-is in bits for each trained parameter and step. Nine processes share two cores there, and all need them at once.
+trained on loopback, and once more on a link of 0.4 bits to check that. A link's budget is in bits for each trained
+parameter and step of the pooled machine. The time of a step is measured in a shorter run with padded steps and emulated
+links. Nine processes share two cores there, and all need them at once. With equal data, the whole run is timed.
 
 FedAvg and SCAFFOLD are emulated, with models of 8 bits, which are assumed to lose nothing. Their periods give them the
 bytes of our run. They make all of the pooled script's steps, at the best of three learning rates.
@@ -90,8 +92,10 @@ def show_quality(runs: Runs, workload: str, options: argparse.Namespace) -> None
     worst = 0.0
     for name in options.way:
         way, settings = WAYS[name]
-        metric = runs.run(Job(workload, way, PARTIES, share=options.share, settings=settings)).metric
-        show_change(runs, workload, options.share, metric, table, name)
+        jobs = [Job(workload, way, PARTIES, seed, options.share, settings=settings) for seed in range(options.seeds)]
+        metric = mean(runs.run(each).metric for each in jobs)
+        column = name if options.seeds == 1 else f"{name}, mean of {options.seeds} seeds"
+        show_change(runs, workload, options.share, metric, table, column)
         worst = max(worst, metric)
     pooled, limit = find_limit(runs, workload, options.share, worst)
     figure(
@@ -186,6 +190,7 @@ def main() -> None:
     parser.add_argument("--case", nargs="+", choices=[*CASES, "equal"], default=[*CASES, "equal"])
     parser.add_argument("--workload", nargs="+", default=list(SECONDS))
     parser.add_argument("--way", nargs="+", choices=WAYS, default=list(WAYS))
+    parser.add_argument("--seeds", type=int, default=1, help="number of the parties' runs of the case `quality`")
     parser.add_argument("--script", type=Path, help="file whose `train` and workloads replace this package's")
     parser.add_argument("--store", type=Path, help="file that keeps finished runs, so that a series can continue")
     parser.add_argument("--netlab", help="command that lays out a shaped network; default: network.py")
