@@ -21,6 +21,10 @@ from quorate.programs._rounds.messages import LONGEST_NAME, MOST_VALUES
 _CURRENT: ContextVar[Party | None] = ContextVar("party", default=None)
 _HAS_LEFT: ContextVar[bool] = ContextVar("has_left", default=False)
 _LARGEST = 1e12  # of a metric times its rows, which masks can add up
+_FEWER_ROWS = (
+    "a validation has the held-out rows of only {present} of the {parties} parties, so `pool_metrics` returns values"
+    " that can't be compared with those of all; early stopping and plateau rules may be misled"
+)
 
 
 @contextmanager
@@ -131,10 +135,17 @@ def _pool(party: Party, own: dict[str, float], rows: int, goal: tuple[str, bool]
     total, *sums = pooled.numbers
     means = {name: each / total if total > 0.5 else nan for name, each in zip(own, sums, strict=True)}
     party.log(
-        f"{pooled.note}: {_describe(means)} on the {round(total):,} held-out rows of {pooled.parties} parties;"
+        f"{pooled.note}: {_describe(means)} on {describe_rows(round(total), pooled.parties)};"
         f" {_describe(own)} on this party's {rows:,}"
     )
+    if pooled.parties < party.parties:
+        party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=party.parties))
     return means
+
+
+def describe_rows(rows: int, parties: int) -> str:
+    """Return the words for the held-out rows of a validation."""
+    return f"the {rows:,} held-out rows of " + ("1 party" if parties == 1 else f"{parties} parties")
 
 
 def _describe(values: Mapping[str, float]) -> str:

@@ -29,6 +29,11 @@ SHARDED = (
     "`samples` does not support a model that FSDP2 shards",
     "leave out `samples`, and expect a worse model if the data differ; or train adapters, which need no shards",
 )
+_FEWER_PARTIES = (
+    "the last {steps} steps had the gradients of only {present} of the {parties} parties, so the model may forget the"
+    " others' data; with `pool_metrics`, the server keeps the best model of all parties in `best.safetensors`"
+)
+_FORGETTING_STEPS = 16  # a reconnection or a faulty batch takes fewer
 _BITS = 2.5  # of a usual message, for each parameter
 _LOCAL_STEPS = (
     '"{program}" takes local steps, so the model may end far worse than one that is trained on the pooled data if the'
@@ -109,6 +114,7 @@ class Party:
         """Those of the optimizers, once the script has a clock."""
         self.has_own_schedules = False
         """Whether each party's scheduler was built for its own loader, and is stretched to the run."""
+        self._steps_with_fewer = 0
         self.is_behind: Callable[[], bool] = bool
         """Returns whether the script has joined late, and its schedule is not yet where the run's is."""
 
@@ -128,12 +134,18 @@ class Party:
         self.parties = round(parties)
         self.rows = round(rows)
         share = min(1.0, self.own.rows / self.rows)  # one that has joined later is not in the sum
-        text = f"this party has {self.own.rows:,} of the {self.rows:,} rows of {self.parties} parties"
+        text = f"this party has {self.own.rows:,} rows, and the run counts {self.rows:,} rows of {self.parties} parties"
         if self.own.counts_rows:
             self.weight = share * self.parties
             self.log(f"{text}; each row counts equally")
         else:
             self.log(f"{text}; each party counts equally")
+
+    def note_sum(self, present: int) -> None:
+        """Learn how many parties' gradients a step has had, and warn if some have been missing for long."""
+        self._steps_with_fewer = self._steps_with_fewer + 1 if present < self.parties else 0
+        if self._steps_with_fewer == _FORGETTING_STEPS:
+            self.warn(_FEWER_PARTIES.format(steps=_FORGETTING_STEPS, present=present, parties=self.parties))
 
     def are_equal(self, name: str, number: int) -> bool:
         """Return whether all parties have the same number; a server learns only their sum, and the answer."""

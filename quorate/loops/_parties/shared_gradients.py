@@ -115,6 +115,8 @@ class SharedGradients:
         elif self._norms is not None:
             self._norms.follow(None)
         self.has_update = mean is not None
+        if self.has_update:
+            self._party.note_sum(summed.parties)
         if mean is None:
             mean = own.fill_(inf if summed.has_overflow else 0.0)
         elif scale != 1:

@@ -89,12 +89,10 @@ class TimeReport:
         )
         if self.steps_wait:
             text += " at most, since the script's own collective calls count as this machine's time"
-        if has_own_data:  # a party is there for its data, so none can be spared
-            self._transport.log(text)
-            return
-        if alone < _NO_GAIN * seconds:
+        may_spare = not has_own_data  # a party is there for its data
+        if may_spare and alone < _NO_GAIN * seconds:
             text += ". One machine would do as well, or better"
-        elif workers > _IDLE * gain:
+        elif may_spare and workers > _IDLE * gain:
             text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
         if workers > _MANY and made < _SHORT_RUN:
             text += f". With over {_MANY} workers, so short a run may end a few percent worse than one machine's"

@@ -49,7 +49,7 @@ Counts = Annotated[
     dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
-Topic = Literal["count", "roll", "step", "pause", "pool"]
+Topic = Literal["count", "roll", "step", "pause", "pool", "recall"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
 
@@ -406,7 +406,7 @@ class Term(_Header):
     Args:
         sequence: Its number among this process's terms.
         topic: Something to count once in a run, a wish to join the roll, a step's vector, a wish for the model to stay
-            as it is, or a validation.
+            as it is, a validation, or a latecomer's wish for the result of a validation that it has missed.
         name: That of the count or of the step's vector; for a validation, the metric that chooses the best model.
         part: Its place among the `parts` of a step's vector, which are sent without waiting for their totals.
         clock: The script's, with its credit.
@@ -417,6 +417,7 @@ class Term(_Header):
         are_alike: Whether the parties have found that they can take local steps.
         gain: That of the last step.
         names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
+        place: A validation's step on the script's clock, and its number among those of that step; None without a clock.
     """
 
     kind: Literal["term"] = "term"
@@ -439,6 +440,7 @@ class Term(_Header):
     names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()
     maximizes: bool = False
     version: Version = -1
+    place: tuple[Count, Count] | None = None
 
 
 class Total(_Header):

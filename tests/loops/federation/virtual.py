@@ -343,6 +343,9 @@ class World:
         self.validations.append((validation, kept))
         return f"round {validation.version}"
 
+    def find_validation(self, place):
+        return next((each for each, _ in reversed(self.validations) if each.place == place), None)
+
     def note_recovery(self, worker):
         self.problems.append((worker - 1, "recovered", ""))
 

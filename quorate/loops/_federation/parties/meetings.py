@@ -27,6 +27,7 @@ _SHORTEST_GAP = 8
 _STEPS_PER_ROUND = 50  # times the seconds of a round's upload; with the download, rounds then take 4 % of the time
 _MOST_OPTIMIZERS = 64
 _OF_STEPS = ("roll", "step")
+_MISSED = "the model that the others have validated here, before this party came"
 _OTHER_STEPS = "its steps differ from those of the other parties, in their optimizers or parameter groups"
 
 Group = dict[int, Received]
@@ -38,6 +39,7 @@ class Validation(NamedTuple):
     Args:
         version: That of its model; -1 if the parties have validated their own.
         goal: The metric of the best model, and whether it should be high.
+        place: See `Term`.
     """
 
     version: int
@@ -45,6 +47,7 @@ class Validation(NamedTuple):
     rows: int
     values: Mapping[str, float]
     goal: tuple[str, bool] | None
+    place: tuple[int, int] | None = None
 
 
 class Host(Protocol):
@@ -65,6 +68,9 @@ class Host(Protocol):
 
     def note_validation(self, validation: Validation) -> str:
         """Record a validation, and return what the parties are told of its model."""
+
+    def find_validation(self, place: tuple[int, int]) -> Validation | None:
+        """Return the last validation that was recorded at a place, also by an earlier server."""
 
 
 class Meetings:
@@ -96,6 +102,7 @@ class Meetings:
         self._roll_number = 0
         self._left: dict[int, float] = {}  # when the connections of the roll's workers have ended
         self._residuals: dict[tuple[str, int], Tensor] = {}
+        self._validated: set[tuple[int, int]] = set()  # places, since the run has had its present model
         self._needs_round = False
         self._round = (-inf, 0.0)  # the end of the last one, and its seconds
         self._round_called: float | None = None
@@ -153,6 +160,10 @@ class Meetings:
         self.roll = set()
         self._roll_number = 0
         self.are_alike = False
+
+    def forget_validations(self) -> None:
+        """Let the parties validate at all places again, since the model is replaced."""
+        self._validated.clear()
 
     def note_round(self, now: float) -> None:
         """Learn that a round has ended; one that was called here also shows how long the changes take to arrive."""
@@ -225,6 +236,9 @@ class Meetings:
             if term.topic in _OF_STEPS:
                 if not self._shares_gradients:  # which the worker learns from a result
                     self._drop_terms(worker)
+                continue
+            if term.topic == "recall" or (term.topic == "pool" and term.place in self._validated):
+                self._recall(self._take({worker: self.waiting[worker]}), term)
                 continue
             committee = self._adder.find_committee() if term.numbers else None
             if term.topic == "count" and term.name in counts:
@@ -303,6 +317,16 @@ class Meetings:
             counts[next(iter(group.values())).term.name] = (len(found.workers), *found.numbers.tolist())
         self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers))
 
+    def _recall(self, group: Group, term: Term) -> None:
+        """Give a latecomer the result that the others have got, so that its early stopping decides as theirs."""
+        found = None if term.place is None else self._host.find_validation(term.place)
+        if found is None or found.values.keys() != set(term.names):
+            self._answer(group, {})
+            return
+        numbers = [found.rows, *(found.rows * found.values[name] for name in term.names)]
+        sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
+        self._answer(group, {terms.NUMBERS: (sums,)}, parties=found.parties, note=_MISSED)
+
     def _pause(self, group: Group) -> Waiting[None]:
         self._host.keep_model()
         self._answer(group, {})
@@ -318,7 +342,11 @@ class Meetings:
         rows, *sums = found.numbers.tolist()
         values = {name: each / rows for name, each in zip(term.names, sums, strict=True)} if rows > 0.5 else {}
         goal = (term.name, term.maximizes) if term.name in values else None
-        note = self._host.note_validation(Validation(term.version, len(found.workers), round(rows), values, goal))
+        validation = Validation(term.version, len(found.workers), round(rows), values, goal, term.place)
+        note = self._host.note_validation(validation)
+        # A minority that is ahead of the others must not take their validation's place.
+        if term.place is not None and 2 * len(group) >= len(self._list_active()):
+            self._validated.add(term.place)
         self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers), note=note)
 
     def _describe_place(self, group: Group) -> dict[str, Any]:

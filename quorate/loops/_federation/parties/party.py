@@ -29,7 +29,6 @@ from quorate.programs._scaling.constants import LARGEST_BOOST
 _BEHIND = 8  # steps of the run, from which on a party counts as a latecomer
 _KEPT_UP = 0.9  # the share of the run's steps that a script without a clock must have made for its rates to count
 _WITHHELD = "with Opacus, no metric leaves this party, so it is not pooled"
-_LATE = "this party has joined late, and the others have made this validation before"
 
 
 class _Exchange:
@@ -84,6 +83,9 @@ class FederatedParty(ServerSums):
         self._has_begun_step = False
         self._paused_at = -1  # the script's steps at its last pause
         self._pooled_at = -1
+        self._place: tuple[int, int] | None = None  # of the last validation
+        self.lacks_result = False
+        """Whether the script has got its own metrics in place of pooled ones, and may decide otherwise than others."""
         self._gain = 1.0
 
     def follow_pace(self, shares_gradients: bool) -> None:
@@ -205,10 +207,24 @@ class FederatedParty(ServerSums):
         """See `Sums`."""
         if self.party.keeps_steps:
             return Pooled(0, (), _WITHHELD)
-        if self._script.clock.is_behind:
-            return Pooled(0, (), _LATE)
+        place = self._count_place()
+        if place is not None and self._script.clock.is_behind:
+            pooled = self.recall_validation(list(values), place)
+            self.lacks_result |= not pooled.parties
+            return pooled
         is_common = not self._team.gather(self._script.has_own_model())[0]
         if is_common and not self._script.shown.is_active:
             self.prepare_validation()
         self._pooled_at = self._script.clock.made
-        return self.add_validation(rows, values, goal, is_common)
+        return self.add_validation(rows, values, goal, is_common, place)
+
+    def _count_place(self) -> tuple[int, int] | None:
+        """Return the place of a new validation, by which a latecomer finds it; see `Term`."""
+        clock = self._script.clock
+        if not clock.is_used:
+            return None
+        number = 0
+        if self._place is not None and self._place[0] == clock.time:
+            number = self._place[1] + 1
+        self._place = (clock.time, number)
+        return self._place

@@ -30,6 +30,9 @@ class PartiesObserver(Observer, Protocol):
     def note_validation(self, validation: Validation, kept: tuple[Record, Tree] | None) -> str:
         """Record a validation with its model, if that is known; return what has become of it, in words."""
 
+    def find_validation(self, place: tuple[int, int]) -> Validation | None:
+        """Return the last validation that was recorded at a place."""
+
 
 def make_server(
     setup: Setup, observer: PartiesObserver, now: float, training: int, saved: tuple[Record, Tree] | None
@@ -51,6 +54,7 @@ class PartiesServer(GuardedServer):
         self._now = now
         self._kept: dict[int, tuple[Record, Tree]] = {}  # by version
         self._meetings: Meetings | None = None
+        self._is_ended_by_party = False
         super().__init__(setup, observer, now, training, saved)
         method = self._method
         adder = Adder(method.layout.numel, self._unmasking if method.summed else None, observer)
@@ -67,6 +71,7 @@ class PartiesServer(GuardedServer):
         self._kept.clear()
         if self._meetings is not None:
             self._meetings.end_roll()
+            self._meetings.forget_validations()
 
     def join(self, worker: int, hello: Hello) -> None:
         """Also take the time for which the parties wait for each other."""
@@ -95,6 +100,9 @@ class PartiesServer(GuardedServer):
             self._parties.receive(worker, header, tensors, arrival.time)
         if isinstance(header, Update) and header.has_ended:
             self._parties.dismiss(worker)
+            if header.ending == "run" and not self._is_ended_by_party:
+                self._is_ended_by_party = True
+                self._observer.log(f"the run ends, since the loop of `{self._observer.name(worker)}` has ended")
 
     def advance(self, now: float) -> list[tuple[int, Packet]]:
         """Also send the totals that are due, after the results."""
@@ -142,6 +150,10 @@ class PartiesServer(GuardedServer):
         if validation.version == self.record.version:
             self.keep_model()
         return self._validations.note_validation(validation, self._kept.get(validation.version))[:LONGEST_NOTICE]
+
+    def find_validation(self, place: tuple[int, int]) -> Validation | None:
+        """Return the last validation that was recorded at a place."""
+        return self._validations.find_validation(place)
 
     def _describe_wait(self, now: float) -> str:
         meetings = self._parties

@@ -26,6 +26,7 @@ from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Topi
 _LARGEST_NUMBER = 1e12  # of a term; masks encode no larger one
 _MOST_OBJECTIONS = 3
 _INTERRUPTED = "the connection was interrupted, so this validation is not pooled"
+_UNKNOWN = "this party has joined late, and the server does not have the others' result of this validation"
 
 Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
 """Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
@@ -136,9 +137,14 @@ class ServerSums:
         self._run(ask)
 
     def add_validation(
-        self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None, is_common: bool
+        self,
+        rows: int,
+        values: Mapping[str, float],
+        goal: tuple[str, bool] | None,
+        is_common: bool,
+        place: tuple[int, int] | None,
     ) -> Pooled:
-        """See `Sums.pool`; `is_common`: the validated model is the server's."""
+        """See `Sums.pool`; `is_common`: the validated model is the server's. `Term` describes `place`."""
         own = [rows, *(rows * each for each in values.values())]
         numbers = [sum(each) for each in zip(*self._team.gather(own), strict=True)]
         name, maximizes = goal or ("", False)
@@ -149,10 +155,25 @@ class ServerSums:
             answer = None
             # The server of a finished run may be gone.
             with suppress(RunError) if worker.is_over else nullcontext():
-                answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, **fields)
+                answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, place=place, **fields)
             if answer is None:
                 return 0, [], _INTERRUPTED
-            return answer[0].parties, answer[1], escape_line(answer[0].note)
+            return answer[0].parties, answer[1], escape_line(answer[0].note) or _UNKNOWN
+
+        return Pooled(*self._run(ask))
+
+    def recall_validation(self, names: Sequence[str], place: tuple[int, int]) -> Pooled:
+        """Return the sums of a validation that the others have made before this party came."""
+        template = torch.zeros(1 + len(names), dtype=torch.float64, device="cpu")
+
+        async def ask(worker: PartyWorker) -> tuple[int, list[float], str]:
+            term = self._make_term(worker, "recall", names=tuple(names), place=place)
+            answer = await self._ask(worker, term, {}, is_passive=True)
+            if answer is None or not answer[0].parties:
+                return 0, [], _UNKNOWN
+            total, packet = answer
+            numbers = read_message(packet.tensors, terms.NUMBERS, (template,))[0]
+            return total.parties, numbers.tolist(), escape_line(total.note)
 
         return Pooled(*self._run(ask))
 

@@ -53,8 +53,8 @@ _MOST_ENTRIES = 1 << 31  # of a model
 _MOST_EVENTS = 256  # of a connection that wait to be handled; further ones stay in the network
 _TICK = 0.5  # seconds between two checks for silent workers
 _SAME_SETUP = (
-    "use the same model and arguments on all workers; for a new run, start the server with another --out, and for more"
-    " steps, with --steps"
+    "use the same model and arguments on all workers. The first one to join has set the run's: if those are wrong, or"
+    " for a new run, start the server with another --out; for more steps, with --steps"
 )
 _REPLICAS = "for replicas, create a shared secret: quorate federation invite FOLDER NAME --members 20"
 _CONTEST_SECONDS = 300.0

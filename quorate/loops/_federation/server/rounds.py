@@ -30,6 +30,7 @@ from quorate.loops._federation.server.validations import Validations
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
+from quorate.loops._parties.metrics import describe_rows
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Term, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
@@ -336,8 +337,12 @@ class Rounds:
         values = {f"pooled/{name}": each for name, each in validation.values.items()}
         self.progress.add_means(values, self.saved.record.step if kept is None else kept[0].step)
         text = ", ".join(f"{escape_line(name)} {each:.4g}" for name, each in validation.values.items())
-        self.log(f"{note}: {text} on the {validation.rows:,} held-out rows of {validation.parties} parties")
+        self.log(f"{note}: {text} on {describe_rows(validation.rows, validation.parties)}")
         return note
+
+    def find_validation(self, place: tuple[int, int]) -> Validation | None:
+        """Return the last validation that was recorded at a place."""
+        return self._validations.find(place)
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""

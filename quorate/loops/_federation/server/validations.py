@@ -1,8 +1,9 @@
 """The pooled validations of a run, and their models.
 
 `validations.jsonl` has a line for each, with the keys `round`, `step`, `generation`, `parties`, `samples`, `values`,
-`is_best` and `written_at`; the first three are null if the model was not the server's. `best.safetensors` is the best
-model as a `state_dict`. The others are kept in `federation/validated/`, in the form of the earlier models.
+`place`, `is_best` and `written_at`; the first three are null if the model was not the server's. `place` has the steps of
+the script's clock, and the number of the validation among those of that step. `best.safetensors` is the best model as a
+`state_dict`. The others are kept in `federation/validated/`, in the form of the earlier models.
 """
 
 from __future__ import annotations
@@ -39,13 +40,25 @@ class Validations:
     def __init__(self, where: Path) -> None:
         self._where = where
         self._models = open_validated_models(where)
-        lines = read_lines(where / _LINES) if (where / _LINES).exists() else []
-        self._best: dict[str, Any] | None = next((each for each in reversed(list(lines)) if each["is_best"]), None)
+        lines = list(read_lines(where / _LINES)) if (where / _LINES).exists() else []
+        self._best: dict[str, Any] | None = next((each for each in reversed(lines) if each["is_best"]), None)
+        self._by_place = {tuple(each["place"]): each for each in lines if each.get("place")}
+
+    def find(self, place: tuple[int, int]) -> Validation | None:
+        """Return the last validation at a place, without its goal."""
+        line = self._by_place.get(place)
+        if line is None:
+            return None
+        version = -1 if line["round"] is None else line["round"]
+        return Validation(version, line["parties"], line["samples"], line["values"], None, place)
 
     def add(self, validation: Validation, kept: tuple[Record, Tree] | None, setup: Setup) -> str:
         """Record a validation with its model; return which model that is, in words."""
         line: dict[str, Any] = dict.fromkeys(("round", "step", "generation"))
         line |= {"parties": validation.parties, "samples": validation.rows, "values": validation.values}
+        line["place"] = validation.place
+        if validation.place is not None:
+            self._by_place[validation.place] = line
         note = "the parties' own models, which the server does not have"
         if validation.version >= 0:
             note = f"the model of round {validation.version}, which the server no longer has"

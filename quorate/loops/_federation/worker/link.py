@@ -49,6 +49,8 @@ from quorate.programs._rounds.messages import Arrival, Farewell, Hello, Packet, 
 _POLL = 0.05  # seconds between two checks whether the loop has ended
 _IDLE = 0.5  # seconds between two calls of `on_idle`
 _CLOSING = 10.0  # seconds for the thread to end
+_FIRST_NOTICE = 10.0  # seconds until a worker says that it waits for the run to begin
+_REMINDER = 60.0
 _TICK = 0.5  # seconds between two checks for a silent server
 
 
@@ -140,12 +142,20 @@ class GrpcLink(ReconnectingClient[None]):
 
     def _wait(self, condition: Callable[[], object]) -> None:
         """Block until a condition holds, or the connection has ended."""
+        notice_due = self.now() + _FIRST_NOTICE
         while True:
             self.interrupt()
             with self._changed:
                 if self._changed.wait_for(lambda: condition() or self._error, self._idle_seconds):
                     return
             self._on_idle()
+            workers = self._setup.settings.workers
+            if self.is_connected and self._newest is None and workers > 1 and self.now() > notice_due:
+                notice_due = self.now() + _REMINDER
+                self.log(
+                    f"connected, and waiting for the run's model. With `workers={workers}`, a new run begins when that"
+                    " many have joined; the server's log says how many are missing"
+                )
 
     def send(self, packet: Packet) -> None:
         """Start to send a packet, on the connection whose `Welcome` the training thread has handled last."""

@@ -882,7 +882,8 @@ class ServerTransport:
         # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
         steps = self._settings.steps
         is_common_end = steps is None or clock >= steps or self._party.has_just_pooled
-        if self._by_clock is not None and is_common_end and not self._script.clock.is_behind:
+        knows_less = self._script.clock.is_behind or self._party.lacks_result
+        if self._by_clock is not None and is_common_end and not knows_less:
             return "run"
         self.log(f"step {self.step}: this party's loop has ended; it waits for the others', and gets their last model")
         return "own"

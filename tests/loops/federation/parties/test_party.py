@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import quorate
-from quorate.core.errors import QuorateError, RecipeError, RunError
+from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
 from quorate.programs._rounds.messages import PARAMETERS, Term, Update
 from tests.loops.federation.parties.scripts import BATCH, solve, train
 
@@ -109,6 +109,7 @@ def test_one_party_that_stops_after_a_validation_ends_the_run(world, steps):
         world.start(train, party, rows=rows, workers=3, steps=steps, after_epoch=validate if party else stop)
     runs = world.run()
     assert world.stored[0].is_over
+    assert "the run ends, since the loop of `w0` has ended" in world.lines
     assert world.stored[0].scripts.clock < 3 * sum(SIZES) // BATCH
     assert all(each.weight.equal(runs[0].weight) for each in runs)
 
@@ -176,6 +177,39 @@ def test_a_restarted_party_catches_up_and_gets_the_pooled_model(world, masks):
     assert solve(SIZES)(runs[-1].weight) < 1.03
 
 
+@MASKS
+@pytest.mark.parametrize("returns", [9.0, 41.1, 43.6])
+def test_a_restarted_party_gets_the_same_results_of_all_validations_as_the_others(world, masks, returns):
+    sizes = (160, 96, 32, 64)
+    settings = {"secure_aggregation": masks, "epochs": 14, "after_epoch": validate}
+    machines = start(world, sizes, **settings)
+    world.at(4.0, machines[0].kill)
+    world.start(train, 0, at=returns, rows=sizes[0], workers=4, **settings)
+    first, *_, restarted = world.run()
+    assert [each for each, _ in restarted.results] == pytest.approx([each for each, _ in first.results], rel=1e-12)
+    assert len(world.validations) == 14
+    assert world.validations[-1][0].parties == 4
+
+
+def test_a_party_that_has_not_got_the_others_results_does_not_end_the_run(world):
+    machines = start(world, after_epoch=validate, epochs=12)
+    world.find_validation = lambda place: None
+    world.at(6.0, machines[0].kill)
+    stop = lambda run: validate(run) or len(run.results) == 8  # noqa: E731
+    world.start(train, 0, at=7.0, rows=SIZES[0], workers=3, epochs=12, after_epoch=stop)
+    assert len(world.run()[0].results) == 12
+
+
+def test_the_parties_learn_that_steps_and_validations_lack_one_of_them(world):
+    machines = start(world, after_epoch=validate)
+    world.at(3.0, machines[0].kill)
+    with pytest.warns(QuorateWarning) as caught:
+        world.run()
+    texts = [str(each.message) for each in caught]
+    assert any("held-out rows of only 2 of the 3 parties" in each for each in texts)
+    assert any("gradients of only 2 of the 3 parties" in each for each in texts)
+
+
 @pytest.mark.parametrize("keeps_folder", [True, False])
 def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(world, keeps_folder):
     machines = start(world, secure_aggregation=True)
@@ -184,7 +218,7 @@ def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(worl
     world.at(later, machines[2].kill)
     newcomer = world.start(train, 2, at=later + 1, rows=SIZES[2], workers=3, secure_aggregation=True)
     runs = world.run()
-    assert any(f"of the {sum(SIZES)} rows of 3 parties" in each for each in newcomer.lines)
+    assert any(f"counts {sum(SIZES)} rows of 3 parties" in each for each in newcomer.lines)
     assert solve(SIZES)(runs[0].weight) < 1.03
 
 

@@ -18,7 +18,7 @@ def add(folder, step, loss, rows=100):
     """Validate a model whose weights are its step, with a new server each time."""
     record = Record(training=1, version=step, step=step, pace=Pace(period=1, fragments=1))
     model = {name: each + step for name, each in SETUP.make_templates().items()}
-    validation = Validation(step, 3, rows, {"loss": loss}, ("loss", False))
+    validation = Validation(step, 3, rows, {"loss": loss}, ("loss", False), (10 * step, 0))
     return Validations(folder).add(validation, (record, model), SETUP)
 
 
@@ -30,3 +30,11 @@ def test_the_best_model_is_kept_and_one_with_fewer_rows_is_not_compared(tmp_path
     assert load_file(tmp_path / "best.safetensors")["w"].equal(torch.full((2,), 2.0))
     lines = [json.loads(each) for each in (tmp_path / "validations.jsonl").read_text().splitlines()]
     assert [each["step"] for each in lines] == open_validated_models(tmp_path).list_steps() == [1, 2, 3, 4]
+
+
+def test_a_new_server_finds_the_validations_of_the_previous_one(tmp_path):
+    (tmp_path / "federation").mkdir()
+    for step, loss in ((1, 0.9), (2, 0.5)):
+        add(tmp_path, step, loss)
+    assert Validations(tmp_path).find((10, 0)) == Validation(1, 3, 100, {"loss": 0.9}, None, (10, 0))
+    assert Validations(tmp_path).find((10, 1)) is None

@@ -173,6 +173,18 @@ def test_a_worker_claims_the_given_run_and_then_the_one_that_has_admitted_it(ser
     assert server.last.run == wire.RunClaim(name="mine", folder="id", is_stopped=True)
 
 
+def test_a_worker_says_that_it_waits_for_the_others_until_the_run_begins(server):
+    own = server.connect(settings={"workers": 5})
+    server.admit()
+    keep_alive = lambda: server.streams[-1].answers.put_nowait(frame(wire.Alive()))  # noqa: E731
+    for seconds in (5, 10):
+        server.loop.call_later(seconds, keep_alive)
+    for each in wire.iterate_frames(Packet(make_state())):
+        server.loop.call_later(12, server.streams[-1].answers.put_nowait, each)
+    drive(own.receive(None))
+    assert len([each for each in server.lines if "With `workers=5`" in each]) == 1
+
+
 def test_a_shared_secret_gives_an_identity_whose_key_outlasts_a_new_number(server):
     own = server.connect(is_shared=True)
     assert server.last.request == "request"
