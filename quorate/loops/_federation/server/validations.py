@@ -1,8 +1,8 @@
 """The pooled validations of a run, and their models.
 
 `validations.jsonl` has a line for each, with the keys `round`, `step`, `generation`, `parties`, `samples`, `values`,
-`place`, `is_best` and `written_at`; the first three are null if the model was not the server's. `place` has the steps of
-the script's clock, and the number of the validation among those of that step. `best.safetensors` is the best model as a
+`place`, `is_best` and `written_at`; the first three are null if the model was not the server's. `place` has the time on
+the script's clock, and the number of the validation among those of that time. `best.safetensors` is the best model as a
 `state_dict`. The others are kept in `federation/validated/`, in the form of the earlier models.
 """
 
