@@ -10,7 +10,7 @@ are emulated; their budget is the bits per parameter and step. Steps are padded 
 all machines; on slow cores, the workers still delay each other. The first seed is timed, and one machine for a part of
 its steps. Further seeds and DDP count their steps, with the rounds and the step time of a timed run. DDP has a
 `DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam. Only the two rows of eight machines with
-`split_work` at 4 bits have the present [rule](../details/clock-rule.md); the others have that of version 0.7, on faster
+`split_work` at 4 bits have the present [rule](../how-it-works.md); the others have that of version 0.7, on faster
 cores. The next section judges the models of these five workloads by three seeds.
 """
 

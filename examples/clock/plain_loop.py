@@ -1,7 +1,7 @@
 """The rule behind `quorate.split_work`, as a plain PyTorch loop in one process: `python examples/clock/plain_loop.py`.
 
 Eight workers train with plain SGD. They average one half of the weights in each step, while they compute the next
-gradient. `docs/details/clock-rule.md` explains the equations. This loop has no codec, and no watch for explosions.
+gradient. `docs/how-it-works.md` explains the equations. This loop has no codec, and no watch for explosions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-# Twenty identical workers on Kubernetes 1.33 or later; docs/rented-machines.md explains them. Their server runs on any
+# Twenty identical workers on Kubernetes 1.33 or later; docs/details/loop-server.md explains them. Their server runs on any
 # machine that they can reach. There:
 #   quorate federation init net --host server.example.org
 #   quorate federation invite net fleet --members 40 --days 7 --out fleet.json

@@ -1,4 +1,4 @@
-# A worker for a script with federation="env:FLEET_SECRET"; docs/rented-machines.md explains it. In a clone of the
+# A worker for a script with federation="env:FLEET_SECRET"; docs/details/loop-server.md explains it. In a clone of the
 # repository:
 #   podman build -t quorate-worker -f examples/federation/worker.Containerfile .
 # Beside your script, write a Containerfile with these lines, and a `RUN pip install` for its other packages:

@@ -12,7 +12,9 @@ import re
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from pathlib import Path
 
+DOCS = Path(__file__).parents[2] / "docs"
 SHELL, PRINTED = ("sh", "bash", "shell"), ("", "text")
 _FENCE = re.compile(r"^( *)(```+)([\w-]*).*$")
 _FILE = re.compile(r"# ((?:[\w-]+/)*[\w-]+\.\w+)\s*")
@@ -55,6 +57,19 @@ class Block:
     language: str
     text: str
     after: str
+
+
+def list_written_pages() -> list[Path]:
+    """Return the pages of the manual that no program generates."""
+    return sorted(each for each in DOCS.rglob("*.md") if not {"reference", "benchmarks"} & set(each.parts[-3:-1]))
+
+
+def read_paths() -> dict[str, list[str]]:
+    """Return the pages of each path, by its folder: the numbered entries of the index."""
+    paths: dict[str, list[str]] = {}
+    for page in re.findall(r"^\d\. \[.*\]\((.*)\)$", (DOCS / "index.md").read_text(), re.MULTILINE):
+        paths.setdefault(page.partition("/")[0], []).append(f"docs/{page}")
+    return paths
 
 
 def blocks(page: str) -> Iterator[Block]:

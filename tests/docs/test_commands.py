@@ -18,19 +18,19 @@ import typer
 
 from quorate.cli.commands import application
 from quorate.cli.declarations import declared_commands
-from tests.docs.pages import Command, File, blocks, session
+from tests.docs.pages import Command, File, blocks, list_written_pages, read_paths, session
 from tests.docs.sessions import ROOT, Session, fork_server
 
 PAGES = {
     path.relative_to(ROOT).as_posix(): path.read_text()
     for path in [
         *(ROOT / "README.md", ROOT / "CONTRIBUTING.md"),
-        *sorted((ROOT / "docs").glob("*.md")),
-        *sorted((ROOT / "docs" / "tutorials").glob("*.md")),
-        *sorted((ROOT / "docs" / "details").glob("*.md")),
+        *list_written_pages(),
         *sorted((ROOT / "examples").rglob("*.md")),
     ]
 }
+PATHS = read_paths()
+SINGLE_PAGES = [page for page in PAGES if not any(page in each for each in PATHS.values())]
 IN_A_CLONE = ("README.md", "CONTRIBUTING.md", "docs/benchmarks", "docs/design.md", "examples/")
 """Pages whose reader is in a clone of the repository; others begin in an empty folder."""
 PROGRAMS = {
@@ -162,7 +162,7 @@ def play(page: str, here: Session) -> None:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("page", [page for page, text in PAGES.items() if session(text)])
+@pytest.mark.parametrize("page", [page for page in SINGLE_PAGES if session(PAGES[page])])
 def test_a_page_s_commands_work_one_after_the_other(page, server, tmp_path):
     for name in sorted(set(re.findall(r"\$QUORATE_DATA/(\w+)/", PAGES[page]))):
         if not (os.environ.get("QUORATE_DATA") and Path(os.environ["QUORATE_DATA"], name).is_dir()):
@@ -175,6 +175,16 @@ def test_a_page_s_commands_work_one_after_the_other(page, server, tmp_path):
         pytest.fail("\n".join([page, *here.problems]), pytrace=False)
     if here.lacking:
         pytest.skip("all others work, but " + "; ".join(here.lacking))
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("path", PATHS)
+def test_a_path_s_pages_work_in_their_order(path, server, tmp_path):
+    here = Session(tmp_path, server)
+    for page in PATHS[path]:
+        play(PAGES[page], here)
+        if here.problems or here.lacking:
+            pytest.fail("\n".join([page, *here.problems, *here.lacking]), pytrace=False)
 
 
 WRONG = """\

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+from tests.docs.pages import list_written_pages
+
 ROOT = Path(__file__).parents[2]
 FROM_ELSEWHERE = {
     *("save_on_exception", "sync_ref_model", "on_step", "sync_batchnorm", "dispatch_batches", "secure_mode"),
@@ -19,7 +21,7 @@ def test_names_with_underscores_occur_in_the_code_or_in_the_pages_examples():
     for path in (*ROOT.glob("quorate/**/*.py"), *ROOT.glob("recipes/**/*.toml"), *ROOT.glob("examples/**/*.py")):
         known.update(re.findall(r"\b[a-z][a-z0-9]*_\w+", f"{path.stem} {path.read_text()}"))
     unknown = []
-    for page in (ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("docs/details/*.md")):
+    for page in (ROOT / "README.md", *list_written_pages()):
         if page.stem in ("architectures", "methods"):  # which have tests of their own
             continue
         parts = page.read_text().split("```")

@@ -20,7 +20,7 @@ BASE = {"program": {"name": "synchronous_sgd", "steps": 1}, "optimizer": {"name"
 
 
 def test_the_table_of_programs_says_where_each_runs():
-    page = (ROOT / "docs" / "programs.md").read_text()
+    page = (ROOT / "docs" / "recipes.md").read_text()
     rows = re.findall(r"^\| .* \| (`.*) \| (.*recipe) \|$", page, re.MULTILINE)
     places = {name: where for names, where in rows for name in re.findall(r"`(\w+)`", names)}
     assert set(places) <= set(registry.names("program"))

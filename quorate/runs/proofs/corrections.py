@@ -30,7 +30,7 @@ def explain_correction(recipe: Recipe, size: int, training: PreparedTask) -> str
         return None
     return (
         'the proof comes from a version up to 0.3, and the results of such runs have since been corrected (see "Changed'
-        ' results in 0.4" in docs/old-releases.md); verify it with the version that recorded it'
+        ' results in 0.4" in docs/upgrading.md); verify it with the version that recorded it'
     )
 
 

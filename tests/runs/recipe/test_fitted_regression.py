@@ -1,4 +1,4 @@
-"""An evaluation takes the settings that docs/external-validation.md lists from a regression's run."""
+"""An evaluation takes the settings that docs/sites.md lists from a regression's run."""
 
 import json
 

@@ -12,6 +12,7 @@ from quorate.core.errors import RecipeError
 from quorate.runs.recipe.recipe import SETTINGS, resolve
 from quorate.runs.recipe.schema import PARTS
 from tests.commands import call
+from tests.docs.pages import list_written_pages
 
 pytestmark = pytest.mark.integration
 ROOT = Path(__file__).parents[3]
@@ -52,7 +53,7 @@ def test_the_schema_is_valid_and_has_all_tables_and_components(validator):
 
 def test_ready_recipes_and_those_of_examples_and_the_manual_are_valid(validator):
     texts = [(path, path.read_text()) for folder in ("recipes", "examples") for path in (ROOT / folder).rglob("*.toml")]
-    for path in [ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs").glob("[dt]*/*.md")]:
+    for path in [ROOT / "README.md", *list_written_pages()]:
         texts += [(path, block) for block in re.findall(r"```toml\n(.*?)```", path.read_text(), re.DOTALL)]
     recipes = [(path, tables) for path, text in texts if "program" in (tables := tomllib.loads(text))]
     assert len(recipes) > 60
