@@ -1,7 +1,7 @@
 """Check that the lower bounds in pyproject.toml are true: `python3 tests/packaging/lowest.py FOLDER [JOB...]`.
 
 This builds a wheel of the checkout, and installs it below FOLDER with the lowest allowed version of every direct
-dependency. It then runs the commands of docs/quickstart.md and the scripts in `jobs/`, each in an empty folder. Every
+dependency. It then runs the first commands of the manual and the scripts in `jobs/`, each in an empty folder. Every
 extra needs a script with its name, and every lower bound must be a version that was released.
 
 Flower needs higher versions of some packages, and the integration with `Trainer` accepts lower ones. Each gets an
@@ -148,18 +148,20 @@ def create_environments(folder, project, choice):
 
 
 def quickstart_script():
-    """Return the files and commands of the quickstart as a shell script, with its first run in place of `make demo`."""
+    """Return the manual's first files and commands as a shell script, with the first run in place of `make demo`."""
     from tests.docs.pages import File, session
 
     lines = []
-    for step in session((ROOT / "docs/quickstart.md").read_text()):
+    pages = [(ROOT / "docs" / each).read_text() for each in ("speed-up/first-run.md", "compare/recipe.md")]
+    tables = (ROOT / "docs/tables.md").read_text().partition("## Train on a table\n")[2]
+    for step in session("".join(pages) + tables.partition("\n## ")[0]):
         if isinstance(step, File):
             lines.append(f"cat > {step.name} <<'END'\n{step.text}END")
         elif step.text == "make demo":
             lines.append("quorate run first_run --out first\ntest -s first/report.html")
         elif step.text.startswith("torchrun "):  # an environment that borrows torch lacks this command
             lines.append(step.text.replace("torchrun", "python -m torch.distributed.run", 1))
-        elif not step.text.endswith("/activate"):
+        elif not step.text.endswith("/activate") and not step.text.startswith("pip "):
             lines.append(step.text)
     return "\n".join(lines)
 
