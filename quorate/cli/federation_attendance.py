@@ -145,12 +145,13 @@ def log(
     from quorate.sites.site._event_log import format_events, select_events
     from quorate.sites.site.site import Site
 
-    events = select_events(Site(home), last, problems)
+    site = Site(home)
+    events = select_events(site, last, problems)
     if as_json:
         for event in events:
             print(to_json(event))
         return
-    for line in format_events(events):
+    for line in format_events(site, events):
         out_console.print(escape_line(line))
 
 

@@ -80,12 +80,14 @@ def check(
         from quorate.cli.proof_arguments import require_provable
 
         notes = require_provable(chosen, data)
-    found = workloads.workload_for_recipe(chosen, chosen.workers).details(chosen, data)
+    workload = workloads.workload_for_recipe(chosen, chosen.workers)
+    found = workload.details(chosen, data)
     lines = [*summary(chosen), *found.lines]
     checked = forecast.check_run(chosen, data)
     lines[2:2] = checked.describe(details)  # after the program and the workers
     table = Table(show_header=False, box=None, pad_edge=False)
-    for label, text in lines if details else essential_lines(lines):
+    shown = lines if details else essential_lines(lines)
+    for label, text in workload._arrange_check(chosen, shown, details=details):
         table.add_row(label, text)
     out_console.print(f"{recipe}: {'ok' if checked.refusal is None else 'too large'}", markup=False)
     out_console.print(table)

@@ -157,6 +157,9 @@ def run(
                 size = device = threads = None
             _resume(out, data, size, as_json, hosts, track, device, threads, details)
             return
+    workload = workloads.workload_for_recipe(chosen, chosen.workers)
+    for line in workload._describe_start(chosen, is_simulated=asked.simulated):
+        log(line)
     if hosts is None and asked.on_gpus:
         for hint in suggest_gpu(chosen, device):
             log(hint)

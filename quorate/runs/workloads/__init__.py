@@ -234,6 +234,14 @@ class Workload:
         """
         return []
 
+    def _describe_start(self, recipe: Recipe, *, is_simulated: bool) -> list[str]:
+        """Return the lines with which `quorate run` says what will happen."""
+        return []
+
+    def _arrange_check(self, recipe: Recipe, lines: list[tuple[str, str]], *, details: bool) -> list[tuple[str, str]]:
+        """Return the (label, text) lines of `quorate check` as they are printed."""
+        return lines
+
     def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
         """Return the main lines of `outcome`, the most important first.
 

@@ -19,6 +19,7 @@ from quorate.federated._failures import describe_errors
 from quorate.federated.client import make_client
 from quorate.runs.federation import live_table
 from quorate.runs.federation.checks import description
+from quorate.runs.federation.checks._overview import describe_start, lead_with_overview
 from quorate.runs.federation.checks._zero_rate import check_zero_rate
 from quorate.runs.federation.checks.privacy_scope import check_private_training, scope_of_result
 from quorate.runs.federation.checks.stopping_measure import require_client_measure
@@ -180,6 +181,12 @@ class Federated(Replicated):
 
             lines += describe_study(where, facts)
         return lines + _describe_failures(where) + _describe_epsilons(facts)
+
+    def _describe_start(self, recipe: Recipe, *, is_simulated: bool) -> list[str]:
+        return describe_start(recipe, is_simulated=is_simulated)
+
+    def _arrange_check(self, recipe: Recipe, lines: list[tuple[str, str]], *, details: bool) -> list[tuple[str, str]]:
+        return lead_with_overview(recipe, lines, details=details)
 
     def _summarize(self, where: Path, facts: Mapping[str, Any], room: int) -> list[str]:
         from quorate.federated.validation.comparison import _summarize_comparison

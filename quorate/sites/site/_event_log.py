@@ -7,6 +7,7 @@ from typing import Any
 
 from quorate.sites._disclosure.requests.true_values import TITLE
 from quorate.sites.site._request import format_approval, read_request
+from quorate.sites.site._request_text import format_request
 from quorate.sites.site.site import Site, Training
 
 
@@ -44,26 +45,27 @@ def _describe_training(site: Site, training: Training) -> dict[str, Any]:
     return found
 
 
-def format_events(events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
+def format_events(site: Site, events: Iterable[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the lines of the events of `select_events`; they still have to be escaped."""
     shown = dict[str, set[str]]()
     for event in events:
         texts = shown.setdefault(event["training"], set())
         texts.add(event["text"])
-        yield from _format_event(event, texts)
+        yield from _format_event(site, event, texts)
 
 
-def _format_event(event: Mapping[str, Any], shown: set[str]) -> Iterator[str]:
+def _format_event(site: Site, event: Mapping[str, Any], shown: set[str]) -> Iterator[str]:
     """Yield the lines of an event, without warnings that the `shown` texts of its training's events already have."""
     mark = "!" if event["problem"] else " "
     text = ": ".join(filter(None, (event["training"], event["text"])))
     yield f"{event['time'][:19].replace('T', ' ')} {mark} {text}"
     notes = [note for note in event.get("notes", ()) if not any(note in each for each in shown)]
-    for title, value in event.get("request", {}).items():
-        if title != TITLE or not any(value in each for each in (*shown, *notes)):
-            yield f"    {title}: {value}"
-    for who, what in event.get("readers", {}).items():
-        yield f"    Readable by {who}: {what}"
+    if "request" in event:
+        request = dict(event["request"])
+        if TITLE in request and any(request[TITLE] in each for each in (*shown, *notes)):
+            del request[TITLE]
+        for line in format_request(site, event["id"], request, event["readers"]):
+            yield f"    {line}"
     for note in notes:
         yield f"    Note: {note}"
     if "approve" in event:

@@ -29,6 +29,7 @@ from quorate.sites.site import violations, work
 from quorate.sites.site._promise import describe_promise
 from quorate.sites.site._remedies import add_remedy
 from quorate.sites.site._request import format_approval
+from quorate.sites.site._request_text import announce_request
 from quorate.sites.site.account_copies import AccountCopies
 from quorate.sites.site.processes import Processes
 from quorate.sites.site.rules import DELTA, Rules
@@ -437,6 +438,7 @@ class Attendant:
     def _log_question(self, training: Training) -> None:
         """Log that a training run is waiting for manual approval, with the command that approves it."""
         command = format_approval(self.site, training)
+        self._print(f"{training.name}: {announce_request(self.site, training.id)}")
         if training.why:
             self._log(training.why, training)
         self._log(Problem(f"waits for you: {command}"), training)

@@ -12,6 +12,7 @@ from quorate.network.identity.credentials import ClientIdentity
 from quorate.sites.officer import report
 from quorate.sites.pages import site_page
 from quorate.sites.site._request import describe_settings, format_approval
+from quorate.sites.site.site import Setup
 from tests.commands import call
 from tests.sites.site.ward_site import FEATURES
 
@@ -38,6 +39,19 @@ def test_log_page_and_report_show_the_whole_request_as_text(ward, tmp_path, monk
     assert "<img" not in live + written
     for shown in (capsys.readouterr().out, html.unescape(live), html.unescape(written)):
         assert all(text in shown for text in request.values())
+
+
+def test_log_says_who_asks_what_leaves_and_the_work_before_the_settings(ward, monkeypatch, capsys):
+    id = ward.offer(rounds=3)
+    training = ward.decide(id, approve="ask")
+    ward.site.set_up(Setup(federation="hospitals"))
+    ward.site.note("waits for you", id)
+    assert call(monkeypatch, "federation", "log", ward.site.home, "--last", 1) == 0
+    out = capsys.readouterr().out
+    parts = ('"hospitals" asks this site to help to train', "Target:", "What may leave:", "Rounds: 3.", "Also in [")
+    places = [out.index(each) for each in parts]
+    assert places == sorted(places)
+    assert all(f"Readable by {who}: {what}" in out for who, what in training.readers.items())
 
 
 def test_unknown_and_invalid_settings_are_shown_too():

@@ -224,7 +224,7 @@ def test_log_shows_the_question_once(tmp_path, rows, is_logged):
     if is_logged:
         site.note(training.warning, id)
     site.note("waits for you", id)
-    assert "".join(format_events(select_events(site, 0, False))).count("can work out that value") == 1
+    assert "".join(format_events(site, select_events(site, 0, False))).count("can work out that value") == 1
 
 
 def test_operator_who_refuses_true_values_can_approve_the_remedy_without_them(tmp_path, rows):
