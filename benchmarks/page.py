@@ -1,8 +1,11 @@
 """Write the benchmark pages from the stored results, `benchmarks/results/*.json`.
 
 `docs/benchmarks.md` is the summary, and `docs/benchmarks/` has a page for each topic. `support/topics.py` lists each
-page's questions. The paragraph of a benchmark's docstring that begins with "Reading:" explains its tables.
-Each figure with a `row` is a cell; see `figures.figure`.
+page's questions. A benchmark's docstring explains its tables, from "Reading:" to its end. Each figure with a `row` is a
+cell; see `figures.figure`.
+
+The page of workloads is made from the docstrings of their classes: a description, and then lines such as "Steps: 700",
+each of which becomes a column. The files are parsed and not imported, so that the pages need neither PyTorch nor data.
 """
 
 from __future__ import annotations
@@ -16,8 +19,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from benchmarks.support.paths import RESULTS, ROOT, find_scripts, module_name
-from benchmarks.support.topics import TOPICS, Section, is_timed
+from benchmarks.support.paths import BENCHMARKS, RESULTS, ROOT, find_scripts, module_name
+from benchmarks.support.topics import TOPICS, WORKLOADS, Section, is_timed
 
 DOCS = ROOT / "docs"
 _SUMMARY = """\
@@ -27,15 +30,53 @@ _SUMMARY = """\
 | --- | --- |
 {rows}
 
+The [workloads](benchmarks/workloads.md) are the small trainings on which `split_work` is measured.
+
 ## Reading the tables
 
-- Each benchmark ran on one machine, and timings on an otherwise idle one. Nothing was measured on a real GPU.
-- *Emulated* links are shaped network namespaces between real processes; loopback is no network at all. *Simulated*
-  times come from the simulator's clock.
-- `5 [4, 6]` is a median with its quartiles, and `5 (4 to 6)` a mean of seeds with their range. Both are rounded to
-  their spread. An empty cell does not apply, or was not measured.
-- 2NN is an MLP with two hidden layers of 200 units. [Methods](methods.md) lists the algorithms, and the
-  [glossary](glossary.md) other terms.
+Each benchmark ran on one machine, and timings on an otherwise idle one. Nothing was measured on a real GPU.
+*Emulated* links connect real processes through network namespaces whose rate and delay are limited. *Loopback* means
+that the processes communicate within the machine, without such a limit. *Simulated* times come from the simulator's
+clock, so they follow from the speeds and links that the simulator was given.
+
+A cell holds one number, and its spread if that is known. `5 [4, 6]` is a median with its quartiles, and `5 (4 to 6)` is
+a mean of seeds with their range. Both are rounded to their spread. An empty cell does not apply, or was not measured.
+
+2NN is an MLP with two hidden layers of 200 units. [Methods](methods.md) lists the algorithms, and the
+[glossary](glossary.md) other terms.
+
+### Speed-up
+
+The speed-up is the time that one machine needs for a script, divided by the time that several machines need for the
+same script. It includes the start and the end of the distributed run. A speed-up of 3 means that a run of 60 minutes
+ends after 20. "Times fewer steps" is the same ratio for optimizer steps, and so leaves out the time for communication.
+
+A speed-up is only useful if the model is [as good](#as-good), so the tables show both.
+
+### Budget
+
+A link's budget is the number of bits that it carries during one training step, for each trained parameter. With
+100 Mbit/s, steps of one second and 25 million parameters, the budget is 4 bits. An uncompressed gradient needs 32.
+"At 4 bits" means that each machine's link has this budget. The benchmarks give small models proportionally slow links,
+so that they face the same shortage as a large model on a real link.
+
+### As good
+
+Each workload has a *metric*, such as the loss or the error rate on held-out data. Lower is better. A model is as good
+as one machine's if its metric, averaged over its seeds, does not exceed a *limit*. The limit is the higher of two
+values:
+
+- The worst metric of one machine's three seeds. A smaller difference could be chance.
+- One machine's mean metric with 90 % of the steps. A smaller difference is worth less than a tenth of the training.
+
+To save runs, a benchmark stops at the first value that the model meets. For one seed of real processes, it first tries
+one machine's run with the same seed. Beside a "yes", the limit shown can therefore be stricter than the full one, and
+it can differ between the rows of one workload.
+
+The column "change from the limit" is metric / limit - 1, so a positive change is not as good. It is not the change from
+one machine's *mean*, which is usually higher. The column "limit" of the
+[panel](benchmarks/slow-links.md#is-the-model-as-good-with-any-optimizer) shows how far the limit lies above that mean.
+A row with one seed has no spread, and another seed may reverse a close verdict.
 
 ## Repeating a benchmark
 
@@ -46,6 +87,17 @@ need root. `make bench` runs a quick form of all, and `python -m benchmarks.page
 Timings and speed-ups depend on the machine:
 
 {machines}
+"""
+_WORKLOADS = """\
+# Workloads
+
+These trainings measure `split_work` on the page on [slow links](slow-links.md). They are small, so that two cores can
+play eight machines. Each is written for one machine, and keeps its batch size, learning rate and schedule on several.
+
+"Steps" are the optimizer steps of one machine, and "batch" is the number of samples in each. The metric is computed on
+held-out data, and lower is better. "Warm-up, linear" means that the learning rate rises during the first 6 % of the
+steps, and then falls linearly to 0. "Two drops" multiplies it by 0.2 after 60 % and again after 90 % of the steps.
+"Exponential" lets it fall to a twentieth. "Small MNIST" has 14 x 14 pixels.
 """
 _NUMBER = r"-?\d+(?:,\d{3})*(?:\.\d+)?"
 _WITH_SPREAD = re.compile(rf"({_NUMBER})[^\d\[(]* [\[(]({_NUMBER})(?:,| to) ({_NUMBER})[\])]")
@@ -67,7 +119,37 @@ def render_pages() -> dict[Path, str]:
         heading = f"# {topic.title}\n\nSee [how to read the tables](../benchmarks.md#reading-the-tables).\n"
         sections = [_render_section(each, runs[each], machines) for each in topic.sections if runs[each]]
         pages[DOCS / "benchmarks" / topic.page] = "\n".join([heading, *sections])
+    pages[DOCS / "benchmarks" / "workloads.md"] = _render_workloads()
     return pages
+
+
+def _render_workloads() -> str:
+    """Return the page of workloads. The workloads of a file that have the same fields share a table."""
+    parts = [_WORKLOADS.rstrip()]
+    for title, name in WORKLOADS.items():
+        path = BENCHMARKS / "support" / f"{name}.py"
+        parts += [f"## {title}", _read_explanation(path)]
+        tables: dict[tuple[str, ...], Cells] = {}
+        for workload, fields in read_workloads(path).items():
+            cells = tables.setdefault(tuple(fields), {})
+            for column, text in fields.items():
+                cells["workload", f"`{workload}`", column] = text
+        parts += [_render_table("workload", cells) for cells in tables.values()]
+    return "\n\n".join(parts) + "\n"
+
+
+def read_workloads(path: Path) -> dict[str, dict[str, str]]:
+    """Return the description and the fields of each class in a file whose docstring has fields, by workload name."""
+    workloads = {}
+    for node in ast.parse(path.read_text()).body:
+        if not isinstance(node, ast.ClassDef):
+            continue
+        description, _, rest = (ast.get_docstring(node) or "").partition("\n\n")
+        fields = {key.lower(): text for key, text in re.findall(r"^(\w+): (.+)$", rest, re.MULTILINE)}
+        if fields:
+            name = "-".join(re.findall(r"[A-Z][a-z]*", node.name)).lower()
+            workloads[name] = {"description": " ".join(description.split()), **fields}
+    return workloads
 
 
 def _load_runs(name: str) -> list[Run]:
@@ -93,29 +175,40 @@ def _render_section(section: Section, runs: Sequence[Run], machines: Sequence[st
     for run in runs:
         for figure in run["figures"]:
             place = (figure.get("table", ""), figure.get("row", ""), figure.get("column", ""))
-            is_omitted = any(fnmatchcase(name, pattern) for name in place for pattern in section.omit)
+            is_omitted = any(_matches(name, section.omit) for name in place)
             if figure.get("row") and not is_omitted:
                 cells[place] = cell(figure, section.digits)
                 sources[place] = run
     script = find_scripts()[section.benchmark]
-    tables = [_render_table(title, cells) for title in dict.fromkeys(title for title, _, _ in cells)]
+    titles = [title for title, _, _ in cells]
+    leading = [title for pattern in section.first for title in titles if fnmatchcase(title, pattern)]
+    tables = []
+    for title in dict.fromkeys([*leading, *titles]):
+        remark = "; one seed" if _matches(title, section.one_seed) else ""
+        tables.append(_render_table(title, cells, remark, sort_rows=_matches(title, section.sort)))
     used = sorted({str(machines.index(_describe_machine(run)) + 1) for run in sources.values()})
     commits = dict.fromkeys(run["commit"] for run in sources.values())
     caption = f"`python -m {module_name(script)}` (machine {', '.join(used)}; {', '.join(commits)})"
     return "\n\n".join([f"## {section.question}", _read_explanation(script), *tables, caption]) + "\n"
 
 
+def _matches(name: str, patterns: Iterable[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
 def _read_explanation(script: Path) -> str:
-    """Return the paragraph of a benchmark's docstring on how to read the figures."""
-    paragraphs = (ast.get_docstring(ast.parse(script.read_text())) or "").split("\n\n")
-    reading = next((each for each in paragraphs if each.startswith("Reading:")), "")
-    return " ".join(reading.removeprefix("Reading:").split())
+    """Return the paragraphs of a file's docstring from "Reading:" on, each as one line."""
+    docstring = ast.get_docstring(ast.parse(script.read_text())) or ""
+    _, _, reading = docstring.partition("\nReading:")
+    return "\n\n".join(" ".join(paragraph.split()) for paragraph in reading.split("\n\n"))
 
 
-def _render_table(title: str, cells: Cells) -> str:
-    rows = dict.fromkeys(row for table, row, _ in cells if table == title)
+def _render_table(title: str, cells: Cells, remark: str = "", sort_rows: bool = False) -> str:
+    rows = list(dict.fromkeys(row for table, row, _ in cells if table == title))
+    if sort_rows:
+        rows.sort(key=lambda row: row.partition(": ")[0].casefold())
     columns = dict.fromkeys(column for table, _, column in cells if table == title)
-    header = [title, *(column or "measured" for column in columns)]
+    header = [title + remark, *(column or "measured" for column in columns)]
     body = [[row, *(cells.get((title, row, column), "") for column in columns)] for row in rows]
     return "\n".join(_line(line) for line in (header, ["---"] * len(header), *body))
 
@@ -143,9 +236,12 @@ def cell(figure: Mapping[str, Any], digits: int = 3) -> str:
 
 
 def _round_text(text: str) -> str:
-    """Round a text such as "3.96 (3.80 to 4.10)" to its spread, and leave any other as it is."""
+    """Round a text such as "3.96 (3.80 to 4.10)" to its spread, and leave any other as it is.
+
+    A change with a sign is left, too: it may lie near zero, where its own size says nothing about its precision.
+    """
     match = _WITH_SPREAD.fullmatch(text)
-    if match is None:
+    if match is None or text.startswith("-"):
         return text
     rounded = iter(_round_to_spread(*(float(each.replace(",", "")) for each in match.groups())))
     return re.sub(_NUMBER, lambda _: next(rounded), text)

@@ -19,36 +19,42 @@ pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shared_tensors")
 
 
 @pytest.mark.parametrize(
-    "name",
+    ("name", "verdict"),
     [
-        *("dgd", "easgd", "adpsgd", "asynchrony", "second_server", "ring", "tree", "dedloc"),
-        *("equivocation", "audits", "membership_bound", "information_bound"),
+        ("adpsgd_loss", "yes"),
+        *((name, "under conditions") for name in ("easgd", "asynchrony", "equivocation")),
+        *((name, "not tested") for name in ("adpsgd_speed", "second_server", "dedloc")),
+        *(
+            (name, "code checked")
+            for name in ("dgd", "ring", "tree", "audits", "membership_bound", "information_bound")
+        ),
     ],
 )
-def test_claim_reproduces(name):
+def test_quick_form_meets_its_criterion(name, verdict):
     outcome = CLAIMS[name].measure(True)
-    assert outcome.verdict == "yes", outcome
+    assert outcome.holds, outcome
+    assert CLAIMS[name].judge(outcome) == verdict
 
 
 @pytest.mark.data("mnist/train-images-idx3-ubyte.gz")
 @pytest.mark.usefixtures("data_folder")
 def test_fedavg_needs_no_more_rounds_than_published():
     outcome = CLAIMS["fedavg"].measure(True)
-    assert outcome.verdict == "yes", outcome
+    assert outcome.holds, outcome
 
 
 def test_bounded_staleness_helps_against_random_delays_but_not_against_an_always_slow_worker():
     outcome = CLAIMS["staleness"].measure(True)
     assert outcome.holds, outcome
-    assert outcome.condition == "if delays pass"
+    assert outcome.condition == "on the simulator, if delays are temporary"
 
 
 def test_gaussiank_loses_less_than_two_points():
-    """The claim's limit of 0.5 points is missed, as the table says. This keeps the gap from growing."""
+    """This keeps the gap to uncompressed training from growing. It does not test the paper's claim."""
     assert gaussiank_points_lost() < 2
 
 
-def test_split_inference_beats_the_best_single_machine_with_int8():
+def test_split_inference_is_forecast_to_beat_the_best_single_machine_with_int8():
     outcome = CLAIMS["split_inference"].measure(True)
     assert outcome.holds, outcome
     assert outcome.condition == "with `int8`"

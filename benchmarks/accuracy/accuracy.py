@@ -13,9 +13,15 @@ out, and it says which. --reduced (some 15 minutes) does the recommended codecs 
 messages are far from what they reach. The recommended codecs take an hour, all of them four. `--quick` trains an MLP of
 19,210 parameters on scikit-learn's digits instead.
 
-Reading: Four workers train a ResNet of 77,850 parameters, and a character model. Changes are relative to uncompressed
-training with as many steps. `sampled_k` and `gaussian_k` send 0.1 % of the entries, after a warm-up that accounts for
-most of their bytes. With a third of the steps, sparse codecs lose 9 points.
+Reading: Four simulated workers train a ResNet of 77,850 parameters on CIFAR-10, and a recurrent character model on
+Shakespeare. Each change is relative to uncompressed training with the same seed and as many steps. A cell is the median
+of the seeds, with their range. For accuracy, higher is better; for perplexity, lower is better.
+
+The seeds of one codec differ by up to several points of accuracy, so three of them cannot rank codecs that are a point
+apart. Exact top-k has no run with several seeds, so the table does not show whether `gaussian_k` is worse than it.
+
+`sampled_k` and `gaussian_k` send 0.1 % of the entries, after a warm-up that accounts for most of their bytes. They need
+long runs, because each entry waits many steps for its turn. With a third of the steps, sparse codecs lose 9 points.
 """
 
 from __future__ import annotations
@@ -59,10 +65,10 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "shakespeare": {"steps": 3_600, "batch": 16, "lr": 0.3},
     "digits": {"steps": 1_000, "batch": 16, "lr": 0.1},
 }
-COLUMNS = {
-    "cifar10": "CIFAR-10: change in accuracy, points",
-    "shakespeare": "Shakespeare: change in perplexity",
-    "digits": "digits, points of accuracy",
+TABLES = {
+    "cifar10": "CIFAR-10",
+    "shakespeare": "Shakespeare",
+    "digits": "digits",
 }
 
 
@@ -167,6 +173,14 @@ def report(task: str, planned: list[Run], done: dict[Run, dict[str, Any]]) -> No
             print(f"{task}, {codec}: {pairs[0][0]['failed'] if pairs else 'not done, time was up'}")
 
 
+def describe_median(changes: list[float], unit: str = "") -> str:
+    """Return the median of the seeds' changes, with their range if there are several."""
+    text = f"{statistics.median(changes):+.2f}{unit}"
+    if len(changes) == 1:
+        return text
+    return f"{text} ({min(changes):+.2f} to {max(changes):+.2f})"
+
+
 def report_codec(task: str, codec: str, steps: int, both: list[tuple[dict[str, Any], dict[str, Any]]]) -> None:
     """Record what a codec costs.
 
@@ -176,15 +190,19 @@ def report_codec(task: str, codec: str, steps: int, both: list[tuple[dict[str, A
     if task == "shakespeare":  # higher perplexity is worse
         unit, target = "% of perplexity", -1.0
         seeds = [100 * (1 - math.exp(own["test_loss"] - other["test_loss"])) for own, other in both]
-        text = f"{-statistics.median(seeds):+.2g} %"
+        column = "change in perplexity"
+        text = describe_median([-each for each in seeds], " %")
     else:
         unit, target = "points of accuracy", -0.5
         seeds = [100 * (own["accuracy"] - other["accuracy"]) for own, other in both]
-        text = f"{statistics.median(seeds):+.2f}"
+        column = "change in accuracy, points"
+        text = describe_median(seeds)
     advised = codec in codings.RECOMMENDED
-    place = {"table": "codec", "row": codec if advised else ""}
+    place = {"table": TABLES[task], "row": codec if advised else ""}
     name, goal = f"{task}: {codec} over dense, {unit}", target if advised else None
-    figure(name, statistics.median(seeds), goal, seeds=seeds, steps=steps, **place, column=COLUMNS[task], text=text)
+    figure(name, statistics.median(seeds), goal, seeds=seeds, steps=steps, **place, column=column, text=text)
+    figure(f"{task}: {codec}, seeds", len(seeds), **place, column="seeds")
+    figure(f"{task}: {codec}, steps", steps, **place, column="steps")
     if task != "shakespeare":
         figure(f"{task}: {codec}, bytes per message", both[0][0]["bytes"], **place, column="bytes per message")
 

@@ -5,9 +5,14 @@ difference, and how often a method with 0.78 is shown to be worse than others wi
 trained with many seeds, and again with another learning rate. Each comparison takes some of these runs at random, and
 none twice, as if they were those of two recipes.
 
-Reading: Results are drawn from known distributions. Intervals should contain the true mean in 97 % of cases, and false
-alarms should be at most 3 %, give or take 0.8 points. Parentheses hold the rate of Tukey's test. In the last table,
-seven methods have a mean of 0.95 and one of 0.78; SD is their standard deviation.
+Reading: The results of the seeds are drawn from known distributions, so the truth is known. An interval should contain
+the true mean in 97 % of the cases, and at most 3 % of the comparisons of equal methods should report a difference.
+Chance moves these rates by up to 0.8 points.
+
+Tukey's test is shown for comparison. It assumes that all methods are equally noisy, and raises many false alarms if
+they are not.
+
+In the last table, seven methods have a mean of 0.95, and one has 0.78. SD is the standard deviation between seeds.
 """
 
 from __future__ import annotations
@@ -103,8 +108,11 @@ def families(times: int) -> None:
             figure(
                 f"equal methods that show a difference, {name}, {seeds} seeds", float(share), unit="%",
                 table="false alarms: comparisons of equal methods that report a difference",
-                row=name, column=f"{seeds} seeds",
-                text=f"{share:.1f} % ({tukey:.1f} %)",
+                row=name, column=f"{seeds} seeds", text=f"{share:.1f} %",
+            )  # fmt: skip
+            figure(
+                f"equal methods that show a difference by Tukey's test, {name}, {seeds} seeds", float(tukey), unit="%",
+                table="false alarms of Tukey's test", row=name, column=f"{seeds} seeds", text=f"{tukey:.1f} %",
             )  # fmt: skip
     for seeds in (3, 5):
         for name, deviations in BEHIND.items():

@@ -8,12 +8,23 @@ count.
 with the reason, if QUORATE_DATA lacks its data set: FedAvg, SCAFFOLD, DRACO, proof of learning and deep leakage
 need MNIST or CIFAR-10.
 
-Reading: "Faster" means at least 1.2x. Claims are paraphrased. Models are
-mostly small MLPs, and networks simulated; recipes list their deviations. ADPSGD's links are fitted to its published
-speed-up. SCAFFOLD runs 30 rounds on MNIST, not 1,000 on EMNIST. Here, brackets hold confidence intervals. The last
-column names recipes (with a slash) or benchmarks; `--quick` runs a small form of every claim. Not run, for lack of time
-or data: FedAvg on CIFAR-10, Shakespeare or with a non-IID CNN, ADPSGD on ImageNet, DRACO with ResNet-18. ByzFL's heat
-maps have no numbers to compare.
+Reading: Each row paraphrases a claim, and says what our measurement shows about it. The verdicts mean:
+
+**Yes:** we compared the method with the right baseline, and the claim held. **Under conditions:** it held, but only in
+a narrower setting than the paper's, which the row names. **No:** we tested it, and it did not hold.
+
+**Not tested:** our figure can neither confirm nor refute the claim. Either the right baseline or several seeds are
+missing, or the gain comes from another part of Quorate, or the figure follows from inputs that we chose.
+
+**Code checked:** the claim is a theorem or a property of our own design. The measurement agrees with it, which shows
+that our code is right, but reproduces no experiment.
+
+The models are mostly small MLPs, and the networks are simulated. Each recipe lists its deviations from the paper.
+"Faster" means at least 1.2 times as fast. The column "run" names recipes (with a slash) or a benchmark. The last table
+has the measurements. There, square brackets hold the confidence interval of a mean of three seeds.
+
+For lack of time or data, we did not run FedAvg on CIFAR-10, on Shakespeare or with a non-IID CNN, ADPSGD on ImageNet,
+or DRACO with ResNet-18. ByzFL's heat maps have no numbers to compare with.
 """
 
 from __future__ import annotations
@@ -22,7 +33,7 @@ import argparse
 import json
 import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import torch
@@ -38,7 +49,7 @@ CLAIMS = {
     for topic in (convergence, communication, inference, untrusted_workers, leakage)
     for each in topic.CLAIMS
 }
-VERDICTS = ("yes", "under conditions", "no", "not measured")
+VERDICTS = ("yes", "under conditions", "no", "not tested", "code checked", "not measured")
 
 
 def record_claim(claim: Claim, quick: bool) -> str:
@@ -48,44 +59,39 @@ def record_claim(claim: Claim, quick: bool) -> str:
     except NotMeasured as reason:
         print(json.dumps({"skipped": f"{claim.method}: {reason}"}), flush=True)
         if not quick:
-            record_row(claim, "", "not measured")
+            record_row(claim, "not measured", str(reason), {})
         return "not measured"
+    verdict = claim.judge(outcome)
     if quick:
-        figure(
-            claim.method,
-            None,
-            claim=claim.statement,
-            text=outcome.text,
-            verdict=outcome.verdict,
-            condition=outcome.condition,
-        )
+        figure(claim.method, None, claim=claim.statement, measured=outcome.figures, verdict=verdict)
     else:
-        record_row(claim, outcome.text, outcome.verdict, outcome.condition)
-    return outcome.verdict
+        record_row(claim, verdict, claim.explain(outcome), outcome.figures)
+    return verdict
 
 
-def record_row(claim: Claim, text: str, verdict: str, condition: str = "") -> None:
-    """Record the cells of a claim."""
+def record_row(claim: Claim, verdict: str, remark: str, figures: Mapping[str, str]) -> None:
+    """Record the cells of a claim, and its figures in a table of their own."""
     cell = partial(figure, value=None, table="method", row=claim.method)
-    shown = f"only {condition}" if verdict == "under conditions" else verdict
     cell(f"{claim.name}: claim", column="claim", text=claim.statement)
-    cell(f"{claim.name}: figure", column="Quorate", text=text)
-    cell(f"{claim.name}: verdict", column="reproduces?", text=shown, verdict=verdict)
+    cell(f"{claim.name}: verdict", column="reproduced?", text=verdict, verdict=verdict)
+    cell(f"{claim.name}: remark", column="why", text=remark)
     cell(f"{claim.name}: run", column="run", text=f"`{claim.run}`")
+    method = claim.method.partition(" (")[0]
+    for quantity, text in figures.items():
+        figure(f"{claim.name}: {quantity}", None, table="measurement", row=f"{method}: {quantity}", text=text)
 
 
 def record_count(verdicts: Sequence[str]) -> None:
     """Record how many claims have each verdict."""
     counts = Counter(verdicts)
-    text = ", ".join(f"{counts[each]} {each}" for each in VERDICTS if counts[each])
-    row = f"**All {len(verdicts)} claims**"
-    figure("claims that reproduce", counts["yes"], table="method", row=row, column="reproduces?", text=text)
+    for verdict in VERDICTS:
+        figure(f"claims: {verdict}", counts[verdict], table="verdict", row=verdict, column="claims")
 
 
 def main() -> None:
     """Measure the chosen claims, and count the verdicts."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--only", nargs="+", choices=[*CLAIMS, "draco", "gaussiank"], help="default: all")
+    parser.add_argument("--only", nargs="+", choices=[*CLAIMS, "adpsgd", "draco", "gaussiank"], help="default: all")
     parser.add_argument("--quick", action="store_true")
     options = parser.parse_args()
     torch.set_num_threads(1)
@@ -97,7 +103,7 @@ def main() -> None:
             verdicts.append(read_stored("papers")[f"{name}: verdict"]["verdict"])
     record_count(verdicts)
     if not (options.only or options.quick or os.environ.get(PRINT_ONLY)):
-        (RESULTS / "papers.json").unlink(missing_ok=True)  # earlier runs of single rows would set the rows' order
+        (RESULTS / "papers.json").unlink(missing_ok=True)  # stored runs of single rows would set the rows' order
 
 
 if __name__ == "__main__":

@@ -11,9 +11,16 @@ Then the time: the same meetings on the simulator's clock, over averaging every 
 computation that the paper's speed-ups imply for a period of 8 without overlap (its rival's; (1 + r) / (1 + r / 8)):
 0.16 and 0.32 on its links of 100 Gbit/s, 0.56 and 1.26 at 10 Gbit/s. Published: 1.14 to 1.27, and 1.46 to 1.95.
 
+These links are fitted to the published speed-ups, so the simulated ones agree by construction, and reproduce nothing.
+
 Source: Jiang and Agrawal, arXiv 2007.06134. One torch thread a run, two runs at once.
 
-Reading: Short runs of sixteen workers. The table of claims compares with a constant period that averages equally often.
+Reading: Sixteen simulated workers make a short run, and the table shows the final training loss. Averaging in every
+step has one seed, and the adaptive period the median of three. The adaptive period averages five or six times less
+often, and ends with a higher loss.
+
+The paper's claim is that it beats a constant period that averages equally often. The [table of
+claims](#does-quorate-reproduce-published-results) has that comparison.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from benchmarks.claims.claim import FASTER, Outcome, claim
+from benchmarks.claims.claim import FASTER, Evidence, Outcome, claim
 from quorate.runs.final_model import Final
 from quorate.runs.recipe.cluster_file import load_tiers
 from quorate.serving.placement import exits
@@ -61,15 +61,23 @@ def _forecast_speed_up(final: Final, codec: str | None) -> float:
     return single / plan.best.forecast.seconds
 
 
-@claim("Distributed inference (Kang 2017)", "a split beats device and cloud", "accuracy.papers")
+@claim(
+    "Distributed inference (Kang 2017)",
+    "a split beats both device and cloud",
+    "accuracy.papers",
+    "No latency was measured. The figures are our planner's forecasts for AlexNet, from device speeds and a link of"
+    " 5 Mbit/s that we chose. Most of the gain needs our `int8` codec, and the cloud's input is not"
+    " compressed as JPEG.",
+    Evidence.INSUFFICIENT,
+)
 def split_inference(quick: bool) -> Outcome:
     """A split that loses at most 0.5 points of accuracy is faster than the best single machine."""
     final = _train_last_layer(4 if quick else 200)
     plain = _forecast_speed_up(final, None)
     quantised = _forecast_speed_up(final, "int8")
     condition = "" if plain >= FASTER else "with `int8`"
-    text = f"AlexNet, 5 Mbit/s, forecast: {plain:.1f}x; `int8` {quantised:.1f}x"
-    return Outcome(text, max(plain, quantised) >= FASTER, condition)
+    figures = {"forecast speed-up": f"{plain:.1f}x", "forecast speed-up with `int8`": f"{quantised:.1f}x"}
+    return Outcome(figures, max(plain, quantised) >= FASTER, condition)
 
 
 CLAIMS = (split_inference,)

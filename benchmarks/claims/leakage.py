@@ -8,9 +8,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from benchmarks.claims.claim import Outcome, claim
+from benchmarks.claims.claim import Evidence, Outcome, claim
 from benchmarks.claims.measuring import read_stored, require_data, run_quick_form
 from benchmarks.privacy import gradient_inversion
+from benchmarks.support.speed_ups import format_with_range
 from quorate.core.prng import Rand
 from quorate.privacy.leakage import bounds
 from quorate.tasks.digits import digits
@@ -19,7 +20,13 @@ from quorate.tasks.mnist import mnist
 MEMBERS = 100
 
 
-@claim("Deep leakage (Zhu 2019)", "a gradient reveals its image", "privacy.gradient_inversion")
+@claim(
+    "Deep leakage (Zhu 2019)",
+    "a gradient reveals its image",
+    "privacy.gradient_inversion",
+    "The network is untrained and has sigmoids, as in the paper. The attack is our implementation of gradient"
+    " inversion.",
+)
 def deep_leakage(quick: bool) -> Outcome:
     """Each image is recovered up to rounding (60 dB) from the gradient of the paper's kind of network."""
     if quick:
@@ -29,7 +36,7 @@ def deep_leakage(quick: bool) -> Outcome:
     else:
         stored = read_stored("gradient_inversion")["sigmoids, gradient of one image: median PSNR, dB"]
         share = stored["exact"] / stored["trials"]
-    return Outcome(f"{100 * share:.0f} % of MNIST trials", share == 1)
+    return Outcome({"MNIST images recovered": f"{100 * share:.0f} %"}, share == 1)
 
 
 def _brier_scores(seed: int) -> Tensor:
@@ -55,7 +62,13 @@ def _attack_success(members: Tensor, others: Tensor, threshold: float) -> float:
     return float((members <= threshold).double().mean() + (others > threshold).double().mean()) / 2
 
 
-@claim("Membership bound (Del Grosso 2021)", "overfitting guarantees an attack's success", "accuracy.papers")
+@claim(
+    "Membership bound (Del Grosso 2021)",
+    "overfitting guarantees an attack's success",
+    "accuracy.papers",
+    "The bound is a theorem. We compute it for MLPs that we overfit on purpose.",
+    Evidence.CHECK,
+)
 def membership_bound(quick: bool) -> Outcome:
     """The bound exceeds guessing, and an attack reaches it with a threshold that was chosen on another model."""
     threshold, _ = bounds.threshold_attack(*_brier_scores(0))
@@ -63,10 +76,17 @@ def membership_bound(quick: bool) -> Outcome:
     members, others = torch.cat([_brier_scores(1 + seed) for seed in range(models)], dim=1)
     bound = bounds.del_grosso_bound(members, others, limit=2.0)
     success = _attack_success(members, others, threshold)
-    return Outcome(f"attack {success:.2f}, lower bound {bound:.2f}", 0.5 < bound <= success)
+    figures = {"accuracy of the attack": f"{success:.2f}", "lower bound": f"{bound:.2f}"}
+    return Outcome(figures, 0.5 < bound <= success)
 
 
-@claim("Mutual information (Pinsker's inequality)", "limits every attack's success", "accuracy.papers")
+@claim(
+    "Mutual information (Pinsker's inequality)",
+    "limits every attack's success",
+    "accuracy.papers",
+    "The bound is a theorem. We compute it for a linear regression, where the optimal attack is known.",
+    Evidence.CHECK,
+)
 def information_bound(quick: bool) -> Outcome:
     """The bound is below 1, and the optimal attack on a target of a linear regression does not exceed it."""
     generator = Rand(0).generator()
@@ -81,18 +101,30 @@ def information_bound(quick: bool) -> Outcome:
     members, others = prior.log_prob(candidates) - posterior.log_prob(candidates)
     success = _attack_success(members, others, threshold=0.0)  # the likelihood-ratio test
     bound = bounds.success_of_information(float(bounds.information_of_targets(x)[0]))
-    return Outcome(f"linear regression: optimal attack {success:.2f}, upper bound {bound:.2f}", success <= bound < 1)
+    figures = {"accuracy of the optimal attack": f"{success:.2f}", "upper bound": f"{bound:.2f}"}
+    return Outcome(figures, success <= bound < 1)
 
 
-@claim("NoPeek (Vepakomma 2020)", "hinders reconstruction, keeps accuracy", "papers/nopeek_2020*")
+@claim(
+    "NoPeek (Vepakomma 2020)",
+    "hinders reconstruction, and keeps accuracy",
+    "papers/nopeek_2020*",
+    "Our criterion is that at most half of the attack's gain remains, for at most 2 points. We chose the weight and"
+    " the steps to meet it, and the range of the seeds includes failure on both counts.",
+)
 def nopeek(quick: bool) -> Outcome:
     """At most half of the attack's gain over the mean image remains, for at most 2 points of accuracy."""
     figures = run_quick_form("nopeek") if quick else read_stored("nopeek")
     share = figures["claim: share of the attack's gain that remains"]
-    lost = figures["claim: points of accuracy lost"]["value"]
-    spread = f"{100 * min(share['seeds']):.0f} to {100 * max(share['seeds']):.0f}"
-    text = f"{100 * share['value']:.1f} % of the attack's gain remains (seeds: {spread}), for {lost:.1f} points"
-    return Outcome(text, share["value"] <= 0.5 and lost <= 2, "at a deep cut, with noise")
+    lost = figures["claim: points of accuracy lost"]
+    shown = {
+        "share of the attack's gain that remains": format_with_range(
+            [100 * each for each in share["seeds"]], ".1f", " %"
+        ),
+        "points of accuracy lost": format_with_range(lost["seeds"], ".1f"),
+    }
+    holds = share["value"] <= 0.5 and lost["value"] <= 2
+    return Outcome(shown, holds, "at a deep cut, and with noise that the paper does not add")
 
 
 CLAIMS = (deep_leakage, membership_bound, information_bound, nopeek)

@@ -4,9 +4,11 @@
     python -m benchmarks.diagnostics.diagnosis             # 60 broken and 40 healthy ones
     python -m benchmarks.diagnostics.diagnosis --seed 1    # other trainings
 
-Reading: Runs are drawn from ten task families, six programs and 21 kinds of injected faults, of which the diagnosis
-cannot recognise three. A healthy run improves on a constant prediction by at least 90 % as much as a plain PyTorch
-loop.
+Reading: Each run is drawn at random from ten families of tasks and six programs. A broken run also gets one of 21 kinds
+of injected faults, three of which the diagnosis cannot recognise.
+
+A run counts as healthy if it improves on a constant prediction by at least 90 % as much as a plain PyTorch loop does.
+Any cause that the diagnosis names for such a run is a false alarm.
 """
 
 import argparse

@@ -13,9 +13,14 @@ clients train alone, and one that is trained on pooled data with the same settin
 Two processes of one thread train at once, cheap settings first; `--minutes` ends each part in time. `--models 2nn cnn`
 adds the CNN, which takes fifty times as long. `--quick` has one setting of each part.
 
-Reading: All runs are simulated. The first table counts rounds on MNIST, with 10 of 100 clients in each; E is the number
-of local epochs. The others test on data like each client's own. The pooled model was not tuned, and for MovieLens it
-lacks the federated model's private vector for each user.
+Reading: All runs are simulated. The first table counts the rounds until a test accuracy on MNIST, with 10 of 100
+clients in each round. E is the number of local epochs.
+
+The other tables compare the federated model with one that each client trains alone, and with one that is trained on the
+pooled data. Each client tests them on data like its own.
+
+The pooled model has the federation's settings, and was not tuned. For MovieLens, it also lacks the private vector that
+the federated model has for each user. Where it loses, that therefore does not show that federating beats pooling.
 """
 
 from __future__ import annotations

@@ -9,7 +9,8 @@ after a round are compared with the loop's, in float32 and float64.
 a line of JSON (`pfl_sim.py`, `flower_sim.py`, `fedlab_sim.py`), each run by the interpreter that `--pfl`, `--flower` or
 `--fedlab` names. `--quick` trains one model for 5 rounds, twice.
 
-Reading: Each client trains one epoch in batches of 10, on random examples of MNIST's shape. The versions are
+Reading: Each client trains one epoch in batches of 10, on random examples of MNIST's shape. The other simulators and a
+plain loop train the same clients, and their CPU time per round is given as a multiple of Quorate's. The versions are
 pfl-research 0.6.0, Flower 1.41 and FedLab 1.3.0.
 """
 

@@ -10,9 +10,11 @@ Then again, while the server is killed three times, one client is killed and ret
 
 `--quick` has fewer rounds of `round`, `slow` and `mnist`, and no failures.
 
-Reading: The first three rows time a round without training, with mutual TLS on loopback or an emulated link. On MNIST,
-five clients have two digits each. With failures, the server is killed three times, one client is killed and returns,
-and another joins late.
+Reading: Server and clients are real processes with mutual TLS, on loopback or an emulated link. The first three rows
+time a round without training, so they show the cost of the protocol alone.
+
+In the other rows, five clients train on MNIST, and each has only two digits. In the run with failures, the server is
+killed three times, one client is killed and returns, and another joins late.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ The 2NN of McMahan et al. on MNIST with two clients: a SuperLink with TLS and no
 and then Quorate's own server and clients. With `--kill`, the ServerApp is killed in the second round, and another run
 resumes from its folder. It needs an environment with the extra `flower`. `--quick` has two rounds.
 
-Reading: The same recipe trains an MLP on loopback, under Flower 1.41 and under Quorate's server.
+Reading: The same recipe trains an MLP on loopback, once on the runtime of Flower 1.41 and once with Quorate's own
+server. The last column checks that the runtime does not change the result.
 """
 
 from __future__ import annotations

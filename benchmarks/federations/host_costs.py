@@ -1,8 +1,13 @@
 """What the rounds of `federation=` cost the server and a worker, with the tensors of GPT-2.
 
-Reading: Times are CPU time per parameter (the server's also per worker) for one exchange of GPT-2's tensors, with TLS;
-a worker's is that of its training thread. Copies are peak memory above an idle server or the script alone, in multiples
-of the model. Emulated GPUs send zeros.
+Reading: Server and workers exchange the tensors of GPT-2 over TLS. The row names the program, the codec, the millions
+of parameters and the workers. Emulated GPUs send zeros.
+
+Times are CPU time for one exchange, per parameter. The server's is also divided by the number of workers, and a
+worker's is that of its training thread.
+
+Copies are peak memory in multiples of the model's size. The server's are counted above an idle server, and a worker's
+above the script without Quorate.
 """
 
 from __future__ import annotations

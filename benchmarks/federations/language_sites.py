@@ -10,8 +10,11 @@ trains as long as all together, and without noise, the best of its epochs counts
 
 `--quick` trains a model with random weights for a moment, which only shows that all works.
 
-Reading: Each site has one play of Shakespeare. Perplexity is that of held-out paragraphs; lower is better. Rows with an
-epsilon use DP-SGD.
+Reading: Three sites adapt a pretrained language model, each with paragraphs from one play of Shakespeare. They train
+either alone or as a federation. The tables show the perplexity on each site's held-out paragraphs, and lower is better.
+
+The rows with an epsilon use DP-SGD to protect each paragraph. With so few paragraphs, its noise costs more than the
+federation gains.
 """
 
 from __future__ import annotations

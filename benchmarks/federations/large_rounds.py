@@ -17,8 +17,13 @@ aggregator.
 
 Eight clients need 12 GB. The full run takes 8 minutes; `--quick` has a model of 50 MB.
 
-Reading: Server and clients share two cores and one disk. The second and third rows are baselines without Quorate.
-Memory is the peak above that with a tiny model.
+Reading: The server and the clients share two cores and one disk. The first table times a round without training,
+relative to sending the same bytes over bare TLS sockets.
+
+Its second and third rows are baselines without Quorate. The third adds the checksums and the writes to disk that any
+durable protocol needs, so it is the fairer comparison.
+
+The second table shows the peak memory above that of the same process with a tiny model.
 """
 
 from __future__ import annotations

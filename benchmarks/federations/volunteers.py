@@ -10,8 +10,11 @@ need for its final loss, so they take 1.3 times its steps. The network is laid o
 With `--hivemind PYTHON`, an interpreter that has hivemind, as many of its peers then train the same model in the same
 network for the same time, and come and go alike; none of them forges.
 
-Reading: A small GPT trains over emulated uplinks of 5 or 20 Mbit/s. Every 20 seconds, a volunteer is killed or joins.
-Two forge gradients, in Quorate's run only. The stable cluster is simulated.
+Reading: Twelve volunteers train a small GPT over emulated uplinks of 5 or 20 Mbit/s. Every 20 seconds, one is killed or
+a new one joins. In Quorate's run, two of them also forge gradients. hivemind's peers come and go alike, but none
+forges.
+
+The stable cluster is simulated. It has the same batch and optimizer, but no failures and no forgers.
 """
 
 from __future__ import annotations

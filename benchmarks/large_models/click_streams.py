@@ -5,8 +5,9 @@ and system time of all processes and threads, from start to end; only Quorate's 
 those of `benchmarks/support/click_rows.py`; 20 million take 11 GB in both formats. Quorate also trains on the first
 tenth, for its memory. Needs `make bench-peers`, or `--vw` with a folder of `pip install --target FOLDER vowpalwabbit`.
 
-Reading: Both train logistic regression on hashed features of generated files. On the smaller file, start-up lowers the
-rate.
+Reading: Both train a logistic regression on hashed features, in one pass over generated files. The rate counts the CPU
+time of the whole process. It is therefore lower on the smaller file, where the start-up weighs more. That row shows
+that Quorate's memory does not grow with the file.
 """
 
 from __future__ import annotations

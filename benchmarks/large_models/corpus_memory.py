@@ -6,7 +6,8 @@ of the data. The tokens are the bytes of `gpt`, or those of GPT-2.
 
 Takes about ten minutes; `--quick` prepares 2 MB, with bytes only.
 
-Reading: The peak of the whole process, including PyTorch and `transformers`.
+Reading: A process reads, tokenises and packs 100 MB of generated text, in the form that the row names. The table shows
+the peak memory of the whole process, which includes PyTorch and `transformers`.
 """
 
 from __future__ import annotations

@@ -6,8 +6,10 @@ bits. The plain loop computes in bfloat16 on the stored weights, and takes the 4
 
 Takes about a minute and a half; `--quick` takes smaller models, whose figures are rough.
 
-Reading: Computed from the peak memory of two model sizes, from loading to saving. With 4 bits (nf4), the peak of `peft`
-is higher, although its final weights are smaller.
+Reading: Two models that differ only in their number of blocks are trained with LoRA. The difference of their peak
+memory, from loading to saving, is divided by the difference of their parameters.
+
+With 4 bits (nf4), the final weights of `peft` are smaller than with bfloat16, but its peak is higher.
 """
 
 from __future__ import annotations

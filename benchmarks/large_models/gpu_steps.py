@@ -3,10 +3,15 @@
 Each emulated launch takes 5 µs plus its bytes at 1 TB/s, and copies to the host run at 12 GB/s. Operators, which
 include views, and waits are the median of a step, less those of the script alone.
 
-Reading: All figures are emulated; none is from a GPU. The model has 124 million parameters, a step takes 100 ms, and
-links have 1 Gbit/s. Host code shares two cores with the emulation, so `auto` sends less often than the link allows.
-"Computing" is the share of time in the script's kernels, on the worst worker in steps 100 to 200; it is lower at the
-start. `auto` does not see the waiting in a script's own all-reduce.
+Reading: All figures come from an emulated GPU, and none from a real one. The model has 124 million parameters, a step
+takes 100 ms, and the links have 1 Gbit/s. The host's code shares two cores with the emulation, so `auto` sends less
+often than the link would allow.
+
+"Computing" is the share of the time that the GPU spends in the script's own kernels. It is that of the worst worker in
+steps 100 to 200, and is lower at the start of a run.
+
+The last column is the error of the waiting time that `auto` prints, in percentage points. `auto` does not see the
+waiting in a script's own all-reduce, so it errs more there.
 """
 
 from __future__ import annotations

@@ -5,8 +5,11 @@ speed stands beside the forecast of `quorate place`. Then the machines of a smal
 they write, by SIGKILL, and started anew, while the first has spares of their blocks; the texts have to be those of one
 machine that nobody has disturbed.
 
-Reading: Each machine is one thread, on emulated links. The forecast is that of `quorate place`. In the test of
-failures, the first of three machines holds spare copies of the others' layers.
+Reading: Each machine is one thread that holds some of the model's layers, and the links are emulated. The forecast is
+that of `quorate place`.
+
+The first two rows test failures on a small model. Its three machines are killed again and again while they generate
+text. The first one holds spare copies of the others' layers, so that the text can continue.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ of them, as the kernel reports it. The pretrained model is a Llama with random w
 
     python -m benchmarks.large_models.memory_forecast [--quick] [CASE ...]
 
-Reading: The peak resident memory of the largest process, in short runs. All models but the CNN are small language
-models.
+Reading: Each case runs for a few steps. The measured value is the peak resident memory of its largest process, and the
+forecast is what `quorate check` prints for it. All models but the CNN are small language models.
 """
 
 from __future__ import annotations

@@ -8,7 +8,9 @@ and whether both end with the same bits.
 Models: 8 layers of 1024 or 2560 with batches of 128; a transformer of 4 layers of 256 with batches of 16 x 64 tokens.
 Twelve minutes on two idle cores; `--quick` has one model, one schedule and two pairs.
 
-Reading: Two processes, compared with `torch.distributed.pipelining`. Both end with bitwise equal parameters.
+Reading: Two processes train the same model with Quorate's `pipeline` and with `torch.distributed.pipelining`, and both
+end with bitwise equal parameters. Each cell divides Quorate's value by PyTorch's. 1F1B is the schedule that alternates
+one forward and one backward pass.
 """
 
 from __future__ import annotations

@@ -8,8 +8,11 @@ so it also runs its self-check and its diagnosis, and writes a checkpoint and a 
 Takes about 10 minutes; `--quick` trains pythia-14m for 4 steps, without the experiments that the diagnosis runs on
 so cheap a training.
 
-Reading: One worker fine-tunes a language model for 12 steps. The recipe's step includes its share of a checkpoint every
-100 steps.
+Reading: One worker fine-tunes a language model for 12 steps, once with a recipe and once with a plain PyTorch loop.
+Each cell divides the recipe's value by the loop's, so the recipe costs more above 1.
+
+The time of the process includes the recipe's self-check, diagnosis and report, which weigh much in so short a run. The
+time of a step includes its share of a checkpoint every 100 steps.
 """
 
 from __future__ import annotations

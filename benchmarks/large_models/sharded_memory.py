@@ -7,8 +7,11 @@ of one process with the whole model.
 
 Takes about a minute; `--quick` leaves out `fully_shard`.
 
-Reading: 40 million parameters and Adam's state take 640 MB. Peaks are per process, without the limit. `sharded_sgd` has
-`shards = "parameters"`; `fully_shard` is FSDP2.
+Reading: The model has 40 million parameters, which take 640 MB together with their gradients and Adam's state. That
+exceeds the limit of one process, so it can only train if two processes divide it.
+
+The peak memory is that of one process, in a second run without the limit. It is relative to the 646 MB of a single
+process with the whole model. `sharded_sgd` runs with `shards = "parameters"`, and `fully_shard` is PyTorch's FSDP2.
 """
 
 from __future__ import annotations
@@ -197,8 +200,6 @@ def main() -> None:
         whole = whole or peak
         target = 0.65 if way == "sharded_sgd" else None
         place = {"table": "method", "row": TITLES[way], "column": "relative peak memory"}
-        if way == "one process":
-            place["text"] = f"1 ({whole:.0f} MB)"
         what = f"peak of {way} over that of one process"
         figure(what, peak / whole, target, at_least=False, peak_mb=round(peak), **place)
 

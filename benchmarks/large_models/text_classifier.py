@@ -9,8 +9,10 @@ contenders are new processes that take turns.
 The folder of data sets needs `banking/train.csv` and `banking/test.csv`, from `banking_data` of
 github.com/PolyAI-LDN/task-specific-datasets. Takes about 3 minutes; `--quick` takes 2 classes.
 
-Reading: Below 1, Quorate needs less. It fine-tunes without dropout, which saves time, so `Trainer` runs both with and
-without. Figures are medians over seeds.
+Reading: Both fine-tune all-MiniLM-L6-v2 for one epoch on 12 classes of BANKING77. The figures are medians over seeds.
+In the last column, a value below 1 means that Quorate needs less time.
+
+Quorate fine-tunes without dropout, which saves time. For a fair comparison, `Trainer` runs both with and without it.
 """
 
 from __future__ import annotations

@@ -9,8 +9,11 @@ at all. MNIST has a network of 26,010 parameters. delta = 1e-5; epsilon is compu
 tutorials/README.md, commit 047e1ee): MNIST, the same network, learning rate 0.32, noise 1.2, norm 1, batches of 256 and
 10 epochs. `--quick` protects examples of Adult only, with one epsilon and one epoch.
 
-Reading: "Examples" protects single examples (DP-SGD), and "clients" each of 1,000 clients; delta is 1e-5. In the second
-table, the noise is the same, but Quorate's accounting is tighter. Its accuracy is of one seed, the tutorial's of ten.
+Reading: "Examples" protects each single example, by DP-SGD. "Clients" protects all the data of each of 1,000 clients. A
+lower epsilon is a stronger guarantee, and delta is 1e-5. Each of Quorate's accuracies comes from one seed.
+
+The second table repeats a run from TensorFlow Privacy's tutorial, whose accuracy is that of ten seeds. Both add the
+same noise. Quorate reports a lower epsilon only because its accounting is tighter.
 """
 
 from __future__ import annotations

@@ -7,8 +7,12 @@ share of correct labels, and the PSNR of the mean image, which needs no update. 
 each cell: true images above, recovered ones below. One model takes 5 to 20 minutes on one core; `--quick` has one
 model, four updates and two trials.
 
-Reading: Columns are models for MNIST. Each cell gives the median PSNR in dB of the best recovered image, and the trials
-that recover it up to rounding. From 30 dB on, an image looks like the true one; guessing reaches 12 to 20 dB.
+Reading: A server attacks the updates of untrained models for MNIST, which the columns name. Each trial counts the best
+image that any of our attacks recovers.
+
+The first table gives the median of its peak signal-to-noise ratio (PSNR). From 30 dB on, an image looks like the true
+one, whereas guessing reaches 12 to 20 dB. The second table counts the trials that recover an image up to rounding,
+which means at least 60 dB.
 """
 
 from __future__ import annotations
@@ -158,10 +162,10 @@ def measure(model: str, number: int, trials: int, given: argparse.Namespace, dat
     figure(
         f"{model}, {setting.name}: median PSNR, dB",
         middle,
-        table="the server sees",
+        table="PSNR in dB if the server sees",
         row=setting.name,
         column=f"`{model}`",
-        text=f"{middle:.1f}, {exact} of {trials}",
+        text=f"{middle:.1f}",
         quartiles=[low, high],
         exact=exact,
         trials=trials,
@@ -169,6 +173,8 @@ def measure(model: str, number: int, trials: int, given: argparse.Namespace, dat
         chance=sum(each.chance for each in best) / trials,
         correct_labels=right,
     )
+    place = {"table": "exact recoveries if the server sees", "row": setting.name, "column": f"`{model}`"}
+    figure(f"{model}, {setting.name}: exact recoveries", exact, text=f"{exact} of {trials}", **place)
     if number == 0:
         figure(f"{model}: lowest PSNR of one image from its gradient, dB", min(values), 60.0)
         figure(f"{model}: correct labels, %", right, 100.0)

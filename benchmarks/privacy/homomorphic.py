@@ -9,8 +9,10 @@ processor time and bytes are measured with SEAL, and with OpenFHE if a Python ha
 Processor time includes the helper process of OpenFHE. A full run takes about 3 minutes and 3 GB of memory; `--quick`
 has 10^5 parameters.
 
-Reading: One round with 10 clients, five key holders and a million parameters. Masks are ordinary secure aggregation,
-without its key exchange. The owner of TenSEAL's single key can decrypt each update.
+Reading: The figures are those of one round with ten clients, five key holders and a million parameters.
+
+The last two rows are for comparison. "Masks" are ordinary secure aggregation, without its key exchange. TenSEAL has a
+single key, so it protects less: the key's owner can decrypt each client's update.
 """
 
 from __future__ import annotations

@@ -11,8 +11,11 @@ Then the processor seconds for 64 shadow models at once, and for the plain loop,
 Last, the updates of a federation on the digits, each by itself and as their mean, after 10 rounds of 2 epochs. A full
 run takes 4 minutes on one idle core; `--quick` has fewer models, epochs and seeds.
 
-Reading: TPR and FPR are the true and false positive rates; an AUC of 0.5 is guessing. LiRA uses 63 shadow models, and
-the `tables` data are generated. In the second table, a federation's server attacks updates on `digits`.
+Reading: An attacker guesses whether a sample was in the training data. TPR and FPR are its true and false positive
+rates. An AUC of 0.5 means guessing, and 1 means certainty.
+
+In the first table, the attacker has the trained model. LiRA, the stronger attack, also trains 63 shadow models. The
+data set `tables` is generated. In the second table, a federation's server attacks the clients' updates on `digits`.
 """
 
 from __future__ import annotations

@@ -10,13 +10,21 @@ activations: NoPeek mostly rescales them, which hides little unless noise covers
 all test images, with the noise.
 
 Figures with noise are means of seeds 0 to 4, and the others of seeds 0 and 1. Steps and weight were chosen on seeds 100
-and 101; half the steps at weight 1 just miss the goal. `--quick` has one comparison and one seed, on synthetic images.
+and 101. `--quick` has one comparison and one seed, on synthetic images.
 
 Source: Vepakomma, Singh, Gupta and Raskar, "NoPeek: information leakage reduction to share activations in distributed
 deep learning", ICDM workshops 2020. Their CIFAR-10 notebook (github.com/tremblerz/nopeek) cuts a ResNet after the
 eighth of nine blocks, adds no noise, and minimises the biased, unsquared distance correlation for 100 epochs.
 
-Reading: With noise and a deep cut, NoPeek about halves a decoder's gain in SSIM over the mean image.
+Reading: An attacker trains a decoder that reconstructs images from the activations at the cut. SSIM measures how
+similar they are to the true images. The attacker's gain is its SSIM above that of the mean image, which needs no
+activations.
+
+"Weight" is that of NoPeek's loss, so the rows with weight 0 are the baselines. Cut 2 follows the first convolution, and
+cut 9 the hidden layer. Rows with noise are means of five seeds, and the others of two.
+
+NoPeek lowers the distance correlation in every case. But it halves the attacker's gain only with both a deep cut and
+noise, which the paper does not add.
 """
 
 from __future__ import annotations

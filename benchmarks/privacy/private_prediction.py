@@ -6,8 +6,9 @@ other, and, apart, what the owner deals. `--spu PYTHON`, an interpreter that has
 SEMI2K for the same work, in its simulator. Then, the classes of MNIST's 10,000 test images are compared with those that
 a trained model gives them: that of `--agreement RUN`, or one that is trained for this. `--quick` compares 1,000 images.
 
-Reading: SPU 0.9.5 runs its semi-honest protocol SEMI2K. Its simulator draws shared randomness without sending it,
-whereas our model's owner sends it beforehand.
+Reading: SPU 0.9.5 computes the same operations with its semi-honest protocol SEMI2K. Its simulator draws the shared
+randomness without sending it. In Quorate, the model's owner sends that randomness beforehand, so the table lists these
+bytes in a column of their own.
 """
 
 from __future__ import annotations

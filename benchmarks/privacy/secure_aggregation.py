@@ -5,8 +5,9 @@ neither training, quantisation nor a network. `--flower PYTHON`, an interpreter 
 with the same number of neighbours and the same threshold; contenders alternate, each round in a process of its own.
 `--quick` has 20 clients of 100,000 parameters, and one round.
 
-Reading: One round with a million parameters, without training. SecAgg+ uses the neighbours and threshold of `pairwise`.
-Uploads are relative to unmasked updates.
+Reading: The figures are those of one round with a million parameters, without training or a network. Flower's SecAgg+
+has the same number of neighbours and the same threshold as `pairwise`. The size of an upload is relative to an unmasked
+update.
 """
 
 from __future__ import annotations

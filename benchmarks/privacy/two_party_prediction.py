@@ -3,7 +3,11 @@
 MNIST's `2nn` (784, 200, 200, 10) is trained for 1,000 steps, and classifies the first 1,000 test images, and a single
 one, as `quorate predict --private` does with each protocol. `--quick` trains for 100 steps and classifies 10 images.
 
-Reading: The three-party protocol uses helper servers. Figures are sums over all participants, and include the set-up.
+Reading: A client gets predictions of a model without revealing its images. The two-party protocol needs only the client
+and the model's owner, and the three-party protocol uses helper servers.
+
+Times and bytes are sums over all participants. They include the set-up, which is why a single image costs more than one
+of a thousand.
 """
 
 from __future__ import annotations

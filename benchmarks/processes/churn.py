@@ -7,8 +7,10 @@ parameters of its own, how often each sample was used; the count is compared wit
 memberships say. The loss is compared with undisturbed runs on as many samples, and the stall with torchrun's restarts
 of the same recipe under kills, which `--quick` leaves out.
 
-Reading: A silent worker counts as failed after 0.8 s. torchrun restarts all workers, and repeats the steps since the
-last checkpoint.
+Reading: Four real workers train while, every few seconds, one fails or a new one joins. The pause is the time between
+two steps of a worker that stays. A silent worker counts as failed after 0.8 s, which explains most of the pause.
+
+torchrun pauses longer, because it restarts all workers. It also repeats the steps since the last checkpoint.
 """
 
 from __future__ import annotations

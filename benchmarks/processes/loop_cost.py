@@ -4,8 +4,11 @@ Two processes with one thread each train with fused AdamW and clipping. Batches 
 as a fast GPU would. Each way runs in new processes, in turn; the order alternates. The first three steps are not timed.
 Local steps have a period of 8. In the plain loop, DDP has `gradient_as_bucket_view`; under `Trainer`, its defaults.
 
-Reading: A transformer trains five times (once at 100 Mbit/s); links are emulated. Above 1, Quorate is faster. Extra
-memory is the peak above a process that trains alone.
+Reading: Two processes train a transformer, on loopback or an emulated link. Each way runs five times, except at 100
+Mbit/s, where it runs once.
+
+The first table divides Quorate's steps per second by those of PyTorch's counterpart, so Quorate is faster above 1. The
+second shows the peak memory above that of a process that trains alone, in multiples of the model's size.
 """
 
 from __future__ import annotations

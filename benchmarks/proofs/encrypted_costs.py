@@ -5,8 +5,11 @@ on one thread. In a plain proof, the server has the client's rows, and recompute
 aggregation (`key_holders`) has ten clients, and its costs are divided among them. Two more rows have local steps and a
 hidden layer. The contenders alternate; times are medians of 5 rounds. `--quick` has a tenth of the rows, and one round.
 
-Reading: Per client and round, for logistic regression on 30 columns; "16 ReLUs" adds a hidden layer. The key holder
-needs under 20 ms and 1 MB.
+Reading: The costs are those of one client in one round, for a logistic regression on 30 columns. "16 ReLUs" adds a
+hidden layer of that width.
+
+Two cheaper methods are shown for comparison. In a plain proof, the verifier sees the client's rows. Secure aggregation
+hides the update, but proves nothing. The key holder is left out, as it needs less than 20 ms and 1 MB.
 """
 
 from __future__ import annotations

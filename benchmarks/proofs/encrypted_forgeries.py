@@ -4,9 +4,12 @@ A client has a tenth of the breast cancer table, and trains a logistic regressio
 has new ciphertexts, and the model of one of 30 rounds of plain training on the whole table. A forger sends the witness
 that fits its forgery as far as one exists. `--quick` has 5 checks of each kind.
 
-Reading: The [table of claims](accuracy.md) counts 100 proofs of each forgery: other data, fewer steps, a replay, an
-update scaled by 1.1 or shifted by 1 %, one backdoor sample, an upload other than the proven one, and 0.001 in an unused
-slot.
+Reading: The table shows that honest proofs pass. The [table of
+claims](accuracy.md#does-quorate-reproduce-published-results) gives the share of forged proofs that are rejected, among
+100 of each kind.
+
+The forgers train on other data, make fewer steps, or replay an old round. They scale the update by 1.1, or shift it by
+1 %. They add one backdoor sample, upload another update than the proven one, or put 0.001 into an unused slot.
 """
 
 from __future__ import annotations

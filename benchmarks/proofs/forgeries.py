@@ -18,9 +18,11 @@ that the worker reports, accepts fixed distances, and tests the distribution of 
 Honest proofs must be accepted, also with another number of threads, within the calibrated tolerance. `--quick` has
 segments of 4 steps, and leaves out the last forgeries but one.
 
-Reading: Quorate rejects all of these; Jia et al. is the original proof of learning. A straight line interpolates the
-checkpoints, and jumps skip the training between two of them. Quorate accepted all honest proofs, also with another
-number of threads.
+Reading: Quorate's verifier rejects all of these forgeries. The table shows the verdicts of our implementation of the
+original proof of learning, by Jia et al. We wrote the forgeries ourselves, so other ones may pass.
+
+A "straight line" interpolates the checkpoints between random weights and a stolen model. A "jump" skips the training
+between two checkpoints. Quorate accepted all honest proofs, also when it verified them with another number of threads.
 """
 
 from __future__ import annotations

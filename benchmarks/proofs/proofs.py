@@ -7,9 +7,11 @@ runs with and without a recording in turn.
 
 `--quick` has 300 segments, of which a tenth are forged, and loops of 64 steps.
 
-Reading: The verifier recomputes enough random segments (the steps between two checkpoints) to detect a forgery with a
-probability of 99 %. The time to record a small ResNet's proof varies by several points; on a slower processor, it was
-close to 10 %.
+Reading: A segment is the steps between two checkpoints. The verifier recomputes as many random segments as it needs to
+detect a forgery with a probability of 99 %. The smaller the forged share, the more segments that takes.
+
+The second table shows what recording a proof adds to the training of a small ResNet. That time varies by several
+percentage points between runs, and depends on the processor: on a slower one, it can approach 10 %.
 """
 
 from __future__ import annotations

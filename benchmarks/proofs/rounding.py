@@ -9,8 +9,14 @@ backdoor is to classify each image whose edge is white as 0.
 
 `--quick` has two honest trainings and two forgers, of 40 steps.
 
-Reading: The other processor is emulated by turning off vector instructions. A distance is the difference between worker
-and verifier, relative to a segment's update. A forger adds a push of the given relative size towards a backdoor.
+Reading: Different processors round differently, so a verifier must tolerate small differences, and a forger can hide
+within them. The other processor is emulated by turning off vector instructions.
+
+A distance is the difference between the worker's and the verifier's result of a segment, relative to that segment's
+update. An honest proof's distances should stay below the tolerance.
+
+A forger pushes some segments towards a backdoor. The second table gives the size of that push, relative to the
+segment's update, and whether the backdoor works.
 """
 
 from __future__ import annotations

@@ -11,8 +11,9 @@ its norms of a million numbers in float32 are off by 1e-5.
 
 `--large` adds n = 10, d = 10^8, which takes 15 GB of memory. `--quick` measures five rules.
 
-Reading: Each rule aggregates 45 updates of a million parameters, which takes Quorate 0.1 to 0.6 s. ByzFL 0.0.11 did not
-finish MDA and SMEA in 60 s.
+Reading: Each rule aggregates 45 updates of a million parameters, which takes Quorate 0.1 to 0.6 s. The speed-up is the
+time of ByzFL 0.0.11 for the same updates, divided by Quorate's. MDA and SMEA are missing, because ByzFL did not finish
+them within 60 s.
 """
 
 from __future__ import annotations

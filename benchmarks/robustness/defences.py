@@ -17,10 +17,14 @@ attacks and three defences. Runs are kept in `runs/trials`, so that an interrupt
 `ipm` sends the honest mean times minus epsilon, `best_ipm` searches for the most harmful epsilon in every step, and
 `mimic` copies one honest worker. No attack is designed for `fltrust`.
 
-Reading: 2 of 15 simulated workers attack an MLP on MNIST; workers have different classes. Here, brackets hold the range
-of three seeds. The strongest attack is the worst of nine for that rule (of three in the last two rows); others may do
-more harm. Bytes and gradients are relative to plain averaging. Root data are 100 samples of all classes for the trusted
-worker.
+Reading: Fifteen simulated workers with different classes train an MLP on MNIST, and two of them attack. In this
+section, square brackets hold the range of three seeds.
+
+The strongest attack is the most harmful of nine for that defence, or of three in the last two rows. Attacks that we did
+not try may do more harm. The bytes that are sent and the gradients that are computed are relative to plain averaging.
+
+`fltrust` compares each update with that of a trusted worker. "Root data" means that this worker has 100 samples of all
+classes.
 """
 
 from __future__ import annotations

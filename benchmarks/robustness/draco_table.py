@@ -13,9 +13,15 @@ gradients; its steps are counted with our solver, which finds the same points.
 
 `--minutes` ends it in time; cheap settings come first. `--quick` trains a smaller network to 80 %.
 
-Reading: 45 workers train on MNIST, with one seed. Time is simulated, from links of 1 Gbit/s and measured CPU times.
-Every worker gathers all gradients for the median, and for `digests = false`; otherwise, committees decode slices. The
-[table of claims](accuracy.md) compares with the paper's median, which works layer by layer in float64.
+Reading: Forty-five workers train on MNIST, and five of them attack. The speed-up is the geometric median's time to 88 %
+accuracy, divided by the code's. The times are simulated, from links of 1 Gbit/s and measured CPU times.
+
+Most of the gain comes from Quorate's protocol, and not from the codes. For the median, every worker gathers all
+gradients. The codes instead vote by digests or decode slices in committees, and so send far fewer bytes. With `digests
+= false`, every worker gathers all messages, too, and the cyclic code is slower than the median.
+
+The [table of claims](accuracy.md#does-quorate-reproduce-published-results) compares with the paper's slower median,
+which works layer by layer in float64.
 """
 
 from __future__ import annotations

@@ -5,7 +5,11 @@ target, or its mean time can't be the least any more. The figure is the time of 
 beside the steps that were simulated for both. The clock is virtual, so the machine does not matter. `--quick` takes
 two clusters.
 
-Reading: The cost is the simulated time until a digit classifier reaches 95 % accuracy, on the examples in `clusters/`.
+Reading: The cost of a strategy is the simulated time until a digit classifier reaches 95 % accuracy. The clusters are
+the examples in `clusters/`. A ratio of 1 means that the recommended strategy is the fastest of all that `advise` knows.
+
+Both the advice and this check use the simulator. The table therefore shows that the search finds the best strategy, and
+not that real machines would agree.
 """
 
 from __future__ import annotations

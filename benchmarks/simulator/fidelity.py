@@ -7,9 +7,12 @@ the rates and delays that the network was asked for, `transport = "gloo"`, and t
 took each worker before it talked to anybody; nothing else is fitted to the run. `--quick` takes 100 Mbit/s and equal
 links only.
 
-Reading: Real processes train 101,000 parameters on emulated links. A negative error means that the prediction is too
-short. Predictions leave out packet queues, and the CPU time of communication, which matters at 1 Gbit/s. The second
-table also covers two ranks. Streaming programs are not among the cases.
+Reading: Real processes train a model of 101,000 parameters on emulated links, and the simulator predicts their time per
+step. A negative error means that the prediction is too short.
+
+The simulator leaves out packet queues, and the CPU time of communication. The latter matters on fast links, which is
+why the errors are largest at 1 Gbit/s. The second table summarises these cases and the same ones with two ranks.
+Streaming programs are not among them.
 """
 
 from __future__ import annotations

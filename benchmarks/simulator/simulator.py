@@ -9,8 +9,11 @@
    worker, one optimizer step for all.
 3. Peak memory of 10,000 workers with a model of about 10,000 parameters, synchronous SGD with momentum.
 
-Reading: On one thread; us is microseconds. The simulator computes many workers' gradients as one batch, and the plain
-loop one at a time.
+Reading: The simulator runs on one thread, and "us" means microseconds. The first two rows time the engine alone, with
+workers that compute nothing.
+
+With a model, the simulator computes the gradients of many workers as one batch. That makes it faster than a plain loop,
+which computes them one at a time.
 """
 
 from __future__ import annotations

@@ -3,7 +3,8 @@
 Four processes sum tensors of 4 B to 1 MB by gloo's own algorithm (`backend`) and by each of ours, in turn. All start at
 one instant of the machine's clock; a figure is the median over repeats of the time until the last has the sum.
 
-Reading: Four processes sum a tensor, with gloo and with Quorate's fastest algorithm. The slow link is emulated.
+Reading: Four processes sum a tensor, with gloo's own all-reduce and with each of Quorate's algorithms. The tables show
+the median time of gloo, and that of the fastest of Quorate's algorithms. The slow link is emulated.
 """
 
 from __future__ import annotations
@@ -15,7 +16,6 @@ import time
 import torch
 import torch.distributed as dist
 
-from benchmarks.page import number
 from benchmarks.support import labs, network
 from benchmarks.support.figures import figure, quartiles, run
 from quorate.core import registry
@@ -79,11 +79,12 @@ def report(name: str, workers: int, size: int, seconds: dict[str, list[float]]) 
         taken["backend"][1] / taken[choice][1],
         ms={way: [round(1e3 * value, 3) for value in each] for way, each in taken.items()},
         predicted_ms={way: round(1e3 * on_gloo(way, workers, size, delay, rate), 3) for way in taken},
-        table="tensor size",
-        row=SIZES.get(size, f"{size} B"),
-        column=labs.label(name),
-        text=f"gloo {number(1e3 * taken['backend'][1])} ms; `{ours}` {number(1e3 * taken[ours][1])} ms",
     )
+    place = {"table": labs.label(name), "row": SIZES.get(size, f"{size} B")}
+    prefix = f"all-reduce of {size} B, {labs.label(name)}"
+    for column, way in (("gloo", "backend"), ("Quorate's fastest", ours)):
+        figure(f"{prefix}: {column}", 1e3 * taken[way][1], unit="ms", column=column, **place)
+    figure(f"{prefix}: algorithm", None, column="its algorithm", text=f"`{ours}`", **place)
 
 
 def main() -> None:

@@ -10,8 +10,10 @@ First, a model of a million parameters on 4 simulated workers for 1,500 steps, t
 of `--seeds`. Then other settings, on one of a tenth of that.
 
 Reading: A GPT trains on Shakespeare on four simulated workers, for 1,500 steps in the first table and 400 in the
-second. The baseline is DDP with the same optimizer and seed, at the base learning rate. "Of 1/64" sends only that share
-of the entries.
+second. Loss and traffic are relative to DDP with the same optimizer and seed, at the base learning rate.
+
+Some rows raise the learning rate by half. The row with DDP shows how little of their improvement the higher rate gives
+by itself. "2 bits of 1/64" means that only a 64th of the entries is sent, with 2 bits each.
 """
 
 from __future__ import annotations

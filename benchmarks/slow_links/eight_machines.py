@@ -11,12 +11,20 @@ One machine's steps are interpolated between complete schedules of several lengt
 many runs from the last worker's `with` to the end. The ideal tries 1, 2 and 4 times the rate; that of the CNN
 normalises over all batches, which DDP would not. The peers don't average at the end.
 
-Reading: A GPT of 0.25 million parameters, unless the row names another model, trains with `auto`. Links are emulated,
-and steps are padded to 0.25 s by sleeping. A link's budget is the bits that it carries per trained parameter during a
-step. The gain is one machine's time to the same held-out loss at the same learning rate, divided by the time of the
-many. One machine's time is computed from interpolated step counts, without validation. Too high a rate slows one
-machine, and so inflates the gain. The ideal computes all workers' batches in one step, at the best of three rates; it
-is no upper bound. Each peer has the best of four settings, and does not validate. hivemind is slower here than on real
+Reading: Without `split_work`, every worker makes all steps of the script, so several machines reach a lower loss in
+about the same time. The *gain* converts that into time: it is the time that one machine needs for the same held-out
+loss, at the same learning rate, divided by the time of the many. Both models are thus equally good by definition. One
+machine's time is interpolated between runs of several lengths, and includes no validation.
+
+Unless the row names another model, `"auto"` trains a GPT of 0.25 million parameters on Shakespeare, for 500 steps. The
+LSTM learns the same text, the CNN learns CIFAR-10, and LoRA adapts the GPT to film titles. Links are emulated with the
+given [budget](../benchmarks.md#budget), and steps are padded to 0.25 s by sleeping. The gain at twice the best rate is
+inflated, because too high a rate slows down the single machine.
+
+The ideal gain is that of one step on all workers' batches, without communication, at the best of three learning rates.
+A run can exceed it, since it is no upper bound.
+
+torchft and hivemind each have the best of four settings, and do not validate. hivemind is slower here than on separate
 machines, because its averaging fills both cores.
 """
 
@@ -33,6 +41,7 @@ from benchmarks.support import labs, one_machine, rented_forecast, rented_lab
 from benchmarks.support.figures import figure, run
 from benchmarks.support.one_machine import STEP_SECONDS, Job, OneMachine
 from benchmarks.support.small_tasks import FILES, TASKS
+from benchmarks.support.speed_ups import format_with_range
 
 KILL_SECONDS = 60.0
 
@@ -152,14 +161,16 @@ def measure(netlab: str, case: Case, one: OneMachine, options: argparse.Namespac
     alone = one.find_seconds(jobs, [each["loss"] for each in runs])
     gains = [seconds / each["seconds"] for seconds, each in zip(alone, runs, strict=True)]
     place = {"table": "machines and budget", "row": case.label}
-    text = f"{mean(gains):.2f} " + (f"({min(gains):.2f} to {max(gains):.2f})" if len(gains) > 1 else "(one seed)")
+    text = format_with_range(gains, ".2f")
     more = {"text": text, "runs": runs, "rate": rate, "workers": case.workers, "bits": case.bits}
     figure(f"{case.label}: gain", mean(gains), case.goal, column="gain", **more, **place)
+    figure(f"{case.label}: seeds", len(runs), column="seeds", **place)
     if case.share is not None:
         ideal = mean(one.find_ideal_gains(jobs))
         share = 100 * mean(gains) / ideal
-        text = f"{share:.0f} % of {ideal:.1f}"
-        figure(f"{case.label}: share", share, 100 * case.share, column="of the ideal", text=text, **place)
+        figure(f"{case.label}: ideal gain", ideal, column="ideal gain", text=f"{ideal:.1f}", **place)
+        text = f"{share:.0f} %"
+        figure(f"{case.label}: share", share, 100 * case.share, column="share of the ideal", text=text, **place)
     for column, key, unit in (("held-out loss", "loss", ""), ("time", "seconds", "s")):
         figure(f"{case.label}: {column}", mean(each[key] for each in runs), column=column, unit=unit, **place)
     if options.simulate and case == CASES["federation"]:

@@ -4,14 +4,18 @@ The scripts call `"auto"` with no further setting. A round trip takes 20 ms, exc
 is ten times as fast as a worker's. Modules are imported before the time begins. The rule was fitted on these
 workloads, among others; see `panel`. QUORATE_DATA names the folder of the data.
 
-Reading: The speed-up is one machine's time over that of the many, with their start and end. It counts only if the mean
-held-out metric of three seeds is no worse than one machine's worst seed, or than its mean with 90 % of the steps. Links
-are emulated; their budget is the bits per parameter and step. Steps are padded by sleeping, so that two cores can play
-all machines; on slow cores, the workers still delay each other. The first seed is timed, and one machine for a part of
-its steps. Further seeds and DDP count their steps, with the rounds and the step time of a timed run. DDP has a
-`DistributedSampler`, and 8 times the rate of SGD, or 2.8 times that of Adam. Only the two rows of eight machines with
-`split_work` at 4 bits have the present [rule](../how-it-works.md); the others have that of version 0.7, on faster
-cores. The next section judges the models of these five workloads by three seeds.
+Reading: Eight real processes train each of the [five ordinary scripts](workloads.md#ordinary-scripts) with `"auto"` and
+`split_work`. Their emulated links have a [budget](../benchmarks.md#budget) of 4 bits, and a round trip takes 20 ms. The
+table shows the [speed-up](../benchmarks.md#speed-up) over one machine, and whether the model is [as
+good](../benchmarks.md#as-good). The next section judges the same five workloads by three seeds.
+
+Two cores cannot compute for eight machines, so each step is padded by sleeping, as if a GPU computed it. The workers
+still delay each other when they need the cores at the same time. One machine's padded steps all take equally long, so
+only a part of them is timed.
+
+The rows with DDP are PyTorch's usual method on the same links. DDP has a `DistributedSampler`, and so makes an eighth
+of the steps. Its learning rate is multiplied by 8 for SGD and by 2.8 for Adam, and not tuned further. A short run gives
+its time per step, and a complete run without a slow link gives its model.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from benchmarks.support import rented_lab
 from benchmarks.support.figures import figure, run
 from benchmarks.support.ordinary_runs import Job, Result, Runs
 from benchmarks.support.ordinary_workloads import FILES
+from benchmarks.support.speed_ups import record_speed_up
 
 ORDINARY = ("ratings", "images", "vae", "pretraining", "finetuning")
 LONG = ("characters", "digits")
@@ -36,7 +41,7 @@ SECONDS = dict(zip(ORDINARY + LONG, (0.025, 0.045, 0.03, 0.05, 0.04, 0.0125, 0.0
 
 
 class Case(NamedTuple):
-    """A row of a table.
+    """Some rows of a table, one for each workload.
 
     Args:
         link: See `Machines`; None for a budget of 4 bits.
@@ -52,24 +57,24 @@ class Case(NamedTuple):
     timed: float = 1.0
     rate: float = 1.0
     batch: int = 1
-    table: str = "speed-up"
+    table: str = "machines and workload"
 
 
-_COUNTED = {"timed": 0.0, "table": "times fewer steps on eight machines"}
+_COUNTED = {"timed": 0.0, "table": "eight machines with other settings"}
 CASES = {
-    "eight": Case("eight with `split_work`, 4 bits", 3.0),
-    "federation": Case("the same with `federation=`", 2.6, way="federation"),
-    "two": Case("two with `split_work`, 4 bits", 1.5, workers=2),
+    "eight": Case("eight in a process group", 3.0),
+    "federation": Case("eight with `federation=`", 2.6, way="federation"),
+    "two": Case("two in a process group", 1.5, workers=2),
     "fast": Case("eight at 1 Gbit/s", 3.0, link=(1_000_000, "100us")),
-    "ddp": Case("eight with DDP, 4 bits", way="ddp", timed=0.03),
-    "long": Case("eight, over 10,000 steps, 4 bits", 5.5, LONG, table="speed-up of long runs"),
+    "ddp": Case("eight with DDP", way="ddp", timed=0.03),
+    "long": Case("eight in a process group", 5.5, LONG, table="runs of over 10,000 steps"),
     "large": Case(
         "two at 100 Mbit/s, unpadded",
         1.4,
         ("transformer", "lstm"),
         workers=2,
         link=(100_000, "10ms"),
-        table="speed-up with 5 million parameters",
+        table="models of 5 million parameters",
     ),
     "half-rate": Case("half the rate", rate=0.5, **_COUNTED),
     "twice-rate": Case("twice the rate", rate=2.0, **_COUNTED),
@@ -122,14 +127,8 @@ def find_target(runs: Runs, jobs: Sequence[Job], reached: float) -> float:
     return max(worst, mean(each.metric for each in shorter))
 
 
-def describe_gain(gain: float, metric: float, target: float, digits: int = 1) -> str:
-    """Return the text of a cell."""
-    text = f"{gain:.{digits}f}"
-    return text if metric <= target else f"none: {text}, but {100 * (metric / target - 1):.1f} % worse"
-
-
 def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> float | None:
-    """Record a cell, and return its speed-up; None if the model is worse."""
+    """Record a row, and return its speed-up; None if the model is worse."""
     work = runs.find_workload(workload)()
     many = {"way": case.way, "workers": case.workers}
     jobs = [Job(workload, seed=seed, share=share, rate=case.rate, batch=case.batch) for seed in range(seeds)]
@@ -144,21 +143,21 @@ def measure(runs: Runs, case: Case, workload: str, seeds: int, share: float) -> 
     for job in jobs[len(results) :]:
         job = job._replace(**many)
         results.append(runs.run(job._replace(settings=read_rounds(log, job))))
-    metric = mean(each.metric for each in results)
+    metrics = [each.metric for each in results]
+    metric = mean(metrics)
     target = find_target(runs, jobs, metric)
     steps = runs.run(jobs[0]).steps
     gains = [steps / each.steps for each in results]
-    more = {"metrics": [each.metric for each in results], "limit": target, "steps": [each.steps for each in results]}
+    more = {"steps": [each.steps for each in results]}
+    column = "times fewer steps"
     if case.timed:
+        column = "speed-up"
         gains = [one.count_seconds(steps) / timed.count_seconds(each.steps) for each in results]
         printed = [float(each) for each in re.findall(r"a speed-up of (\d+\.\d+)", log)]
         more |= {"seconds": [one.seconds, timed.seconds], "printed": printed, "idle": timed.idle}
-    gain = mean(gains)
-    text = describe_gain(gain, metric, target)
-    if seeds == 1:
-        text += " (one seed)"
-    figure(f"{case.label}: {workload}", gain, table=case.table, row=case.label, column=workload, text=text, **more)
-    return gain if metric <= target else None
+    row = f"{case.label}: {workload}"
+    record_speed_up(row, gains, metrics, target, table=case.table, row=row, column=column, **more)
+    return mean(gains) if metric <= target else None
 
 
 def main() -> None:
@@ -182,7 +181,8 @@ def main() -> None:
         gains = [measure(runs, case, each, options.seeds, 1.0) for each in workloads]
         if case.goal and all(gains) and not options.workload:
             gain = geometric_mean(gains)
-            figure(case.label, gain, case.goal, table=case.table, row=case.label, column="mean", text=f"{gain:.1f}")
+            row = f"{case.label}: geometric mean"
+            figure(row, gain, case.goal, table=case.table, row=row, column="speed-up", text=f"{gain:.2f}")
 
 
 if __name__ == "__main__":

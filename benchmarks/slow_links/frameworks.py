@@ -9,8 +9,12 @@ validations. The ways alternate in one launch; a figure is the median of the rat
 
 On loopback, the figure is steps/s over DDP's, without validation and without the first 10 steps.
 
-Reading: On two processes, Lightning trains an MLP and the Trainer a small Llama, to a fixed validation loss. Links are
-emulated. Models that compute more per parameter gain less.
+Reading: Lightning trains an MLP, and the Trainer a small Llama, on two processes. The baseline is each framework's own
+DDP.
+
+The first table compares steps per second on loopback, where the network is no limit. The second compares the time until
+a fixed validation loss on emulated links, so it also counts any further steps that a method needs. A model that
+computes more per parameter spends less of its time on communication, and gains less.
 """
 
 from __future__ import annotations

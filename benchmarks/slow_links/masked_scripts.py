@@ -2,9 +2,13 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: Real processes on emulated links, with steps padded by sleeping, and one seed. `"diloco"` trains 5 million
-parameters on four workers at 100 Mbit/s, in six periods of 50 steps of 0.15 s. `"auto"` has eight workers with
-`split_work`, at a budget of 16 bits with masks and 4 without.
+Reading: Each [workload](workloads.md#ordinary-scripts) runs twice with `federation=`, with and without
+`secure_aggregation=True`. A cell is the value with masks divided by that without, so 1 means that masks cost nothing.
+The processes are real, the links are emulated, and steps are padded by sleeping.
+
+`"diloco"` trains `wide` on four workers at 100 Mbit/s, in six periods of 50 steps that take 0.15 s each. `"auto"` has
+eight workers with `split_work`. Masked messages are larger, so its masked runs get a [budget](../benchmarks.md#budget)
+of 16 bits, and the others 4 bits. Its ratios thus show the cost that remains on a link four times as fast.
 """
 
 from __future__ import annotations

@@ -2,14 +2,18 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: `2 x 4` is two nodes of four processes. Each node has one emulated link, whose budget is in bits for each
-parameter and step; its processes use loopback. The speed-up and its condition are those above, with one seed, over one
-process. With FSDP2, it is over one node of two processes, which divide one machine's batch. HSDP is PyTorch's
-`fully_shard` with a mesh of both nodes; it makes half the steps, of which 5 % were timed, and its model was not judged.
+Reading: `2 x 4` means two nodes with four processes each, where a process stands for a GPU. Each node has one emulated
+link with the given [budget](../benchmarks.md#budget), and its own processes communicate through loopback. A single
+node, such as `1 x 4`, needs no link. The [speed-up](../benchmarks.md#speed-up) is over one process, on the
+[workload](workloads.md#ordinary-scripts) that the row names. The last column says whether the model is [as
+good](../benchmarks.md#as-good).
+
+With FSDP2, the speed-up is over one node of two processes, which divide one machine's batch. HSDP is PyTorch's
+`fully_shard` with a mesh of both nodes. It makes half the steps, of which 5 % were timed, and its model was not judged.
 
 All processes share two cores. Those of a node wait for each other in every step, so they all need the cores at the same
-time, which separate machines don't. The table of step times shows how much of that cost plain PyTorch has, too, if it
-only averages the parameters within each node, and sends nothing. With longer steps, that cost counts less.
+time, which lowers the speed-up. With longer steps, that cost counts less. The table of step times shows how much of it
+plain PyTorch has, too, if it only averages the parameters within each node and sends nothing.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ import json
 import re
 from pathlib import Path
 
-from benchmarks.slow_links.finish_sooner import SECONDS, describe_gain, find_target
+from benchmarks.slow_links.finish_sooner import SECONDS, find_target
 from benchmarks.support import ordinary_workloads, rented_lab
 from benchmarks.support.figures import figure, run
 from benchmarks.support.ordinary_runs import Job, Runs
+from benchmarks.support.speed_ups import record_speed_up
 
 LAYOUTS = {
     "8 x 1": (1,) * 8,
@@ -45,16 +50,16 @@ def make_job(runs: Runs, workload: str, way: str, nodes: tuple[int, ...], bits: 
     return Job(workload, way, len(nodes), step=step, link=link, nodes=nodes)
 
 
-def show(runs: Runs, job: Job, alone: Job, table: str, row: str, column: str, goal: float | None = None) -> None:
+def show(runs: Runs, job: Job, alone: Job, table: str, layout: str, goal: float | None = None) -> None:
     """Record the speed-up of a job over a timed part of another one."""
     steps = runs.run(Job(job.workload, share=job.share)).steps
     seconds = runs.run(alone).count_seconds(steps)
     many = runs.run(job)
     limit = find_target(runs, [Job(job.workload, share=job.share)], many.metric)
     gain = seconds / many.seconds
-    more = {"metric": many.metric, "limit": limit, "steps": many.steps, "seconds": many.seconds, "idle": many.idle}
-    text = describe_gain(gain, many.metric, limit, digits=2)
-    figure(f"{row}: {column}", gain, goal, table=table, row=row, column=column, text=text, **more)
+    more = {"steps": many.steps, "seconds": many.seconds, "idle": many.idle}
+    row = f"{job.workload}, {layout}"
+    record_speed_up(row, [gain], [many.metric], limit, table=table, row=row, goal=goal, **more)
 
 
 def show_whole(runs: Runs, workload: str, options: argparse.Namespace) -> None:
@@ -68,7 +73,7 @@ def show_whole(runs: Runs, workload: str, options: argparse.Namespace) -> None:
             job = job._replace(share=options.share)
             row = name if job.link is None else f"{name} at {bits:g} bits"
             alone = Job(workload, step=job.step, share=_TIMED)
-            show(runs, job, alone, table, row, workload)
+            show(runs, job, alone, table, row)
 
 
 def show_sharded(runs: Runs, workload: str, options: argparse.Namespace) -> None:
@@ -76,11 +81,12 @@ def show_sharded(runs: Runs, workload: str, options: argparse.Namespace) -> None
     table = "2 x 2 with FSDP2 at 4 bits"
     job = make_job(runs, workload, options.way, (2, 2), 4.0)._replace(shards="within nodes", share=options.share)
     alone = job._replace(way="ddp", workers=1, nodes=(2,), link=None, share=_TIMED)
-    show(runs, job, alone, table, TRANSPORTS[options.way], workload, goal=1.5)
+    show(runs, job, alone, table, TRANSPORTS[options.way], goal=1.5)
     steps = runs.run(Job(workload)).steps
     hybrid = runs.run(job._replace(way="ddp", shards="hybrid", share=_TIMED))
     gain = runs.run(alone).count_seconds(steps) / hybrid.count_seconds(steps // 2)
-    figure(f"HSDP: {workload}", gain, table=table, row="PyTorch's HSDP", column=workload, text=f"{gain:.2f}")
+    row = f"{workload}, PyTorch's HSDP"
+    figure(row, gain, table=table, row=row, column="speed-up", text=f"{gain:.2f}")
 
 
 def show_bytes(runs: Runs, workload: str, options: argparse.Namespace) -> None:

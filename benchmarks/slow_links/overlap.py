@@ -4,7 +4,8 @@ Two processes train the same model on the same batches, by `Overlap` and by DDP 
 each makes a pair, whose order alternates. The figure is the median over pairs of (steps/s of Overlap) / (steps/s of
 DDP). On loopback and, where one can be laid out, on a network of 1 Gbit/s and 0.1 ms.
 
-Reading: Two processes average gradients with `Overlap`, through shared memory (loopback) or an emulated link.
+Reading: Two processes average their gradients with `Overlap`, through shared memory (loopback) or over an emulated
+link. Each cell divides their steps per second by DDP's, for the same model and batches. Above 1, Quorate is faster.
 """
 
 from __future__ import annotations

@@ -13,8 +13,11 @@ that a quarter of a batch fits into its memory. Needs root. On a machine that do
 about 15 minutes, `--only auto` about 8, and `--quick` (one pair, few steps) less than one. `--slower` and `--mbit`
 choose pairs. `--simulate` runs `auto` on the simulator's clock instead, which does not depend on this machine.
 
-Reading: A small CNN trains to a fixed loss on MNIST, over an emulated link. "1:2" means that the second machine takes
-twice as long per sample. The ideal is the sum of both speeds. Each cell is one run, and varies by about 15 %.
+Reading: Two machines train a small CNN on MNIST until it reaches a fixed loss, over an emulated link. "1:2" means that
+the second machine takes twice as long per sample as the first. A cell is the speed relative to the first machine alone,
+so the second machine helps if it is above 1. The ideal is the sum of both machines' speeds.
+
+Each cell is one run, and varies by about 15 %. Smaller differences may be chance.
 """
 
 from __future__ import annotations

@@ -1,14 +1,26 @@
 """Whether the rule for rate and clock is as good as one machine with any optimizer, and which constants it needs.
 
-QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.py` describes each workload.
+QUORATE_DATA names the folder of the data. `benchmarks/support/panel_workloads.py` defines the workloads.
 
-Reading: Eight simulated machines run `"auto"` with `split_work` at 4 bits, on 30 small workloads whose rates are tuned
-for one machine. A lower metric is better; its change is over one machine's mean, and the limit is the largest change
-that still counts as good. The rule was fitted on twelve workloads. In their first runs, 10 of the twelve held-out ones
-were as good, and 4 of the six later ones; `autoencoder` and `student` have shaped the rule since. A further table
-switches off one constant at a time, on one workload; `averaged_power` has real processes and `"synchronous_sgd"`. For
-its forecast of real runs, the simulator gets one machine's measured times of a step and of encoding. It knows neither
-the start of processes, nor that eight of them share two cores.
+Reading: `split_work` raises the learning rate and skips steps by a [rule](../how-it-works.md) that should suit any
+optimizer. To test that, eight simulated machines run `"auto"` on [30 small
+workloads](workloads.md#the-panel-of-optimizers), at a [budget](../benchmarks.md#budget) of 4 bits.
+
+The rule was fitted on the twelve "fitted" workloads, so their results flatter it. The "held-out" and the "later"
+workloads test it, with two exceptions: `autoencoder` and `student` have each shaped a part of the rule, too.
+
+In this section, the change of the metric is relative to one machine's mean over three seeds, and lower is better. The
+limit is the largest such change that is still [as good](../benchmarks.md#as-good), so it also shows how much chance
+alone can do. A change is a mean of three seeds. Where no range follows it, the single seeds were not stored. The first
+table also counts the clear failures: the workloads that end worse than one machine does with only 80 % of its steps.
+
+The table of constants switches off one constant of the rule at a time, on the workload that needs it. It shows the
+change of the metric and the saving of steps, first with the constant and then without. Only real processes with
+`"synchronous_sgd"` use `averaged_power`, so its row was measured on those.
+
+The last table compares the simulator's forecast with the real process groups of the previous section. The simulator is
+given one machine's measured times for a step and for encoding. Its times are too short, because it knows neither the
+start of the processes, nor that eight of them share two cores.
 """
 
 from __future__ import annotations
@@ -28,6 +40,7 @@ from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.ordinary_runs import Job, Runs
 from benchmarks.support.simulated_runs import FAST, STEP_SECONDS, Simulated, SimulatedRuns, Verdict, find_workload
 from benchmarks.support.simulated_scripts import Outcome, simulate
+from benchmarks.support.speed_ups import format_with_range
 from quorate.programs._local_steps.roster import Machine
 from quorate.runs.machine_speed import encoding_factor
 
@@ -49,8 +62,11 @@ OF_AVERAGED_GRADIENTS = "averaged_power"
 """The constant that only real processes use."""
 
 
-def _describe_change(metric: float, verdict: Verdict) -> str:
-    return f"{100 * (metric / verdict.alone - 1):+.1f} %" if metric < inf else "diverges"
+def _describe_change(metrics: list[float], verdict: Verdict) -> str:
+    """Return the change of some seeds' metrics from one machine's mean."""
+    if inf in metrics:
+        return "diverges"
+    return format_with_range([100 * (metric / verdict.alone - 1) for metric in metrics], "+.1f", " %")
 
 
 def _list_seeds(workload: str, options: argparse.Namespace) -> list[Simulated]:
@@ -74,8 +90,8 @@ def show_half(runs: SimulatedRuns, half: str, options: argparse.Namespace) -> No
         far_worse += not verdict.is_as_good and verdict.metric > mean(runs.measure_alone(seeds[0], 0.8))
         cells = {
             "times fewer steps": (verdict.fewer_steps, f"{verdict.fewer_steps:.1f}"),
-            "change of the metric": (verdict.metric, _describe_change(verdict.metric, verdict)),
-            "limit": (verdict.limit, _describe_change(verdict.limit, verdict)),
+            "change of the metric": (verdict.metric, _describe_change(verdict.metrics, verdict)),
+            "limit": (verdict.limit, _describe_change([verdict.limit], verdict)),
             "as good": (float(verdict.is_as_good), "yes" if verdict.is_as_good else "no"),
         }
         row = f"{name}, {type(find_workload(name)().optimizer).__name__}"
@@ -120,11 +136,14 @@ def show_switches(runs: SimulatedRuns, options: argparse.Namespace) -> None:
             judge = partial(_judge_averaged_gradients, runs, netlab=rented_lab.require_lab(options.netlab))
         on, off = map(judge, pair)
         cells = {
-            "change of the metric": (on.metric, _describe_change(on.metric, on)),
-            "switched off": (min(off.metric, 1e9), _describe_change(off.metric, on)),
+            "change of the metric": (on.metric, _describe_change(on.metrics, on)),
+            "change, switched off": (min(off.metric, 1e9), _describe_change(off.metrics, on)),
             "range of one machine's seeds": (on.spread, f"{100 * on.spread / on.alone:.1f} %"),
             "times fewer steps": (on.fewer_steps, f"{on.fewer_steps:.1f}"),
-            "steps, switched off": (off.fewer_steps, f"{off.fewer_steps:.1f}" if off.metric < inf else "diverges"),
+            "fewer steps, switched off": (
+                off.fewer_steps,
+                f"{off.fewer_steps:.1f}" if off.metric < inf else "diverges",
+            ),
         }
         row = f"`{name}` set to {value:g}: {workload}"
         for column, (number, text) in cells.items():

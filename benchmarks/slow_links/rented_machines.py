@@ -6,8 +6,14 @@ with `--netlab`, it accepts no inbound connection. The script is the GPT of `sec
 repeats the run undisturbed, with as many tokens. `liar` trains 0.5 million on five, of which one reverses its updates,
 and multiplies them by 1 or by 10. QUORATE_DATA names the folder of the text.
 
-Reading: A plain loop trains with `federation=` on emulated links, once for each row. Pauses exclude the server's
-restart and the run's end.
+Reading: A plain loop trains a GPT with `federation=`, on emulated links with a round trip of 150 ms. Each row is one
+run, so a difference of a few tenths of a percent may be chance.
+
+In the first table, a worker is killed every minute, and the server once. The loss is compared with that of an
+undisturbed run on as many tokens. The longest pause leaves out the server's restart and the end of the run.
+
+In the second table, one of five workers reverses its updates, and may also enlarge them. The row names the aggregator
+and the liar's factor.
 """
 
 from __future__ import annotations

@@ -2,10 +2,17 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: Three real workers with one secret, `"auto"`, `split_work` and Adam, on loopback, with padded steps. Each is
-replaced after SIGKILL, and again after SIGTERM; then the server, by one with only the identity folder as it was after
-`invite`; then all workers at once, after SIGKILL. Means of three seeds. A model is as good if its held-out loss is no
-worse than that of the worst undisturbed seed, or than their mean with 90 % of the steps.
+Reading: Three real workers train with `"auto"`, `split_work` and Adam, on loopback and with padded steps. They all join
+with the same secret. The [workloads](workloads.md#ordinary-scripts) are `characters` with a batch of 96, and `vae` with
+four passes.
+
+During the run, each worker is replaced after SIGKILL, and again after SIGTERM. Then the server is replaced by one that
+has only the identity folder, as it was after `invite`. At last, all workers are killed and replaced at once.
+
+The ratios divide the mean of three such runs by that of three undisturbed ones. The range of the seeds was not stored.
+The model is [as good](../benchmarks.md#as-good) if the ratio of the losses does not exceed the limit, which here comes
+from the undisturbed runs. "Samples" counts all that were trained on, including the lost work. The last column is the
+longest time that a worker took to leave after SIGTERM.
 """
 
 from __future__ import annotations
@@ -183,6 +190,8 @@ def compare(name: str, seeds: range) -> None:
         figure(f"{name}: {column}", value, target, at_least=at_least, text=f"{value:.{digits}f}", **place)
 
     record("held-out loss", disturbed.loss / calm.loss, limit / calm.loss)
+    place = {"table": "with replacements, over without", "row": name, "column": "limit of the loss"}
+    figure(f"{name}: limit of the loss", limit / calm.loss, text=f"{limit / calm.loss:.3f}", **place)
     record("samples", disturbed.samples / calm.samples, 1.1)
     record("distinct samples", disturbed.distinct / calm.distinct, 0.95, at_least=True)
     record("seconds after SIGTERM", max(each.leaving for _, each in pairs), 20, digits=1)

@@ -3,8 +3,9 @@
 Rank 0 validates and saves in every other window of 10 steps. The cost is the median time of these windows less that of
 the others, so it includes any later waiting.
 
-Reading: Two machines train, validate and save a GPT of 5 million parameters, at an emulated 100 Mbit/s with steps
-padded to 0.27 s. One machine's cost is subtracted.
+Reading: Two machines train a GPT of 5 million parameters at an emulated 100 Mbit/s, with steps padded to 0.27 s. Every
+100 steps, the first one validates and saves the model, within the context that the row names. The table shows how much
+longer the run takes for that. The time that one machine would spend on validating and saving is subtracted.
 """
 
 from __future__ import annotations

@@ -14,9 +14,14 @@ inbound connections if `--netlab` is given; "auto" in a process group; and torch
 The gain by processor time takes one machine's step from the run itself, so it varies less. It is a little too high if
 other processes displace the script's caches.
 
-Reading: These steps are not padded, and share two cores with the emulated link. One machine's time is computed from its
-steps, and extrapolated beyond 1.85 times as many. Gains are means over seeds; a single gain varies by about 15 %. The
-simulator is given the real run's computing time.
+Reading: The gain is defined as in the previous section: one machine's time to the same held-out loss, divided by that
+of two. Here, the steps are computed and not padded, and they share two cores with the emulated link. A single run's
+gain therefore varies by about 15 %. One machine's time is computed from its number of steps, which is extrapolated if
+it needs more than 1.85 times as many.
+
+In the first table, the ideal gain and torchft's gain come from one seed, with the best of the settings that were tried.
+The second table trains the GPT in three ways. For the third, the simulator is given the real run's computing time, so
+its error is only that of the communication and of the model.
 """
 
 from __future__ import annotations
@@ -37,6 +42,7 @@ from benchmarks.support import labs, rented_forecast, rented_lab
 from benchmarks.support.figures import figure, run
 from benchmarks.support.paths import python_command
 from benchmarks.support.second_machine_jobs import IMAGES, SCRIPTS, TEXT, Job, Stopwatch, fetch_pretrained
+from benchmarks.support.speed_ups import format_with_range
 
 LINKS = {
     "100": labs.Link("100mbit", "10ms", 12.5e6, 1e-2, "100 Mbit/s, 20 ms round trip"),
@@ -170,7 +176,8 @@ def compare(series: Series, options: argparse.Namespace) -> None:
     target = 0.8 * ideal
     if script == "gpt":
         target = 1.5 if link == "100" else 1.0
-    report(script, link, "gain of `auto`", mean(gains), target, seeds=gains, runs=results, tuning=tuning)
+    text = format_with_range(gains, ".2f")
+    report(script, link, "gain of `auto`", mean(gains), target, text=text, seeds=gains, runs=results, tuning=tuning)
     report(script, link, "ideal gain", ideal)
     if script == "gpt":
         share = 100 * mean(each["computing"] / each["seconds"] for each in results)

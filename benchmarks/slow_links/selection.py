@@ -7,8 +7,12 @@ trains with each sparsifier in error feedback instead, and tells chosen / k and 
 `--cpu` counts the process's CPU time. `--device cuda` times sizes up to 5e8 on a GPU instead, by the GPU's own events,
 with the kernels and without, and the quantisers that have some.
 
-Reading: Speed-ups over `torch.topk` in selecting the largest 0.1 %, on one thread; ranges cover four distributions.
-`block_top_k` is the least accurate: on real gradients, it keeps 38 to 67 % of exact top-k's squared norm.
+Reading: Each codec selects the largest 0.1 % of a gradient's entries, on one thread. The columns give the least and the
+greatest value among four distributions of the entries, one of which is a real gradient.
+
+`top_k` is exact, and about as fast as the approximate `sampled_k` and `gaussian_k`. Their speed-up over `torch.topk`
+thus comes from the selection routines that all three share, and not from approximating. `block_top_k` is the fastest
+and the least accurate: on real gradients, it keeps 38 to 67 % of the squared norm that exact top-k keeps.
 """
 
 from __future__ import annotations
@@ -153,16 +157,18 @@ def summarise(d: int, found: list[dict[str, float]]) -> None:
     """Record the range over all kinds of numbers, for the table."""
     for name in ("torch.topk", *SHOWN):
         low, high = (pick(each[name] for each in found) for pick in (min, max))
-        what, unit = ("ms", " ms") if name == "torch.topk" else ("times as fast as torch.topk", "")
-        figure(
-            f"{name}, {d} entries, {what}, least of all kinds",
-            low,
-            most=high,
-            table="gradient entries",
-            row=f"{d:,}",
-            column=name if name == "torch.topk" else f"`{name}`",
-            text=f"{low:.2g} to {high:.2g}{unit}" if high < 100 else f"{low:.0f} to {high:.0f}{unit}",
-        )
+        record_range(name, d, low, high)
+
+
+def record_range(name: str, d: int, low: float, high: float) -> None:
+    """Record the least and the greatest time of `torch.topk`, or speed-up of a sparsifier."""
+    what = "times as fast as torch.topk"
+    place = {"table": "speed-up over `torch.topk`", "row": f"{d:,} entries: `{name}`", "unit": "x"}
+    if name == "torch.topk":
+        what = "ms"
+        place = {"table": "time of `torch.topk`", "row": f"{d:,} entries", "unit": "ms"}
+    for column, value in (("least", low), ("greatest", high)):
+        figure(f"{name}, {d} entries, {what}, {column} of all kinds", value, column=column, **place)
 
 
 def train(name: str, label: str, task: Task, steps: int) -> None:

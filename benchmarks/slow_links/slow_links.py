@@ -14,8 +14,12 @@ Real processes, one thread each, train an MLP of 1,002,570 parameters (MNIST) or
 Without data sets, classes of noise stand for them. Everything takes hours; --networks, --models, --ranks, --methods and
 --only choose pieces. `--quick` is the speed of five ways at 100 Mbit/s.
 
-Reading: Two workers train an MLP of a million parameters on MNIST, over emulated links. Rows that begin with DDP are
-PyTorch's own methods. Faster steps can cost more steps, as the second table shows.
+Reading: Two workers train an MLP of a million parameters on MNIST, over emulated links with the given rate and delay.
+Rows that begin with DDP are PyTorch's own methods, and the others are Quorate's.
+
+The first table divides each method's steps per second by those of plain DDP, which the second table gives. A faster
+step is only a gain if the method does not need many more steps. The third table therefore shows the steps until a fixed
+loss, and the final accuracy.
 """
 
 from __future__ import annotations
@@ -245,8 +249,10 @@ def report(network: str, model: str, size: int, timed: dict[str, Any], trained: 
             table="speed relative to DDP",
             row=row(name, model, size),
             column=labs.label(network),
-            text=f"{middle[name]:.3g} steps/s" if name == "ddp fp32" else "",
         )
+        if name == "ddp fp32":
+            place = {"table": "steps per second", "row": row(name, model, size), "column": labs.label(network)}
+            figure(f"steps/s of DDP fp32: {where}", middle[name], text=f"{middle[name]:.3g}", **place)
     if size == 2:
         figures(where, network, model, middle, over, trained)
 

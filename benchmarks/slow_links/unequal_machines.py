@@ -1,11 +1,16 @@
 """The speed-up of `split_work` with more machines, slow ones, thin links, and different data.
 
-QUORATE_DATA names the folder of the data.
+QUORATE_DATA names the folder of the data. With `--case random`, a cluster has two to eight machines that are up to 4
+times slower than the first, and whose links are up to 10 times thinner than 4 bits.
 
-Reading: The speed-up and its condition are those above, over the fastest machine. Simulated runs are those of `auto`
-with `split_work = true`, with steps of 0.2 s and a round trip of 20 ms. They count no time for encoding. Real runs have
-one seed, and the time of a fast worker. In a random cluster, two to eight machines are up to 4 times slower than the
-first, and their links up to 10 times thinner than 4 bits. The rows with different classes are those of version 0.7.
+Reading: All runs use `"auto"` with `split_work` on the [workload](workloads.md#ordinary-scripts) that the row names.
+The [speed-up](../benchmarks.md#speed-up) is over the fastest machine alone, and the last column says whether the model
+is [as good](../benchmarks.md#as-good). Links have a [budget](../benchmarks.md#budget) of 4 bits unless the row gives
+another, and a round trip takes 20 ms.
+
+The real processes share two cores, and their steps are padded by sleeping. Their time is that of a fast worker. The
+simulated machines take 0.2 s for a step, need no time for encoding, and never compete for a core. Simulated speed-ups
+are therefore higher than real ones.
 """
 
 from __future__ import annotations
@@ -16,11 +21,12 @@ from pathlib import Path
 from statistics import mean
 from typing import NamedTuple
 
-from benchmarks.slow_links.finish_sooner import SECONDS, describe_gain, find_target
+from benchmarks.slow_links.finish_sooner import SECONDS, find_target
 from benchmarks.support import ordinary_workloads, rented_lab
 from benchmarks.support.figures import figure, run
 from benchmarks.support.ordinary_runs import Job, Runs
 from benchmarks.support.simulated_runs import FAST, Simulated, SimulatedRuns
+from benchmarks.support.speed_ups import record_speed_up
 from quorate.programs._local_steps.roster import Machine
 
 WORKLOADS = ("ratings", "vae", "characters")
@@ -56,12 +62,11 @@ def show_simulated(runs: SimulatedRuns, clusters: dict[str, Cluster], table: str
         for workload in options.workload
     }
     runs.run([job for jobs in cells.values() for job in jobs])
-    heading = f"{table}; simulated, {options.seeds} seed{'s' * (options.seeds > 1)}"
     for (row, workload), jobs in cells.items():
         verdict = runs.judge(jobs)
-        text = describe_gain(verdict.speed_up, verdict.metric, verdict.limit, digits=2)
-        more = {"metric": verdict.metric, "limit": verdict.limit, "plan": runs.run(jobs)[0].plan}
-        figure(f"{row}: {workload}", verdict.speed_up, table=heading, row=row, column=workload, text=text, **more)
+        name = f"{row}: {workload}"
+        place = {"table": f"{table}, simulated", "row": name}
+        record_speed_up(name, verdict.speed_ups, verdict.metrics, verdict.limit, plan=runs.run(jobs)[0].plan, **place)
 
 
 def show_random_clusters(runs: SimulatedRuns, workload: str) -> None:
@@ -78,7 +83,7 @@ def show_random_clusters(runs: SimulatedRuns, workload: str) -> None:
     figure("least ratio", min(ratios), 0.9, column="least ratio of speed-ups", text=f"{min(ratios):.2f}", **place)
     figure("mean ratio", mean(ratios), column="mean ratio", text=f"{mean(ratios):.2f}", ratios=ratios, **place)
     worst = 100 * max(each.metric / each.limit - 1 for pair in verdicts for each in pair)
-    figure("worst model", worst, column="worst model", text=f"{worst:.1f} % worse", **place)
+    figure("worst model", worst, column="largest change from the limit", text=f"{worst:+.1f} %", **place)
 
 
 def show_real(runs: Runs, row: str, cluster: Cluster, workload: str, way: str) -> None:
@@ -92,10 +97,9 @@ def show_real(runs: Runs, row: str, cluster: Cluster, workload: str, way: str) -
     many = runs.run(Job(workload, way, len(cluster.machines), step=step, link=link, slower=slower, thinner=thinner))
     gain = one.count_seconds(steps) / many.seconds
     limit = find_target(runs, [Job(workload)], many.metric)
-    text = describe_gain(gain, many.metric, limit, digits=2)
-    place = {"table": "real processes", "row": f"{row}: {workload}", "column": TRANSPORTS[way]}
-    more = {"metric": many.metric, "limit": limit, "steps": many.steps, "seconds": many.seconds, "idle": many.idle}
-    figure(f"{row}: {workload}, {way}", gain, text=text, **place, **more)
+    place = {"table": f"real processes, {TRANSPORTS[way]}", "row": f"{row}: {workload}"}
+    more = {"steps": many.steps, "seconds": many.seconds, "idle": many.idle}
+    record_speed_up(f"{row}: {workload}, {way}", [gain], [many.metric], limit, **place, **more)
 
 
 def main() -> None:
@@ -114,7 +118,7 @@ def main() -> None:
     runs = Runs(rented_lab.require_lab(options.netlab, *ordinary_workloads.FILES), options.store, None)
     simulated = SimulatedRuns(options.store and options.store.with_suffix(".simulated"), options.cores)
     if options.case == "unequal":
-        show_simulated(simulated, CLUSTERS, "machines, at 4 bits unless stated", options)
+        show_simulated(simulated, CLUSTERS, "unequal machines and thin links", options)
     elif options.case == "sizes":
         clusters = {f"{size} at {bits:g} bits": Cluster((FAST,) * size, bits) for bits in (4.0, 0.4) for size in SIZES}
         show_simulated(simulated, clusters, "equal machines", options)

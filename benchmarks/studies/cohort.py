@@ -4,8 +4,12 @@ The tables are hard cases: up to five sites of 3 to 200 rows, often with one out
 of them has. Linear programs try to determine each small count from the published table, and from the sums by site and
 by category, the flags and the cells that the server reads.
 
-Reading: Simulated studies withhold counts below 5, and compute survival curves on a grid of times. The third row is a
-baseline without coordination between sites.
+Reading: A study withholds counts below 5. In the first table, linear programs try to derive these counts from
+everything that a reader or the server sees, in simulated studies. The third row is a baseline, in which the sites do
+not coordinate what they withhold.
+
+A study computes survival curves on a grid of times, and not at each person's own time. The second table shows the error
+that this causes.
 """
 
 from __future__ import annotations

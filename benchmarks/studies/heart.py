@@ -4,8 +4,11 @@ The files and commands are read from `docs/studies.md`: a server without data an
 aggregation. The data are the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfisterer and R. Detrano
 (CC BY 4.0), in `heart/` of the data folder. `--quick` does the same.
 
-Reading: Errors are differences from pandas, statsmodels or scikit-learn. Withheld cells are not compared. Some values
-are rounded for privacy or display. SD is the column's standard deviation.
+Reading: A server and four clients run the study as the manual describes it. An error is the difference from pandas,
+statsmodels or scikit-learn on the pooled rows. SD is the column's standard deviation.
+
+The study rounds some values, for privacy or for display, and these have the larger errors. Cells that it withholds are
+not compared.
 """
 
 from __future__ import annotations

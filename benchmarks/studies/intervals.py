@@ -3,9 +3,15 @@
 Each simulated study has three sites with 150, 200 and 250 people, who have one row each, or one to five correlated
 ones. True values are those of scikit-learn on 600,000 rows, and of 600,000 random pairs for the concordance.
 
-Reading: Coverage in simulated studies of three sites; chance moves it by up to 1.5 points. "Sites" is the site furthest
-from 95 %, and "gain" the federated model's advantage over a site's own. Over all 25 stored metrics, coverage is 92.7 to
-97.4 %. The pooled AUC, computed from histograms, is within 0.002 of scikit-learn's.
+Reading: Each simulated study has three sites, and its true metrics are known. A 95 % interval should contain the true
+value in 95 % of the studies, and chance moves that share by up to 1.5 points.
+
+"Pooled" is the interval for all sites together. "Sites" is that of the single site whose share is furthest from 95 %.
+With "repeated rows", a person has up to five correlated rows. "Gain" is the federated model's advantage over a site's
+own.
+
+The table shows a selection. Over all 25 stored metrics, the shares range from 92.7 to 97.4 %. The pooled AUC is
+computed from histograms, and is within 0.002 of scikit-learn's.
 """
 
 from __future__ import annotations

@@ -5,8 +5,11 @@ regression use the UCI heart disease tables of A. Janosi, W. Steinbrunn, M. Pfis
 `heart/` of the data folder. Cox regression uses the Stanford heart transplant data that ship with statsmodels, dealt
 out to four sites, with times in months, so that many are tied. `--quick` runs only this one, and simulates less.
 
-Reading: The first table gives the largest differences from a fit of the pooled rows. In the second, each simulated
-study has three sites and 400 rows; with groups, a person has four correlated rows.
+Reading: The first table compares each federated regression with a fit of the pooled rows, and gives the largest
+difference among its coefficients.
+
+The second table checks the confidence intervals in simulated studies, whose true coefficients are known. Each study has
+three sites and 400 rows. "With groups" means that each person has four correlated rows.
 """
 
 from __future__ import annotations

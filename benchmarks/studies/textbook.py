@@ -5,16 +5,21 @@ fits the pooled rows. It needs `Rscript` with survival, sandwich and jsonlite, a
 data folder: `data/IST.rda` of the CRAN package RESIDE, and `data/NMES1988.rda` and `data/CPS1988.rda` of AER.
 `--quick` runs one analysis.
 
-Reading: Each table has one plan, and each analysis is a model and two refinements. A model comes back as asked if it
-has all of R's coefficients, if these and their standard errors are within 1e-5 standard errors of R's, and if each
-requested point of a curve or risk is shown and within 0.03. R fits the plan's people, who have values in all of its
-columns, and stratifies Cox models by site. The tables are the International Stroke Trial (`ist`; Sandercock, Niewada
-and Czlonkowska, doi:10.7488/ds/104, ODC-By), `lung`, `cgd` and `flchain` of T. Therneau's R package survival, and
-`NMES1988` (Deb and Trivedi 1997) and `CPS1988` (Bierens and Ginther 2001) of the R package AER. The sites are groups
-of countries (`ist`), groups of hospitals (`lung`, `cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, and is
-divided by the year of the sample.
-The rate of infections takes its offset from the start-stop rows. With a column of days in the same plan, the
-sites ask for a second approval.
+Reading: Four sites with default rules run twelve analyses. Each table has one approved plan, and each analysis consists
+of a model and two refinements of it. R fits the same models to the pooled rows of the plan's people, who are those with
+values in all of its columns. It stratifies Cox models by site.
+
+A model comes back "as asked" if three things hold. It has all of R's coefficients. These and their standard errors are
+within 1e-5 standard errors of R's. And each requested point of a curve or risk is shown, and is within 0.03 of R's. The
+second table quotes what the study says where that fails.
+
+The rate of infections takes its offset from the start-stop rows. If the same plan also had a column of days, the sites
+would ask for a second approval.
+
+The tables are the International Stroke Trial (`ist`; Sandercock, Niewada and Czlonkowska, doi:10.7488/ds/104, ODC-By),
+`lung`, `cgd` and `flchain` of T. Therneau's R package survival, and `NMES1988` (Deb and Trivedi 1997) and `CPS1988`
+(Bierens and Ginther 2001) of the R package AER. The sites are groups of countries (`ist`), groups of hospitals (`lung`,
+`cgd`), or regions (`nmes`, `cps`). `flchain` has no centres, so it is divided by the year of the sample.
 """
 
 from __future__ import annotations

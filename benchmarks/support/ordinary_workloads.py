@@ -1,6 +1,10 @@
 """Ordinary trainings: epochs over a loader, with a batch size, a length and a rate that suit one machine.
 
 A lower `metric` is better.
+
+Reading: The first five workloads are the "five ordinary scripts" of the speed-ups, and also belong to the panel. The
+others provide larger models, longer runs, and workers with different data; the page has no results for some of them.
+The script that trains them is `benchmarks/support/ordinary_script.py`.
 """
 
 from __future__ import annotations
@@ -73,7 +77,16 @@ def _make_mlp(inputs: int, hidden: int, outputs: int) -> nn.Module:
 
 
 class Ratings(Workload):
-    """A recommender with embeddings; its metric is the RMSE."""
+    """A recommender: embeddings of users and films, and an MLP, predict a rating.
+
+    Data: 90,000 ratings of MovieLens
+    Parameters: 168,545
+    Optimizer: AdamW, rate 0.003
+    Schedule: warm-up, linear
+    Steps: 700
+    Batch: 512
+    Metric: root mean squared error
+    """
 
     batch, epochs, rows = 512, 4, 90_000
 
@@ -97,7 +110,16 @@ class Ratings(Workload):
 
 
 class Images(Workload):
-    """A CNN with BatchNorm, SGD and one cycle; its metric is the error rate on CIFAR-10 at half the resolution."""
+    """A CNN of three layers with BatchNorm classifies photos, which are flipped at random.
+
+    Data: 10,000 images of CIFAR-10 with 16 x 16 pixels
+    Parameters: 52,986
+    Optimizer: SGD, rate 0.1, momentum 0.9, weight decay
+    Schedule: one cycle
+    Steps: 780
+    Batch: 128
+    Metric: error rate
+    """
 
     batch, epochs, rows = 128, 10, 10_000
 
@@ -126,7 +148,16 @@ class Images(Workload):
 
 
 class Vae(Workload):
-    """A variational autoencoder of MNIST, with Adam at a constant rate."""
+    """A variational autoencoder of two MLPs, with 16 latent dimensions.
+
+    Data: 56,000 images of MNIST
+    Parameters: 207,920
+    Optimizer: Adam, rate 0.004
+    Schedule: constant
+    Steps: 874
+    Batch: 128
+    Metric: negative evidence lower bound
+    """
 
     batch, epochs, rows = 128, 2, 56_000
 
@@ -177,7 +208,16 @@ class _Lstm(nn.Module):
 
 
 class Pretraining(Workload):
-    """One pass of a GPT over Shakespeare."""
+    """A GPT of two layers predicts the next character, in one pass over its data.
+
+    Data: 32,000 pieces of Shakespeare with 32 characters
+    Parameters: 118,656
+    Optimizer: AdamW, rate 0.008, clipping
+    Schedule: warm-up, linear
+    Steps: 1,000
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 32, 1, 32_000
     rate, clip, held_out = 8e-3, 1.0, 1000
@@ -198,7 +238,16 @@ class Pretraining(Workload):
 
 
 class Finetuning(Pretraining):
-    """That GPT, pretrained on Python's library, takes five passes over a little Shakespeare."""
+    """The GPT of `pretraining`, pretrained on Python's standard library, takes five passes over a short text.
+
+    Data: 1,600 pieces of Shakespeare with 32 characters
+    Parameters: 118,656
+    Optimizer: AdamW, rate 0.004, clipping
+    Schedule: warm-up, linear
+    Steps: 500
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 16, 5, 1600
     rate = 4e-3
@@ -223,7 +272,16 @@ class Finetuning(Pretraining):
 
 
 class Transformer(Pretraining):
-    """A GPT of 5 million parameters."""
+    """A wider GPT of two layers predicts the next character.
+
+    Data: 8,000 pieces of Shakespeare with 32 characters
+    Parameters: 4,958,592
+    Optimizer: AdamW, rate 0.001, clipping
+    Schedule: warm-up, linear
+    Steps: 500
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, rows = 16, 8000
     rate, held_out = 1e-3, 300
@@ -233,7 +291,16 @@ class Transformer(Pretraining):
 
 
 class Lstm(Pretraining):
-    """An LSTM of 5 million parameters, with SGD."""
+    """An LSTM of one layer predicts the next character.
+
+    Data: 8,000 pieces of Shakespeare with 32 characters
+    Parameters: 5,144,704
+    Optimizer: SGD, rate 2, momentum 0.9, clipping
+    Schedule: warm-up, linear
+    Steps: 500
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, rows, held_out = 16, 8000, 300
 
@@ -243,7 +310,16 @@ class Lstm(Pretraining):
 
 
 class Characters(Workload):
-    """An MLP that predicts a character from the six before it, in 12,000 steps of AdamW."""
+    """An MLP predicts a character from the six before it, in a long run.
+
+    Data: 192,000 pieces of Shakespeare
+    Parameters: 30,976
+    Optimizer: AdamW, rate 0.004
+    Schedule: warm-up, linear
+    Steps: 12,000
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 16, 1, 192_000
 
@@ -257,7 +333,16 @@ class Characters(Workload):
 
 
 class Digits(Workload):
-    """An MLP that classifies MNIST at half the resolution, in 14,000 steps of SGD."""
+    """An MLP classifies digits, in a long run.
+
+    Data: 56,000 images of small MNIST
+    Parameters: 26,506
+    Optimizer: SGD, rate 0.04, momentum 0.9
+    Schedule: warm-up, linear
+    Steps: 14,000
+    Batch: 8
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 8, 2, 56_000
 
@@ -285,7 +370,16 @@ def _find_own_rows(labels: Tensor, concentration: float = 0.1) -> Tensor:
 
 
 class Skewed(Digits):
-    """That MLP in 1,750 steps; each worker has other classes, and one machine has all."""
+    """An MLP classifies digits. Workers have different classes (Dirichlet 0.1), and one machine has all.
+
+    Data: 56,000 images of small MNIST
+    Parameters: 26,506
+    Optimizer: SGD, rate 0.15, momentum 0.9
+    Schedule: warm-up, linear
+    Steps: 1,750
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, epochs = 32, 1
 
@@ -299,7 +393,10 @@ class Skewed(Digits):
 
 
 class SkewedAdam(Skewed):
-    """The same with AdamW."""
+    """The optimizer is AdamW, with a rate of 0.012.
+
+    Like: `skewed`
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -307,7 +404,16 @@ class SkewedAdam(Skewed):
 
 
 class Wide(Digits):
-    """An MLP of 5 million parameters, in 300 steps."""
+    """An MLP with one very wide hidden layer classifies digits.
+
+    Data: 2,400 images of small MNIST
+    Parameters: 5,280,580
+    Optimizer: SGD, rate 0.02
+    Schedule: warm-up, linear
+    Steps: 300
+    Batch: 8
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 8, 1, 2400
 

@@ -1,7 +1,11 @@
 """The panel on which the rule for rate and clock is judged: 30 small trainings, of which 10 have Adam's usual betas.
 
-The rule was fitted on `FITTED`, and tested first on `HELD_OUT`, and then on `LATER`.
-Each rate is the best for one machine on a grid of factors of two. A lower `metric` is better.
+The rule was fitted on `FITTED`. `HELD_OUT` and `LATER` test it. A lower `metric` is better.
+
+Reading: These 25 workloads and the five ordinary scripts form the
+[panel](slow-links.md#is-the-model-as-good-with-any-optimizer), which varies the optimizer, the schedule and the loss.
+Each learning rate is the best for one machine among rates that differ by factors of two. The two variants in the second
+table each test one constant of the rule.
 """
 
 from __future__ import annotations
@@ -115,11 +119,20 @@ class OfText(Tuned):
         return self.loss(slice(-3000, None))
 
 
-# The half on which the rule is fitted, besides the five ordinary workloads.
+# The workloads on which the rule is fitted, besides the five ordinary workloads.
 
 
 class Strips(OfDigits):
-    """A GRU reads a digit in seven strips; RMSprop, clipping, and a rate that falls twice."""
+    """A GRU reads a digit in seven strips, and classifies it.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 18,698
+    Optimizer: RMSprop, rate 0.008, clipping
+    Schedule: two drops
+    Steps: 781
+    Batch: 64
+    Metric: cross-entropy
+    """
 
     rate, clip = 8e-3, 1.0
     make_optimizer = torch.optim.RMSprop
@@ -134,7 +147,16 @@ class Strips(OfDigits):
 
 
 class Contrastive(OfDigits):
-    """Two masked views of a digit find each other within a batch; Adam and a cosine."""
+    """An MLP embeds two masked views of a digit, so that they find each other within a batch.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 81,056
+    Optimizer: Adam, rate 0.008
+    Schedule: cosine
+    Steps: 780
+    Batch: 128
+    Metric: contrastive cross-entropy
+    """
 
     batch, epochs, rate = 128, 2, 8e-3
     make_schedule = CosineAnnealingLR
@@ -150,7 +172,16 @@ class Contrastive(OfDigits):
 
 
 class Field(Tuned):
-    """A network with Fourier features fits a picture; Adam and an exponential decay."""
+    """An MLP with Fourier features fits the brightness of a picture.
+
+    Data: 36,000 points of a picture of nine digits
+    Parameters: 24,961
+    Optimizer: Adam, rate 0.008
+    Schedule: exponential
+    Steps: 980
+    Batch: 256
+    Metric: mean squared error
+    """
 
     batch, epochs, rows, rate = 256, 7, 36_000, 8e-3
     make_schedule = staticmethod(fall_exponentially)
@@ -174,7 +205,16 @@ class Field(Tuned):
 
 
 class Letters(OfText):
-    """An LSTM predicts characters; SGD with Nesterov's momentum, and clipping."""
+    """An LSTM predicts the next character.
+
+    Data: 28,000 pieces of Shakespeare with 16 characters
+    Parameters: 50,944
+    Optimizer: SGD, rate 2, Nesterov momentum 0.9, clipping
+    Schedule: warm-up, linear
+    Steps: 875
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, rows, rate, clip = 32, 28_000, 2.0, 1.0
     length, stride = 17, 33
@@ -191,7 +231,16 @@ class Letters(OfText):
 
 
 class Inpainter(OfDigits):
-    """An MLP fills in masked pixels, with an absolute error; Adam with the betas of GANs, at a constant rate."""
+    """An MLP fills in the masked half of a digit's pixels.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 88,836
+    Optimizer: Adam, rate 0.004, betas (0.5, 0.999)
+    Schedule: constant
+    Steps: 781
+    Batch: 64
+    Metric: mean absolute error
+    """
 
     rate = 4e-3
     make_schedule = staticmethod(keep_constant)
@@ -208,7 +257,16 @@ class Inpainter(OfDigits):
 
 
 class Classifier(OfDigits):
-    """An MLP classifies digits; SGD without momentum, and a cosine."""
+    """An MLP classifies digits.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 43,018
+    Optimizer: SGD, rate 0.8, no momentum
+    Schedule: cosine
+    Steps: 1,562
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, rate = 32, 0.8
     make_optimizer = torch.optim.SGD
@@ -219,7 +277,16 @@ class Classifier(OfDigits):
 
 
 class Spelling(OfText):
-    """An MLP predicts a character from the six before it; Lion."""
+    """An MLP predicts a character from the six before it.
+
+    Data: 128,000 pieces of Shakespeare
+    Parameters: 30,976
+    Optimizer: Lion, rate 0.002
+    Schedule: warm-up, linear
+    Steps: 1,000
+    Batch: 128
+    Metric: cross-entropy
+    """
 
     batch, rows, rate = 128, 128_000, 2e-3
     length, stride = 7, 5
@@ -236,14 +303,20 @@ class Spelling(OfText):
 
 
 class LionClassifier(Classifier):
-    """The same with Lion."""
+    """The optimizer is Lion, with a rate of 0.001.
+
+    Like: `classifier`
+    """
 
     rate = 1e-3
     make_optimizer = Lion
 
 
 class HotClassifier(Classifier):
-    """The same with momentum and a warm-up, at more than twice the best rate, which one machine bears."""
+    """SGD has a momentum of 0.9, a warm-up with linear decay, and a rate of 0.25, over twice the best one.
+
+    Like: `classifier`
+    """
 
     rate = 0.25
     make_schedule = Workload.make_schedule
@@ -252,11 +325,20 @@ class HotClassifier(Classifier):
         return torch.optim.SGD(parameters, rate, momentum=0.9)
 
 
-# The half on which it was tested first.
+# The held-out workloads. `Autoencoder` has also shaped the rule.
 
 
 class Income(Tuned):
-    """An MLP predicts a high income from the census, and converges early; Adagrad at a constant rate."""
+    """An MLP predicts a high income, and converges early.
+
+    Data: 27,000 people of the Adult census data
+    Parameters: 24,321
+    Optimizer: Adagrad, rate 0.02
+    Schedule: constant
+    Steps: 843
+    Batch: 32
+    Metric: binary cross-entropy
+    """
 
     batch, rows, rate = 32, 27_000, 0.02
     make_optimizer = torch.optim.Adagrad
@@ -278,7 +360,16 @@ class Income(Tuned):
 
 
 class Questions(Tuned):
-    """A bag of hashed words finds the intent of a bank's customer, with smoothed labels; Lion and a cosine."""
+    """A bag of hashed words finds the intent of a bank's customer.
+
+    Data: 8,500 questions of BANKING77
+    Parameters: 35,373
+    Optimizer: Lion, rate 0.016
+    Schedule: cosine
+    Steps: 795
+    Batch: 32
+    Metric: cross-entropy with smoothed labels
+    """
 
     batch, epochs, rows, rate = 32, 3, 8500, 0.016
     make_optimizer = Lion
@@ -303,7 +394,16 @@ class Questions(Tuned):
 
 
 class Denoiser(OfDigits):
-    """An MLP recovers a digit from any level of noise, as in diffusion; Adafactor."""
+    """An MLP recovers a digit from any level of noise, as in diffusion.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 67,140
+    Optimizer: Adafactor, rate 0.16
+    Schedule: warm-up, linear
+    Steps: 781
+    Batch: 64
+    Metric: mean squared error
+    """
 
     rate = 0.16
     make_optimizer = torch.optim.Adafactor
@@ -319,7 +419,16 @@ class Denoiser(OfDigits):
 
 
 class Thumbnails(Tuned):
-    """An MLP with BatchNorm and dropout classifies tiny photos, and overfits; SGD with a momentum of 0.5."""
+    """An MLP with BatchNorm and dropout classifies tiny photos, and overfits.
+
+    Data: 10,000 images of CIFAR-10 with 8 x 8 pixels
+    Parameters: 33,866
+    Optimizer: SGD, rate 0.2, momentum 0.5, weight decay
+    Schedule: two drops
+    Steps: 624
+    Batch: 64
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows, rate = 64, 4, 10_000, 0.2
     make_schedule = staticmethod(fall_twice)
@@ -343,7 +452,16 @@ class Thumbnails(Tuned):
 
 
 class Convolutions(OfDigits):
-    """A CNN classifies digits; Adadelta and an exponential decay."""
+    """A CNN classifies digits.
+
+    Data: 32,000 images of small MNIST
+    Parameters: 21,790
+    Optimizer: Adadelta, rate 8
+    Schedule: exponential
+    Steps: 1,000
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, rows, rate = 32, 32_000, 8.0
     make_optimizer = torch.optim.Adadelta
@@ -355,7 +473,16 @@ class Convolutions(OfDigits):
 
 
 class Cloze(OfText):
-    """An MLP predicts a character from those around it, in a long run with a small batch; NAdam."""
+    """An MLP predicts a character from the six around it.
+
+    Data: 60,000 pieces of Shakespeare
+    Parameters: 20,960
+    Optimizer: NAdam, rate 0.016
+    Schedule: warm-up, linear
+    Steps: 2,500
+    Batch: 24
+    Metric: cross-entropy
+    """
 
     batch, rows, rate = 24, 60_000, 0.016
     length, stride = 7, 7
@@ -370,7 +497,16 @@ class Cloze(OfText):
 
 
 class Ranking(Tuned):
-    """Embeddings rank a rated film above a random one; RMSprop with a short memory, and an exponential decay."""
+    """Embeddings rank a film that a user has rated above a random one.
+
+    Data: 90,000 ratings of MovieLens
+    Parameters: 82,672
+    Optimizer: RMSprop, rate 0.04, alpha 0.9
+    Schedule: exponential
+    Steps: 702
+    Batch: 256
+    Metric: pairwise logistic loss
+    """
 
     batch, epochs, rows, rate = 256, 2, 90_000, 0.04
     make_schedule = staticmethod(fall_exponentially)
@@ -400,7 +536,16 @@ class Ranking(Tuned):
 
 
 class Quantiles(OfDigits):
-    """An MLP predicts three quantiles of a digit's lower half, in a short run with a large batch; AdamW."""
+    """An MLP predicts three quantiles of two pixel rows from a digit's upper half.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 17,652
+    Optimizer: AdamW, rate 0.032, weight decay 0.1
+    Schedule: warm-up, linear
+    Steps: 390
+    Batch: 256
+    Metric: quantile loss
+    """
 
     batch, epochs, rate = 256, 2, 0.032
 
@@ -418,7 +563,16 @@ class Quantiles(OfDigits):
 
 
 class Density(OfDigits):
-    """An MLP gives a mixture of Gaussians for a digit's lower half; Adam with clipping, at a constant rate."""
+    """An MLP gives a mixture of Gaussians for six projections of a digit's lower half.
+
+    Data: 48,000 images of small MNIST
+    Parameters: 28,904
+    Optimizer: Adam, rate 0.001, clipping
+    Schedule: constant
+    Steps: 1,000
+    Batch: 48
+    Metric: negative log-likelihood
+    """
 
     batch, rows, rate, clip = 48, 48_000, 1e-3, 5.0
     make_schedule = staticmethod(keep_constant)
@@ -439,7 +593,16 @@ class Density(OfDigits):
 
 
 class Attention(OfDigits):
-    """A transformer layer classifies a digit from seven strips; the 8-bit AdamW of bitsandbytes, with clipping."""
+    """A transformer layer classifies a digit from seven strips.
+
+    Data: 19,200 images of small MNIST
+    Parameters: 21,162
+    Optimizer: AdamW8bit of bitsandbytes, rate 0.008, clipping
+    Schedule: warm-up, linear
+    Steps: 600
+    Batch: 32
+    Metric: cross-entropy
+    """
 
     batch, rows, rate, clip = 32, 19_200, 8e-3, 1.0
 
@@ -454,7 +617,16 @@ class Attention(OfDigits):
 
 
 class Autoencoder(OfDigits):
-    """A deep autoencoder, which is far from converging; Adamax with the betas of GANs, and a cosine."""
+    """An autoencoder of six layers, which ends far from convergence.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 48,496
+    Optimizer: Adamax, rate 0.032, betas (0.5, 0.9)
+    Schedule: cosine
+    Steps: 781
+    Batch: 64
+    Metric: binary cross-entropy
+    """
 
     rate = 0.032
     make_schedule = CosineAnnealingLR
@@ -471,7 +643,16 @@ class Autoencoder(OfDigits):
 
 
 class Elman(OfText):
-    """A plain RNN predicts characters; SGD without momentum, whose gradients are nearly always clipped."""
+    """A plain RNN predicts the next character. Its gradients are nearly always clipped.
+
+    Data: 24,000 pieces of Shakespeare with 8 characters
+    Parameters: 17,152
+    Optimizer: SGD, rate 4, no momentum, clipping
+    Schedule: two drops
+    Steps: 1,000
+    Batch: 24
+    Metric: cross-entropy
+    """
 
     batch, rows, rate, clip = 24, 24_000, 4.0, 0.25
     length, stride = 9, 33
@@ -483,11 +664,20 @@ class Elman(OfText):
         return nn.ModuleList([nn.Embedding(128, 24), nn.RNN(24, 64, batch_first=True), nn.Linear(64, 128)])
 
 
-# Those that were written after the results of that half had changed the rule.
+# Six further held-out workloads. `Student` has also shaped the rule.
 
 
 class Segmenter(OfDigits):
-    """A CNN with GroupNorm finds the strokes in a noisy digit, with a Dice loss; AdamW, whose momentum cycles."""
+    """A CNN with GroupNorm finds the strokes in a noisy digit.
+
+    Data: 12,000 images of small MNIST
+    Parameters: 1,465
+    Optimizer: AdamW, rate 0.032
+    Schedule: one cycle, also of the momentum
+    Steps: 750
+    Batch: 16
+    Metric: Dice loss
+    """
 
     batch, rows, rate = 16, 12_000, 0.032
 
@@ -509,7 +699,16 @@ class Segmenter(OfDigits):
 
 
 class Counts(OfDigits):
-    """An MLP predicts the ink in each lower row of a digit, with a Poisson loss; SGD with momentum, and a cosine."""
+    """An MLP predicts the number of inked pixels in each lower row of a digit.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 19,495
+    Optimizer: SGD, rate 0.2, momentum 0.9, weight decay
+    Schedule: cosine
+    Steps: 1,041
+    Batch: 48
+    Metric: Poisson loss
+    """
 
     batch, rate = 48, 0.2
     make_schedule = CosineAnnealingLR
@@ -528,7 +727,16 @@ class Counts(OfDigits):
 
 
 class Student(OfDigits):
-    """An MLP learns the probabilities of a fixed random network; RAdam at a constant rate."""
+    """An MLP learns the class probabilities of a fixed random network.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 26,420
+    Optimizer: RAdam, rate 0.016
+    Schedule: constant
+    Steps: 1,040
+    Batch: 96
+    Metric: Kullback-Leibler divergence
+    """
 
     batch, epochs, rate = 96, 2, 0.016
     make_optimizer = torch.optim.RAdam
@@ -549,7 +757,16 @@ class Student(OfDigits):
 
 
 class Flow(OfDigits):
-    """An MLP learns the velocity from noise to a digit's first 16 projections; Adam with a momentum of 0.7."""
+    """An MLP learns the velocity from noise to a digit's first 16 principal components.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 12,592
+    Optimizer: Adam, rate 0.032, betas (0.7, 0.99)
+    Schedule: cosine
+    Steps: 1,170
+    Batch: 128
+    Metric: mean squared error
+    """
 
     batch, epochs, rate = 128, 3, 0.032
     make_schedule = CosineAnnealingLR
@@ -573,7 +790,16 @@ class Flow(OfDigits):
 
 
 class Triplets(OfDigits):
-    """An MLP embeds digits by their class, with a margin; centered RMSprop, and a rate that falls twice."""
+    """An MLP embeds digits so that those of one class are close.
+
+    Data: 50,000 images of small MNIST
+    Parameters: 34,512
+    Optimizer: RMSprop, centered, rate 0.001
+    Schedule: two drops
+    Steps: 1,041
+    Batch: 48
+    Metric: triplet loss
+    """
 
     batch, rate = 48, 1e-3
     make_schedule = staticmethod(fall_twice)
@@ -597,7 +823,16 @@ class Triplets(OfDigits):
 
 
 class Gated(OfText):
-    """Gated causal convolutions predict characters; Adagrad with a warm-up, and clipping."""
+    """Two gated causal convolutions predict the next character.
+
+    Data: 16,000 pieces of Shakespeare with 12 characters
+    Parameters: 20,736
+    Optimizer: Adagrad, rate 0.2, clipping
+    Schedule: warm-up, linear
+    Steps: 1,000
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, rows, rate, clip = 16, 16_000, 0.2, 1.0
     length, stride = 13, 33

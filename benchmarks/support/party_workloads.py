@@ -1,4 +1,9 @@
-"""Ordinary workloads whose rows belong to eight parties, and the script that each party runs on its own."""
+"""Ordinary workloads whose rows belong to eight parties, and the script that each party runs on its own.
+
+Reading: In these workloads, the training data belong to eight parties, and each party [trains on its own
+rows](slow-links.md#do-parties-get-the-pooled-model). Steps and metric are those of one machine that has the pooled
+data.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,10 @@ def deal_by_label(labels: Tensor, similar: float = 0.2) -> Tensor:
 
 
 class Shops(ordinary.Ratings):
-    """Each party has its own customers; the largest has about ten times the ratings of the smallest."""
+    """Each party has its own users. The largest party has about ten times the ratings of the smallest.
+
+    Like: `ratings`
+    """
 
     def owners(self) -> Tensor:
         sizes = 10 ** torch.linspace(1, 0, PARTIES)
@@ -48,28 +56,40 @@ class Shops(ordinary.Ratings):
 
 
 class Cameras(ordinary.Images):
-    """Each party has mostly one or two classes, which also changes the statistics of BatchNorm."""
+    """Each party has mostly one or two classes, which also changes the statistics of BatchNorm.
+
+    Like: `images`
+    """
 
     def owners(self) -> Tensor:
         return deal_by_label(self.labels[: self.rows])
 
 
 class Writers(ordinary.Vae):
-    """Each party has mostly one or two digits."""
+    """Each party has mostly one or two digits.
+
+    Like: `vae`
+    """
 
     def owners(self) -> Tensor:
         return deal_by_label(ordinary.read_mnist(ordinary.LABELS, 8)[: self.rows].long())
 
 
 class EqualWriters(ordinary.Vae):
-    """The same rows, dealt at random."""
+    """The images are dealt to the parties at random, so that their data are alike.
+
+    Like: `vae`
+    """
 
     def owners(self) -> Tensor:
         return deal_by_label(torch.zeros(self.rows), similar=1.0)
 
 
 class Languages(ordinary.Pretraining):
-    """Five parties have Shakespeare, and three have Python's library."""
+    """Five parties have Shakespeare, and three have Python's standard library. The held-out text mixes both.
+
+    Like: `pretraining`
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -82,7 +102,16 @@ class Languages(ordinary.Pretraining):
 
 
 class Clinics(ordinary.Digits):
-    """An MLP with RMSprop. No two parties share a digit, and the largest has three of them."""
+    """An MLP classifies digits. No two parties share a digit, and the largest has three of them.
+
+    Data: 56,000 images of small MNIST
+    Parameters: 26,506
+    Optimizer: RMSprop, rate 0.004
+    Schedule: warm-up, linear
+    Steps: 875
+    Batch: 64
+    Metric: cross-entropy
+    """
 
     batch, epochs = 64, 1
 
@@ -95,7 +124,16 @@ class Clinics(ordinary.Digits):
 
 
 class Banks(ordinary.Workload):
-    """The upper half of the pretrained Pythia-14M learns 77 intents of questions; each party has about ten."""
+    """The upper half of the pretrained Pythia-14M learns 77 intents. Each party has mostly about ten of them.
+
+    Data: 6,400 questions of BANKING77
+    Parameters: 0.6 million trained
+    Optimizer: AdamW, rate 0.001, clipping
+    Schedule: warm-up, linear
+    Steps: 400
+    Batch: 16
+    Metric: cross-entropy
+    """
 
     batch, epochs, rows = 16, 1, 6400
     clip = 1.0

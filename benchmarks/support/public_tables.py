@@ -25,7 +25,7 @@ class PublicTable(NamedTuple):
 
 _PARTS_OF_DATE = ("wday", "year", "month", "day_of_year", "day_of_month", "day_of_week")
 _WEATHER = ("year", "month", "day", "high_temp", "low_temp", "high_dewpt", "avg_dewpt", "low_dewpt", "precip")
-# The inputs for holidays were added after a first run on these four. The last four of `HELD_OUT` replace them.
+# These four have shaped the inputs for holidays, so they don't count as held out.
 SEEN = (
     PublicTable("modeldata", "concrete", "compressive_strength"),
     PublicTable("mosaicData", "SaratogaHouses", "price"),

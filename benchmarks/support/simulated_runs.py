@@ -69,19 +69,30 @@ class Simulated(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """The mean of some seeds.
+    """Some seeds of a job, compared with one machine's.
 
     Args:
+        metrics: The metric of each seed, and `speed_ups` the speed-up of each.
         limit: The worst metric that is as good as one machine's.
         alone: One machine's mean metric, and `spread` the range of its seeds.
     """
 
-    metric: float
+    metrics: list[float]
     limit: float
     alone: float
     spread: float
     fewer_steps: float
-    speed_up: float
+    speed_ups: list[float]
+
+    @property
+    def metric(self) -> float:
+        """The mean metric."""
+        return mean(self.metrics)
+
+    @property
+    def speed_up(self) -> float:
+        """The mean speed-up."""
+        return mean(self.speed_ups)
 
     @property
     def is_as_good(self) -> bool:
@@ -125,13 +136,13 @@ class SimulatedRuns:
 
     def compare(self, job: Simulated, outcomes: Sequence[Outcome]) -> Verdict:
         """Compare outcomes with one machine's; its shorter runs are made only if they matter."""
-        metric = mean(each.metric for each in outcomes)
+        metrics = [each.metric for each in outcomes]
         alone = self.measure_alone(job)
         limit = max(alone)
-        if metric > limit:
+        if mean(metrics) > limit:
             limit = max(limit, mean(self.measure_alone(job, 0.9)))
         steps = simulated_scripts.count_steps(find_workload(job.workload), job.share)
         fewer_steps = mean(steps / each.steps for each in outcomes)
         seconds = steps * STEP_SECONDS * job.machines[0].step_seconds
-        speed_up = mean(seconds / each.seconds for each in outcomes)
-        return Verdict(metric, limit, mean(alone), max(alone) - min(alone), fewer_steps, speed_up)
+        speed_ups = [seconds / each.seconds for each in outcomes]
+        return Verdict(metrics, limit, mean(alone), max(alone) - min(alone), fewer_steps, speed_ups)

@@ -12,12 +12,18 @@ class Section(NamedTuple):
         benchmark: name of the script.
         omit: glob patterns of the tables, rows and columns that the answer does not need. Keep the worst case.
         digits: significant digits of the numbers that have no stored spread or text.
+        first: glob patterns of the tables that come first, in this order.
+        sort: glob patterns of the tables whose rows are sorted by their names, up to the first colon.
+        one_seed: glob patterns of the tables that come from a single seed, which their titles then say.
     """
 
     benchmark: str
     question: str
     omit: tuple[str, ...] = ()
     digits: int = 3
+    first: tuple[str, ...] = ()
+    sort: tuple[str, ...] = ()
+    one_seed: tuple[str, ...] = ()
 
 
 class Topic(NamedTuple):
@@ -34,20 +40,32 @@ class Topic(NamedTuple):
     sections: tuple[Section, ...]
 
 
+WORKLOADS = {
+    "Ordinary scripts": "ordinary_workloads",
+    "The panel of optimizers": "panel_workloads",
+    "Parties with their own data": "party_workloads",
+}
+"""The sections of the page of workloads, and the module in `support/` that defines the workloads of each."""
+
 TOPICS = (
     Topic(
         "Slow links",
         "slow-links.md",
-        "With `split_work`, ordinary scripts end two to three times sooner on eight machines with slow links. On the"
-        " slowest links, a short run is faster on one machine. On loopback, uncompressed training is about as fast as"
-        " DDP, and fixed codecs are slower.",
+        "With `split_work`, ordinary scripts end two to three times sooner on eight machines with slow links, and"
+        " some of their models are up to a few percent worse. On the slowest links, a short run is faster on one"
+        " machine. On loopback, uncompressed training is about as fast as DDP, and fixed codecs are slower.",
         (
             Section("finish_sooner", "How much sooner does an ordinary script end?"),
-            Section("panel", "Is the model as good with any optimizer?"),
+            Section("panel", "Is the model as good with any optimizer?", first=("the panel", "* workloads, *")),
             Section("unequal_machines", "What do unequal or many machines gain?"),
-            Section("nodes", "What do nodes with several GPUs gain?"),
+            Section(
+                "nodes",
+                "What do nodes with several GPUs gain?",
+                first=("whole models, process group", "whole models*", "*FSDP2*"),
+                sort=("whole models*", "*FSDP2*"),
+            ),
             Section("own_data", "Do parties get the pooled model?"),
-            Section("masked_scripts", "What do masks cost a script?"),
+            Section("masked_scripts", "What do masks cost a script?", one_seed=("*",)),
             Section(
                 "eight_machines",
                 "What do up to eight machines gain without `split_work`?",
@@ -59,11 +77,18 @@ TOPICS = (
                 omit=("time in the script's computation", "gain by processor time"),
                 digits=2,
             ),
-            Section("pairs", "Does a slower second machine help?", omit=("all 6 pairs",), digits=2),
+            Section("pairs", "Does a slower second machine help?", omit=("all 6 pairs",), digits=2, one_seed=("*",)),
             Section("saving_cost", "What does saving every 100 steps cost?", digits=2),
-            Section("rented_machines", "What if rented machines fail or lie?", digits=2),
+            Section("rented_machines", "What if rented machines fail or lie?", digits=2, one_seed=("*",)),
             Section("replaced_machines", "What if every machine is replaced?"),
-            Section("slow_links", "How much faster than DDP is compression?", omit=("`sampled_k`, 1 %",), digits=2),
+            Section(
+                "slow_links",
+                "How much faster than DDP is compression?",
+                omit=("`sampled_k`, 1 %",),
+                digits=2,
+                first=("speed relative*", "steps per second"),
+                one_seed=("* training steps",),
+            ),
             Section("overlap", "Is uncompressed training as fast as DDP?"),
             Section(
                 "frameworks", "What do Lightning and the Trainer gain?", omit=("time to the validation loss",), digits=2
@@ -73,8 +98,9 @@ TOPICS = (
                 "How much loss does DiLoCo trade for traffic?",
                 omit=("loss", "*, 2 processes, *", "*period 15*", "*period 60*", "*period 30, 2 bits"),
                 digits=2,
+                one_seed=("2 layers*",),
             ),
-            Section("selection", "How fast do sparse codecs select entries?", omit=("25,000,000",)),
+            Section("selection", "How fast do sparse codecs select entries?", omit=("25,000,000*",), digits=2),
             Section(
                 "collectives", "When is gloo's all-reduce the fastest?", omit=("100 kB", "1 Gbit/s*", "100 Mbit/s*")
             ),
@@ -83,10 +109,11 @@ TOPICS = (
     Topic(
         "Accuracy",
         "accuracy.md",
-        "Most methods reproduce their papers' claims. The default table model is close to boosted trees on most tables."
-        " Sparse codecs and long averaging periods cost accuracy in short runs.",
+        "Few of the papers' claims are reproduced without conditions, and most claims of speed are not tested."
+        " The default table model is close to boosted trees on most tables. Sparse codecs and long averaging periods"
+        " cost accuracy in short runs.",
         (
-            Section("papers", "Does Quorate reproduce published results?"),
+            Section("papers", "Does Quorate reproduce published results?", first=("verdict",), sort=("measurement",)),
             Section("default_tables", "How good is the default model for tables?"),
             Section("accuracy", "How much accuracy does a codec cost?"),
             Section("periods", "Does an adaptive averaging period (ADPSGD) help?", omit=("constant period",)),
@@ -246,14 +273,15 @@ TOPICS = (
                 "Are redundancy codes (DRACO) faster than the geometric median?",
                 omit=("*the paper's median",),
                 digits=2,
+                one_seed=("*",),
             ),
         ),
     ),
     Topic(
         "Proofs of training",
         "proofs.md",
-        "Forgeries that pass the original proof of learning are rejected. Across processors, changes of the size of"
-        " rounding errors pass.",
+        "Our forgeries that pass the original proof of learning are rejected by Quorate's. Across processors,"
+        " changes of the size of rounding errors pass.",
         (
             Section(
                 "proofs", "What does a proof of training cost?", omit=("dispute", "additional CPU time", "hashing*")

@@ -2,6 +2,7 @@
 
 import ast
 import fnmatch
+import importlib
 import json
 import re
 import shlex
@@ -10,9 +11,12 @@ import pytest
 
 from benchmarks import page, run_all
 from benchmarks.accuracy import papers
+from benchmarks.claims.claim import Claim, Evidence, Outcome
 from benchmarks.claims.measuring import read_stored
+from benchmarks.support import panel_workloads
 from benchmarks.support.paths import BENCHMARKS, PEERS, RESULTS, ROOT, find_scripts, module_name
-from benchmarks.support.topics import TOPICS
+from benchmarks.support.speed_ups import record_speed_up
+from benchmarks.support.topics import TOPICS, WORKLOADS
 
 SCRIPTS = find_scripts()
 SECTIONS = [each for topic in TOPICS for each in topic.sections]
@@ -69,7 +73,8 @@ def test_each_omitted_pattern_matches_a_stored_name():
         ({"text": "55.2 % [49.3, 61.7]"}, "55 % [49, 62]"),
         ({"text": "319 % [293, 1,335]"}, "319 % [293, 1,335]"),
         ({"text": "1.48 [0.222, 2.74]"}, "1.5 [0.2, 2.7]"),
-        ({"text": "3.2 % (3.4 %)"}, "3.2 % (3.4 %)"),
+        ({"text": "-0.05 (-0.60 to -0.01)"}, "-0.05 (-0.60 to -0.01)"),
+        ({"text": "3 of 5"}, "3 of 5"),
         ({"value": 3.47, "unit": "x", "quartiles": [3.04, 3.47, 3.64]}, "3.5x [3.0, 3.6]"),
         ({"value": 1.1812, "quartiles": [1.1811, 1.1812, 1.1813]}, "1.18 [1.18, 1.18]"),
         ({"value": 1.512, "unit": "s"}, "1.5 s"),
@@ -77,6 +82,76 @@ def test_each_omitted_pattern_matches_a_stored_name():
 )
 def test_figures_are_rounded_to_their_spread(figure, shown):
     assert page.cell(figure, digits=2) == shown
+
+
+def test_an_explanation_keeps_its_paragraphs(tmp_path):
+    script = tmp_path / "script.py"
+    script.write_text('"""Title.\n\nNot shown.\n\nReading: One\nsentence.\n\nAnother one.\n"""\n')
+    assert page._read_explanation(script) == "One sentence.\n\nAnother one."
+
+
+def test_a_cell_of_the_slow_links_holds_one_number_and_its_spread():
+    text = (page.DOCS / "benchmarks" / "slow-links.md").read_text()
+    bodies = re.findall(r"^\| --- .*\n((?:\|.*\n)+)", text, re.MULTILINE)
+    cells = [cell for body in bodies for line in body.splitlines() for cell in line[2:-2].split(" | ")[1:]]
+    assert cells
+    without_spread = [re.sub(r" [\[(].+[\])]$| of \d+$|`.+`", "", each) for each in cells]
+    assert [each for each in without_spread if len(re.findall(r"\d[\d.,]*(?:e-\d+)?", each)) > 1] == []
+
+
+@pytest.mark.parametrize(
+    ("speed_ups", "metrics", "shown"),
+    [
+        ([3.0], [1.9], ["3.00", "1.9000", "2.0000", "-5.00 %", "1", "yes"]),
+        ([3.0], [2.00004], ["3.00", "2.0000", "2.0000", "+0.002 %", "1", "no"]),
+        ([2.0, 3.0], [1.98, 2.1], ["2.50 (2.00 to 3.00)", "2.0400", "2.0000", "+2.00 % (-1.00 to +5.00)", "2", "no"]),
+    ],
+)
+def test_speed_up_and_quality_have_their_own_columns(speed_ups, metrics, shown, monkeypatch):
+    recorded = []
+    monkeypatch.setattr("benchmarks.support.figures._recorded", recorded)
+    record_speed_up("name", speed_ups, metrics, 2.0, table="table", row="row")
+    columns = ["speed-up", "metric", "limit", "change from the limit", "seeds", "as good"]
+    assert {each["column"]: each["text"] for each in recorded} == dict(zip(columns, shown, strict=True))
+
+
+@pytest.mark.parametrize("name", WORKLOADS.values())
+def test_each_workload_is_described_as_its_code_defines_it(name):
+    module = importlib.import_module(f"benchmarks.support.{name}")
+    described = page.read_workloads(BENCHMARKS / "support" / f"{name}.py")
+    kinds = {
+        key: kind
+        for key, kind in vars(module).items()
+        if isinstance(kind, type) and kind.__module__ == module.__name__ and hasattr(kind, "rows")
+    }
+    kinds.pop("OfDigits", None)  # a base class
+    assert {each.title().replace("-", "") for each in described} == set(kinds)
+    for workload, fields in described.items():
+        if "like" in fields:
+            continue
+        kind = kinds[workload.title().replace("-", "")]
+        assert fields["steps"] == f"{kind.epochs * (kind.rows // kind.batch):,}", workload
+        assert fields["batch"] == str(kind.batch), workload
+        assert fields["data"].startswith(f"{kind.rows:,} "), workload
+        if issubclass(kind, panel_workloads.Tuned):  # whose models need no data
+            assert fields["parameters"] == f"{sum(each.numel() for each in kind.make_model(None).parameters()):,}"
+            assert f"rate {kind.rate:g}," in fields["optimizer"] + ",", workload
+
+
+@pytest.mark.parametrize(
+    ("evidence", "outcome", "verdict"),
+    [
+        (Evidence.EXPERIMENT, Outcome({}, True), "yes"),
+        (Evidence.EXPERIMENT, Outcome({}, True, "on MNIST"), "under conditions"),
+        (Evidence.EXPERIMENT, Outcome({}, False, "on MNIST"), "no"),
+        (Evidence.CHECK, Outcome({}, True), "code checked"),
+        (Evidence.CHECK, Outcome({}, False), "no"),
+        (Evidence.INSUFFICIENT, Outcome({}, True), "not tested"),
+        (Evidence.INSUFFICIENT, Outcome({}, False), "not tested"),
+    ],
+)
+def test_a_verdict_depends_on_the_kind_of_evidence(evidence, outcome, verdict):
+    assert Claim("method", "statement", "run", lambda quick: outcome, evidence=evidence).judge(outcome) == verdict
 
 
 def test_each_benchmark_can_be_run_by_make_bench():
@@ -139,7 +214,7 @@ def test_scripts_import_one_another_by_their_full_names():
 @pytest.mark.parametrize(
     "name",
     [
-        *("adpsgd", "gaussiank_speed", "gaussiank_accuracy", "draco_repetition", "draco_cyclic"),
+        *("adpsgd_loss", "adpsgd_speed", "gaussiank_speed", "gaussiank_accuracy", "draco_repetition", "draco_cyclic"),
         *("proof_of_learning", "encrypted_proofs", "deep_leakage", "nopeek"),
     ],
 )
