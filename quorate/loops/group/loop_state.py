@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import json
 import re
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import fields, is_dataclass
 from functools import partial
@@ -32,8 +31,9 @@ from torch import Tensor
 
 from quorate.core import registry
 from quorate.core._shared_state import compute_fingerprint, require_same
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.trees import leaves, nest
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.program_adapter import ProgramState
 from quorate.loops.group.replicas import Replicas, compute_checksum
@@ -363,4 +363,4 @@ class SavedState:
 def warn(everyone: Replicas, message: str) -> None:
     """Issue a warning on rank 0 only, for a condition that all processes have detected."""
     if everyone.node.rank == 0:
-        warnings.warn(message, QuorateWarning, stacklevel=2)
+        warn_in_script(message)
