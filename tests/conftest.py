@@ -58,6 +58,7 @@ def plain_environment() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as changed:
         changed.chdir(ROOT)
         changed.setenv("QUORATE_EXPERIMENTS", "0")  # most trainings of tests are too short to learn anything
+        changed.setenv("QUORATE_VERBOSE", "1")  # tests read the settings that scripts print
         changed.setenv(_aliasing_switch.SWITCH, os.environ.get(_aliasing_switch.SWITCH, "1"))
         for name in ("COLUMNS", "LINES", "FORCE_COLOR", "NO_COLOR", "RANK", "LOCAL_RANK", "WORLD_SIZE"):
             changed.delenv(name, raising=False)
@@ -73,6 +74,12 @@ def own_state_folder(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]
     with pytest.MonkeyPatch.context() as changed:
         changed.setenv("XDG_STATE_HOME", str(tmp_path_factory.getbasetemp() / "state" / uuid.uuid4().hex))
         yield
+
+
+@pytest.fixture
+def default_output(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Scripts and their servers print no settings, as for a user who has not asked for them."""
+    monkeypatch.delenv("QUORATE_VERBOSE")
 
 
 @pytest.fixture

@@ -75,6 +75,7 @@ def run(main: Callable[[], object]) -> None:
     """
     _require_one_package()
     os.environ.setdefault("QUORATE_EXPERIMENTS", "0")  # many benchmarks train bad models on purpose
+    os.environ["QUORATE_VERBOSE"] = "1"  # some benchmarks read the settings that "auto" prints
     load = _count_busy_cores()
     began = time.perf_counter()
     try:

@@ -200,7 +200,7 @@ def _serve_loops(
         if as_json:
             print(to_json(result))
         else:
-            write_output(f"the run is finished after {result['steps']} steps: {where / 'parameters.safetensors'}")
+            write_output(server.describe_end(where, result["steps"]))
 
 
 def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:

@@ -171,6 +171,8 @@ async def auto(
         was_sharing = choice.timings is None and choice.way.reason == DIFFERENT_DATA
         script.shares_gradients = was_sharing or (script.shares_gradients and choice.way.is_synchronous)
     report = None if script is None else LoopReport(node, script, training.initial(), done)
+    if report is not None and handover.crew is not None:
+        handover.crew.report = report.add_note
     try:
         while handover.done < steps:
             if handover.done >= choice.way.until or handover.is_check_due:

@@ -465,10 +465,11 @@ def train_by_auto(shift):
 
 def case_auto_streams_from_the_first_step_and_claims_no_gain(folder):
     lines, rates = train_by_auto(shift=0.0)
-    assert lines[0].startswith("step 4: streaming_sgd, "), lines
-    assert "lookahead 1, adaptive rate" in lines[0]
+    assert lines[0].startswith("step 4: 3 workers train on different batches, and exchange compressed"), lines
+    assert lines[1].startswith("step 4: streaming_sgd, "), lines
+    assert "lookahead 1, adaptive rate" in lines[1]
     assert "times yours" in lines[-1]
-    assert lines[-1].startswith("steps 4 to 60: measured"), lines
+    assert lines[-1].startswith("steps 4 to 60: "), lines
     assert not any("as fast" in line for line in lines)
     assert rates[:3] == [0.01] * 3
     assert 0.01 < rates[3] < rates[-1] < 0.01 * 3**0.7 * 5 / 3

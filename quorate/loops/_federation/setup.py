@@ -42,6 +42,7 @@ from quorate.programs._rounds.method import (
     count_needed_updates,
     make_pace,
 )
+from quorate.programs._status import describe_work, is_verbose
 from quorate.runs.recipe import builders
 from quorate.training._rate_tolerance import Tolerance
 from quorate.training.outer_optimizers import OuterOptimizer
@@ -161,6 +162,23 @@ class Settings(BaseModel):
         others = self.model_dump(exclude=named, exclude_defaults=True)
         own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
         return ", ".join([self.program, *own])
+
+    def describe_training(self) -> str:
+        """Return what the workers do, and for how long; the settings follow on request."""
+        if self.own_data and self.program == "auto":
+            exchange = "share their gradients through the server"
+        elif self.streams:
+            changes = "weight changes" if self.codec == "identity" else "compressed weight changes"
+            exchange = f"exchange {changes} through the server while they compute"
+        else:
+            exchange = f"combine their weights through the server every {self.period} steps"
+        who = "the parties train on their own data" if self.own_data else "the workers train on different batches"
+        text = f"{who}, and {exchange}"
+        if self.steps is not None:
+            text += f", until they have done {describe_work(self.steps)}"
+        if is_verbose():
+            text += f"; settings: {self.describe()}"
+        return text
 
     def require_valid(self) -> None:
         """Raise a `RecipeError` unless all components are built in, and work with a server."""

@@ -21,7 +21,7 @@ SHARING = (
 )
 ALIKE = "the parties' data are alike, so they now take local steps, and no longer wait for each other"
 MORE_PASSES = (
-    "a step now takes a batch of each of {parties} parties and counts as {gain:.1f} steps, so the run takes"
+    "a step now takes a batch of each of {parties} parties and does the work of {gain:.1f} steps, so the run takes"
     " {passes:.1f} times as many batches as a script on the pooled data. If that script is close to overfitting, this"
     " model may end a few percent worse"
 )

@@ -30,6 +30,9 @@ _STEPS = 4  # in which numbers are compared
 _STEPS_OF_COPIES = 32  # libraries update their averages as rarely as in every tenth
 _SAID = "__quorate_warnings__"
 _LARGEST = 16  # entries of a tensor that may hold sums
+_POOLED_LENGTH = (
+    ". An epoch covers all parties' data, so also divide by `len(quorate.split_work(loader))`, not by `len(loader)`"
+)
 
 
 def _read_number(value: Any) -> float | None:
@@ -61,9 +64,13 @@ class BodyWatch:
 
     Args:
         has_counts: Whether its passes yield the counts of one machine.
+        has_own_data: Whether its passes are longer than the script's loader, as a party's are.
     """
 
-    def __init__(self, script: WatchedScript, weight: Weight, calls: RepeatedCalls, has_counts: bool) -> None:
+    def __init__(
+        self, script: WatchedScript, weight: Weight, calls: RepeatedCalls, has_counts: bool, has_own_data: bool = False
+    ) -> None:
+        self._has_own_data = has_own_data
         self._calls = calls
         self._has_counts = has_counts
         self._clock = script.clock
@@ -124,10 +131,13 @@ class BodyWatch:
             return
         findings = [each for depth, frame in enumerate(frames) for each in self._explain(depth, frame)]
         for each in findings:
-            self._warn(f"{each.subject} {each.problem}", frames[-1])
+            text = f"{each.subject} {each.problem}"
+            if self._has_own_data and each.needs_weight and "len(" in each.problem:
+                text += _POOLED_LENGTH
+            self._warn(text, frames[-1])
         self.has_advised_weight = any(each.needs_weight for each in findings)
         deciding = [each.subject for each in findings if each.decides]
-        self.obstacle = f"{deciding[0]} does not follow the clock" if deciding else ""
+        self.obstacle = f"{deciding[0]} needs every iteration" if deciding else ""
 
     def _explain(self, depth: int, frame: FrameType) -> list[Finding]:
         grown = {}

@@ -20,6 +20,7 @@ from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import InStep, Transport
 from quorate.loops.script._watched import WatchedScript
+from quorate.programs._status import EPOCH_TIME, LOOP_TIME, REMAINING_TIME
 
 _MOST_CREDIT = 4  # times that of one step
 _RARE = 1.001  # strides; a condition with a longer period is not met in each
@@ -260,13 +261,13 @@ class Passes:
 
     def _forecast(self, stride: Stride, position: int, items: PassItems) -> None:
         if self._length is not None:
-            self.report.forecast(self._length - self._clock.time, "the run ends")
+            self.report.forecast(self._length - self._clock.time, REMAINING_TIME)
         elif items.length is None:
             self.report.forecast(None, "")
         elif isinstance(items, Counts):
-            self.report.forecast((items.length - position) * stride.steps // stride.items, "the range ends")
+            self.report.forecast((items.length - position) * stride.steps // stride.items, LOOP_TIME)
         else:
-            self.report.forecast(items.length * stride.steps // stride.items, "each pass ends")
+            self.report.forecast(items.length * stride.steps // stride.items, EPOCH_TIME)
 
     def warn(self, text: str) -> None:
         """Warn once."""

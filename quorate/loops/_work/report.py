@@ -8,6 +8,7 @@ from statistics import median
 
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._transport import Transport
+from quorate.programs._status import format_seconds
 
 _EARLY = 32  # steps before the first forecast
 _NEWS = 1.5  # times the gain of the last forecast, from which on there is another one
@@ -16,14 +17,6 @@ _KEPT = 33
 _NO_GAIN = 1.1
 _MANY, _SHORT_RUN = 8, 500  # workers, and their steps
 _IDLE = 4.0  # machines for each one that counts, from which on half of them add little
-
-
-def _format(seconds: float) -> str:
-    if seconds < 120:
-        return f"{seconds:.3g} s"
-    if seconds < 7200:
-        return f"{seconds / 60:.1f} min"
-    return f"{seconds / 3600:.1f} h"
 
 
 class TimeReport:
@@ -59,45 +52,59 @@ class TimeReport:
         if not self._clock.is_behind:  # otherwise, the run has done them before this worker came
             self._skipped += skipped
 
-    def forecast(self, left: int | None, what: str) -> None:
-        """Say when the run or a pass will end, given the steps that one machine would have left."""
+    def forecast(self, left: int | None, span: str) -> None:
+        """Estimate a time, such as `EPOCH_TIME`, given the steps that one machine would make in it."""
+        self._clock.outlook.span = span
+        self._clock.outlook.work = left
         began, made_before = self._first
         made = self._clock.made - made_before
         gain = self._clock.gain
         if gain < _NEWS * self._told_gain or made < _EARLY or not self._step_seconds:
             return
         self._told_gain = gain
-        text = f"step {self._clock.made}: a step of all workers counts as {gain:.1f} of one machine"
+        text = f"step {self._transport.get_step()}: each step now does the work of {gain:.1f} steps"
         if left is not None:
             seconds = left / gain * (self._transport.now() - began) / made
-            text += f"; {what} in about {_format(seconds)}, not {_format(left * median(self._step_seconds))}"
+            alone = left * median(self._step_seconds)
+            text += f". Estimated {span}: {format_seconds(seconds)} (one machine: {format_seconds(alone)})"
         self._transport.log(text)
 
-    def finish(self, own_ended: float, workers: int) -> None:
-        """Say what the run has gained; `own_ended` is the script's own time before the last average."""
+    def finish(self, own_ended: float, workers: int, is_cut_off: bool = False) -> None:
+        """Say what the run has gained.
+
+        Args:
+            own_ended: The script's own time before the last average.
+            is_cut_off: Whether the loop has ended long before the run would have, so that a speed-up means nothing.
+        """
         made = self._clock.made - self._first[1]
         seconds = self._transport.now()
         if not self._step_seconds or seconds <= 0:
             return
+        text = f"{made} steps did the work of {made + self._skipped} in {format_seconds(seconds)}"
+        if self._clock.was_loaded:
+            text = f"since the checkpoint, {text}"
+        if is_cut_off:
+            self._transport.log(f"stopped early: {text}")
+            return
         alone = own_ended - self._own_began + (self._skipped + self._sat_out) * median(self._step_seconds)
         gain = (made + self._skipped) / made
         has_own_data = self._transport.party.own is not None
-        machine = "one such machine with the pooled data" if has_own_data else "this machine alone"
+        unit = "process" if self._transport.shards == 1 else "node"
+        baseline = f"One {unit} with the pooled data" if has_own_data else f"One {unit} alone"
         text = (
-            f"{made} steps did the work of {made + self._skipped} in {_format(seconds)}; {machine} would need"
-            f" about {_format(alone)}: if the model is as good, a speed-up of {alone / seconds:.2f}"
+            f"finished: {text}. {baseline} would need about {format_seconds(alone)}. If the model is as good, that is"
+            f" a speed-up of {alone / seconds:.2f}"
         )
         if self.steps_wait:
-            text += " at most, since the script's own collective calls count as this machine's time"
+            text += " at most, since that estimate includes the waiting in the script's own collective calls"
         may_spare = not has_own_data  # a party is there for its data
         if may_spare and alone < _NO_GAIN * seconds:
-            text += ". One machine would do as well, or better"
+            text += f". One {unit} would be about as fast, or faster"
         elif may_spare and workers > _IDLE * gain:
-            text += f". More samples hardly help here, so {ceil(workers / 2)} machines would do about as well"
+            text += f". More batches per step hardly help here, so {ceil(workers / 2)} workers would do about as well"
         if workers > _MANY and made < _SHORT_RUN:
             text += f". With over {_MANY} workers, so short a run may end a few percent worse than one machine's"
         if gain > _NO_GAIN:
-            text += (
-                f". If the model is worse, limit the gain, as by `max_gain={sqrt(gain):.1f}` in `quorate.distributed`"
-            )
+            text += f". If the model is worse, pass `max_gain={sqrt(gain):.1f}` to `quorate.distributed`"
+            text += ", which limits the work of a step"
         self._transport.log(text)

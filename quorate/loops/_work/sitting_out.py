@@ -55,7 +55,7 @@ class SittingOut:
             if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
                 self._seen = _COLLECTIVE
                 cause = _COLLECTIVE if source.is_read else _FRAMEWORK_COLLECTIVE
-                self._transport.log(f"all wait for the slowest, since {cause}")
+                self._transport.log(f"all workers wait for the slowest one, since {cause}")
         # The body's verdict comes just after the first plan. That plan expects no obstacle, since a second one would
         # cost a measurement of all links. Only this process waits for the verdict, before it leaves out an iteration.
         found = "" if observed == NOT_YET_KNOWN else observed
@@ -70,5 +70,5 @@ def _find_obstacle(source: LoopSource, steps: int) -> str:
     if steps > 1:
         return "an iteration makes several steps"
     for line in filter(None, (*source.unknown, source.limit)):
-        return f"{line} does not follow the clock"
+        return f"{line} needs every iteration"
     return ""

@@ -38,6 +38,7 @@ OPEN: ContextVar[tuple[Work, ...]] = ContextVar("work", default=())
 """Those of the contexts of `quorate.distributed` that are open."""
 UNSPLIT: list[tuple[CodeType, int]] = []
 """The code and the line where `split_work` has last returned its argument."""
+_NEARLY_ALL = 0.9  # of `steps`, which a script may have only estimated
 _NOTES = {
     Verdict.SPLIT: (
         "each process has its own part of the data, so `split_work` leaves its passes and rates as they are. As with"
@@ -196,7 +197,10 @@ class Work:
                 f" parties' data has {items} batches",
                 "leave out `steps`",
             )
-        self._party.log(f"an epoch over all parties' data has {items} batches, and this party's loader has {own_items}")
+        self._party.log(
+            f"an epoch over all parties' data has {items} batches, and this party's loader has {own_items}; to show"
+            " progress, use `len(quorate.split_work(loader))` in place of `len(loader)`"
+        )
         pooled = [self._length, epochs and epochs * items]
         self._stretched = follow_own_loaders(self._party, schedulers, own_items, own.has_equal_lengths, pooled)
         self._party.has_own_schedules = bool(self._stretched)
@@ -242,11 +246,17 @@ class Work:
 
     def _finish(self, own_seconds: float, workers: int) -> None:
         assert self.passes is not None
-        self.passes.report.finish(own_seconds, workers)
+        self.passes.report.finish(own_seconds, workers, self._is_cut_off())
         if self._knows_torchrun and not self._stretched and workers > 1 and self.passes.calls.follows_scheduler:
             for scheduler in self.passes.calls.schedulers:
                 if problem := _describe_wrong_length(scheduler, workers):
                     self.passes.warn(problem)
+
+    def _is_cut_off(self) -> bool:
+        """Return whether the loop has ended before its run, as after a time limit."""
+        if self.loop._has_server:
+            return not self.loop.is_over
+        return self._length is not None and self._script.clock.time < _NEARLY_ALL * self._length
 
     def _is_in_training_mode(self) -> bool:
         return any(each.training for each in self._script.model.modules() if each._parameters)
@@ -407,5 +417,5 @@ class Work:
             passes.calls.add(each for each in found if not self._is_stretched(each))
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
-            self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts)
+            self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts, self.has_own_data)
         return self._watches[place]

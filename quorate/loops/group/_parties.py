@@ -152,7 +152,8 @@ class GroupSharing:
         if self._loops[number]._has_shared:
             return self._shared[number][1].get_factors()
         if self._shared.pop(number, None) is not None:
-            self._party.log(f"step {self._loops[number].steps}: {ALIKE}")
+            loop = self._loops[number]
+            self._party.log(f"step {loop.training.outlook.earlier_steps + loop.steps}: {ALIKE}")
         if not number:
             self.close()
         return None

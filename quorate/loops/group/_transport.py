@@ -129,6 +129,7 @@ class GroupTransport:
             loop.training.all_of_loop = [each.training for each in self.loops]
             loop.training.undoes_merges = undoes_merges
             loop.training.layers = layers
+            loop.training.outlook = script.clock.outlook
             loop.training.max_gain = max_gain
             loop.training.has_nodes = self.model.is_sharded or self._machine is not None
             loop.training.gather_shards = self.model.gather_shards
@@ -234,6 +235,8 @@ class GroupTransport:
         """Average after the last step, so that the script's last validation and save see the final model."""
         first = self.loops[0]
         steps = self._script.clock.time if self._script.clock.is_used else first.steps
+        if self._last_step is not None and not self._script.clock.is_used:
+            self._script.clock.outlook.work = max(0, self._last_step - steps)
         may_meet = not (is_late or first.training.is_uneven or self._is_meeting)
         if self.steps_locally and steps == self._last_step and may_meet:
             self.synchronize(reason="the last step")
@@ -402,6 +405,10 @@ class GroupTransport:
         """Return a JSON value of each rank that has the same shard."""
         return self.model.replicas.gather_json(value)
 
+    def get_step(self) -> int:
+        """Return the steps of the optimizer that has made the most, with those before a checkpoint."""
+        return self._script.clock.outlook.earlier_steps + max(each.steps for each in self.loops)
+
     def now(self) -> float:
         """Return the seconds since the loop has begun."""
         return time.monotonic() - self._began
@@ -487,6 +494,9 @@ class GroupTransport:
         self.checkpoints.drop_pending()
         if not self._has_begun:
             self._has_begun = True
+            clock = self._script.clock
+            if clock.was_loaded:  # a checkpoint without the program's state starts the program's count again
+                clock.outlook.earlier_steps = max(0, clock.updates - loop.steps)
             self._script.first_batch.compare(loop.trained.values(), self.model.everyone, self._script.same_batch_remedy)
             data = self.gather(self._script.describe_data())
             if len(data) > 1 and any(data[0]) and all(each == data[0] for each in data):

@@ -23,6 +23,7 @@ from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
+from quorate.programs._status import Outlook
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training._step_response import StepResponse
@@ -208,6 +209,8 @@ class LoopTraining:
         """The objects of all optimizers of the loop, which share the link."""
         self.is_uneven = False
         """Whether some workers have run out of inputs within `join()`."""
+        self.outlook = Outlook()
+        """What the loop knows of its run, for the program's status lines."""
         # `Script` describes these.
         self.followers: Mapping[int, float] = {}
         self.is_behind: Callable[[], bool] = bool

@@ -252,8 +252,8 @@ class DistributedLoop(Loop):
         if not was_alone:
             warn(
                 self._model.everyone,
-                f"not all processes save after step {self.steps}, so the file has their last common model, and does"
-                " not resume exactly; for the present average, save on all processes",
+                f"not all processes save after step {self._group.get_step()}, so the file has their last common model,"
+                " and does not resume exactly; for the present average, save on all processes",
             )
         return self.common()
 

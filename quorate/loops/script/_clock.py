@@ -9,6 +9,7 @@ from torch.optim import Optimizer
 
 from quorate.programs._rounds.messages import Cursor
 from quorate.programs._scaling.clock import WorkClock, round_gain
+from quorate.programs._status import Outlook
 
 CLOCK_KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes", "surplus")
@@ -96,6 +97,7 @@ class Clock(WorkClock):
         self.was_gain_read = False
         self.cursor: list[int] = []
         """How far an unfinished pass over a loader with a state is; see `Items`."""
+        self.outlook = Outlook()
         self._gains: dict[int, float] = {}
 
     def set_gain(self, optimizer: int, gain: float) -> None:

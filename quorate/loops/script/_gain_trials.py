@@ -52,8 +52,8 @@ class GainTrials:
         if not names or self._max_gain == 1:
             return
         transport.log(
-            f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, so that longer ones stay"
-            " stable; that takes two more copies of the trained weights"
+            f"`split_work` adds momentum to the steps of {', '.join(dict.fromkeys(names))}, to keep training stable at"
+            " a higher learning rate. That needs memory for two more copies of the trained weights"
         )
         if len(names) > 1:
             transport.warn(

@@ -75,6 +75,9 @@ class Transport(Protocol):
     def gather_replicas(self, value: Any) -> list[Any]:
         """Do the same among those of them that have the same shard of the model."""
 
+    def get_step(self) -> int:
+        """Return the steps that the run has really made, for messages."""
+
     def now(self) -> float:
         """Return the seconds since the workers have met."""
 

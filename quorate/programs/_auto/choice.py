@@ -33,6 +33,7 @@ from quorate.programs._local_steps.planner import (
 )
 from quorate.programs._local_steps.settings import Rounds
 from quorate.programs._local_steps.skew import describe_skew
+from quorate.programs._status import name_next_step
 from quorate.training._script import Script
 
 _TIMED = 3  # steps of a user's own loop that are timed at first, fewer than load balancing takes
@@ -68,7 +69,7 @@ class Chooser(Policy):
         if self.node.crew is not None:
             self.node.crew.has_verdict |= drift.systematic is not None
         if script is not None and limits.skew and not before.limits.skew and not before.way.is_synchronous:
-            script.report(f"step {self.node.done + 1}: {describe_skew(limits.skew)}")
+            script.report(f"{name_next_step(script, self.node.done)}: {describe_skew(limits.skew)}")
         if script is not None and limits.skew and script.can_share_gradients and script.has_clock:
             return await self._share_gradients(script, replace(before, limits=limits))
         # The growth of gradients, which would show too high a rate, is unknown.

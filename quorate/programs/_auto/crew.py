@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import replace
 from statistics import median
 
@@ -19,6 +20,7 @@ from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._scaling import explosions
 from quorate.programs._scaling.constants import FRESH_AGE
 from quorate.programs._scaling.spare_workers import FIRST_VERDICT, list_spare_workers
+from quorate.programs._status import name_next_step
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training.training import Training
 
@@ -35,6 +37,8 @@ class Crew:
         self._node = node
         self._training = training
         self._script = script
+        self.report: Callable[[str], None] = script.report
+        """Prints a line."""
         self.roster: Roster | None = None
         """None if all workers lead."""
         self.is_check_due = False
@@ -98,7 +102,9 @@ class Crew:
         if self.awaits_verdict:
             self.roster = None
             self._planned_obstacle = None
-            self._tell("roster", "all keep the same pace until their steps have shown that their data are alike", done)
+            self._tell(
+                "roster", "all workers wait for the slowest one until it is clear that their data are alike", done
+            )
         self._script.followers = {}
         if self.roster is not None:
             forecast = self.roster.forecast
@@ -137,7 +143,7 @@ class Crew:
             self._planned_obstacle = obstacle
         slow = [rank for rank, each in enumerate(seconds) if differ_clearly(each, min(seconds), _CHANGED)]
         if slow and obstacle not in ("", NOT_YET_KNOWN):
-            self._tell("obstacle", f"the others wait for the slower steps of {self._name(slow)}, since {obstacle}")
+            self._tell("obstacle", f"all workers wait for the slower {self._name(slow)}, since {obstacle}")
         if all_lead:
             return None
         if all_step:
@@ -156,19 +162,23 @@ class Crew:
 
     def _describe_roster(self) -> str:
         if self.roster is None:
-            return "all workers keep the same pace again"
+            return "all workers take part in every step again"
         shares = ", ".join(f"{each.speed:.0%}" for each in self.roster.followers.values())
         cycle = self.roster.spacing * self.roster.forecast.rounds.cycle
-        assumed = "" if self.has_verdict else "; all data are taken to be alike, since the first samples are alike"
-        return (
-            f"the others don't wait for {self._name(list(self.roster.followers))}, with {shares} of the steps and the"
-            f" model once in {cycle} steps{assumed}"
+        followers = list(self.roster.followers)
+        who = "It makes" if len(followers) == 1 else "They make"
+        text = (
+            f"the other workers don't wait for {self._name(followers)}. {who} {shares} of the steps, with a fresh copy"
+            f" of the model every {cycle} steps"
         )
+        if not self.has_verdict:
+            text += ". The workers' data are assumed to be alike, since their first samples are"
+        return text
 
     def _tell(self, topic: str, text: str, done: int | None = None) -> None:
         if self._node.rank == 0 and self._told.get(topic) != text:
             self._told[topic] = text
-            self._script.report(text if done is None else f"step {done + 1}: {text}")
+            self.report(text if done is None else f"{name_next_step(self._script, done)}: {text}")
 
     def watch(self, averager: StreamAverager, done: int, seconds: float, interval: int) -> None:
         """Note a step that has taken this worker `seconds`, and ask for a check if the plan no longer holds."""

@@ -1,4 +1,4 @@
-"""What `auto` prints in a user's own loop: its choices, and the speeds that it has measured.
+"""What `auto` prints in a user's own loop: what the workers do, their speed, and on request its settings.
 
 It prints no speed-up over one machine. That depends on the progress of a step, which only a comparison can show.
 """
@@ -11,10 +11,28 @@ from quorate.core.extras import install_command
 from quorate.core.node import Node
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto.policy import Choice
-from quorate.programs._auto.ways import Way
+from quorate.programs._auto.ways import DENSE, GIVEN, OWN_WEIGHTS, Way
+from quorate.programs._status import format_seconds, get_outlook, is_verbose, name_next_step
 from quorate.training._script import Script
 
 _FEWEST = 8  # steps whose speed is worth reporting
+
+
+def _describe_training(way: Way, workers: int, has_nodes: bool) -> str:
+    """Return what the workers do, without any settings."""
+    if workers == 1:
+        return "a single worker trains"
+    if way.streams:
+        exchange = "exchange compressed weight changes while they compute"
+    elif not way.is_synchronous:
+        exchange = "average their weights periodically"
+    elif way.codec in (GIVEN, DENSE):
+        exchange = "average their gradients in each step"
+    else:
+        exchange = "average their compressed gradients in each step"
+    if way.reason == OWN_WEIGHTS:
+        exchange += ", since the optimizer rules out faster methods"
+    return f"{workers} {'nodes' if has_nodes else 'workers'} train on different batches, and {exchange}"
 
 
 class LoopReport:
@@ -31,6 +49,8 @@ class LoopReport:
         self._needs_kernels = like.device.type == "cpu" and len(like) >= _cpu_kernels.LARGE
         self._way: Way | None = None
         self._boost = 1.0
+        self._training = ""  # as it was last described
+        self._notes: list[str] = []  # that wait for the first status line
         self._has_measured = False
         self._reported = done
         self._restart(done)
@@ -50,6 +70,13 @@ class LoopReport:
         if self._node.rank == 0:
             self._script.report(text)
 
+    def add_note(self, text: str) -> None:
+        """Print a line, but not before the one that says what the workers do."""
+        if self._training:
+            self._print(text)
+        else:
+            self._notes.append(text)
+
     def add_choice(self, choice: Choice, done: int, boost: float) -> None:
         """Print a new strategy, and the measured speed of the last one when it first is known."""
         if choice.timings is None or not choice.timings.alone:  # the first steps, which are being timed
@@ -60,14 +87,34 @@ class LoopReport:
         if self._way is not None and (is_news or not self._has_measured):
             self._has_measured = self.add_speed(done, choice.timings.alone)
         if is_news:
-            raised = f"; the learning rate is {boost} times yours, as local steps need" if boost != 1 else ""
-            self._print(f"step {done + 1}: {way}{raised}")
+            self._print_status(way, done)
+            if is_verbose():
+                raised = f"; the learning rate is {boost} times yours, as local steps need" if boost != 1 else ""
+                self._print(f"{name_next_step(self._script, done)}: {way}{raised}")
+            while self._notes:
+                self._print(self._notes.pop(0))
             if way.streams and not (self._way and self._way.streams):
                 self._recommend_kernels()
             self._has_measured = False
             self._restart(done)
         self._way = way
         self._boost = boost
+
+    def _print_status(self, way: Way, done: int) -> None:
+        """Say what the workers do and how long it takes, unless only settings have changed."""
+        script = self._script
+        training = _describe_training(way, self._node.size, script.has_nodes)
+        if training == self._training:
+            return
+        self._training = training
+        text = f"{name_next_step(script, done)}: {training}"
+        outlook = get_outlook(script)
+        if way.seconds:
+            text += f". A step takes about {format_seconds(way.seconds)}"
+        if way.seconds and outlook.work:
+            bound = "at most about " if script.has_clock else ""  # a step will do the work of several
+            text += f". Estimated {outlook.span}: {bound}{format_seconds(outlook.work * way.seconds)}"
+        self._print(text)
 
     def _recommend_kernels(self) -> None:
         if self._needs_kernels and not _cpu_kernels.is_installed():
@@ -85,12 +132,15 @@ class LoopReport:
         self._reported = done
         seconds = self._seconds
         share = self._communicating / seconds
+        earlier = get_outlook(self._script).earlier_steps
         text = (
-            f"steps {self._first_step + 1} to {done}: measured {steps / seconds:.3g} steps a second;"
+            f"steps {earlier + self._first_step + 1} to {earlier + done}: {format_seconds(seconds / steps)} per step;"
             f" rank 0 spent {share:.0%} of the time on communication and waiting"
         )
-        if self._way is not None and self._way.adaptive_rate:
-            text += f"; the learning rate is now {self._script.boost:.1f} times yours"
+        adapts_rate = self._way is not None and self._way.adaptive_rate
+        if adapts_rate or self._boost != 1:
+            factor = self._script.boost if adapts_rate else self._boost
+            text += f"; the learning rate is now {factor:.1f} times yours"
         if share > 1 - 1 / self._node.size and 0 < alone < seconds / steps:
             text += "; one process that reads all data would be faster"
         self._print(text)

@@ -47,6 +47,7 @@ from quorate.programs._rounds.recovery import RETURN_SECONDS, Recovered, Recover
 from quorate.programs._rounds.rule import Contribution, Round, RoundRule
 from quorate.programs._rounds.shares import Shares
 from quorate.programs._rounds.trails import Trail
+from quorate.programs._status import is_verbose
 from quorate.training.outer_optimizers.sgd import Sgd
 
 _OPEN_SECONDS = 1800.0  # for which workers look for their server; one without a stored run then takes any newer model
@@ -571,7 +572,7 @@ class Server:
         )
         if not pace.has_same_rounds(record.pace):
             self._coding = Coding(self._method, pace)
-        if describe_pace(pace) != describe_pace(record.pace):
+        if is_verbose() and describe_pace(pace) != describe_pace(record.pace):
             self._observer.log(f"step {record.step}: {describe_pace(pace)}; {chooser.reason}")
         record.pace = pace
         self._rule.change_pace(pace)
@@ -607,7 +608,7 @@ class Server:
         trail = Trail(self._method, entry.result, self.model.tensors[PARAMETERS], self._coding)
         self._trails[worker] = trail
         self._rule.leave(worker)
-        text = "has a thin link, so it sends and receives less often, and the others keep their pace"
+        text = "has a slow link, so it sends and receives less often, and the others don't wait for it"
         self._observer.log(f"step {self.record.step}: `{self._observer.name(worker)}` {text}")
         return packet._replace(header=packet.header.model_copy(update={"lag": trail.lag}))
 

@@ -16,7 +16,7 @@ from quorate.loops._federation.server.recorded import read_killed_status, record
 from quorate.loops._federation.server.server import _create_folder
 from quorate.loops._federation.server.speedometer import Speedometer
 from quorate.loops._federation.server.storage import Saved
-from quorate.programs._rounds.messages import Pace, Report
+from quorate.programs._rounds.messages import Pace, Report, Schedule
 from quorate.programs._rounds.record import Record
 from quorate.runs import run_folder
 from quorate.runs.trackers import mlflow
@@ -109,11 +109,20 @@ def test_the_rounds_of_a_stream_share_lines_and_a_halt_gets_one(run):
     assert (run.progress.describe_run().age, run.progress.seconds) == (102, 106)
 
 
+def test_the_log_tells_the_steps_from_their_work(run):
+    saved = make_saved(12)
+    saved.record.scripts.schedule = Schedule(clock=30)
+    run.progress.add_round(saved, {}, [], streams=True)
+    assert run.log == ["round 3, step 12 (the work of 30 of 400 steps): 1 worker"]
+
+
 def test_the_log_has_a_line_each_minute_and_when_a_worker_is_first_late(run):
     run.train(2, loss=0.5)
     run.train(98, late=["ben"])
     assert [each.split(",")[0] for each in run.log] == ["round 1", "round 3", "round 63", "round 100"]
-    assert run.log[1] == "round 3, step 12: 1 worker, loss 0.5 (step 8), 4 steps a second, `ben` is late"
+    assert (
+        run.log[1] == "round 3, step 12: 1 worker, loss 0.5 (step 8), 4 steps a second, about 97 s left, `ben` is late"
+    )
 
 
 def test_a_value_keeps_its_step_and_the_last_one_is_the_mean_of_all_workers(run):

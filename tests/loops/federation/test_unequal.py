@@ -43,7 +43,7 @@ def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypat
     assert len(world.machines[2].received) < len(world.machines[0].received) / 3
     assert sum(getattr(each.header, "used", ()) == (0, 1) for each in world.machines[2].received) >= 2
     assert count_models(world.machines[2]) == 1
-    assert any("`w2` has a thin link" in each for each in world.lines)
+    assert any("`w2` has a slow link" in each for each in world.lines)
 
 
 @pytest.mark.parametrize("event", ["leaders die", "link recovers", "link breaks", "server restarts"])
@@ -60,7 +60,7 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
     results = world.run()
     assert thin.result[1] == world.server.model.tensors["parameters"][:512].tolist()
     assert not world.list_faults()
-    assert any("`w2` has a thin link" in each for each in world.lines)
+    assert any("`w2` has a slow link" in each for each in world.lines)
     if event == "link recovers":
         assert results[2][0] < results[0][0] + 1
 

@@ -51,6 +51,9 @@ class Link(Transport):
     def expect_uneven_steps(self):
         self.uneven += 1
 
+    def get_step(self):
+        return self.clock.made
+
     def now(self):
         return self.seconds
 

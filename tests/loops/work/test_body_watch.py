@@ -238,6 +238,19 @@ def run(text, gain):
     return result, worker.link.warnings
 
 
+def test_a_party_is_told_to_divide_by_the_length_of_the_whole_epoch(monkeypatch):
+    monkeypatch.setattr("quorate.loops._work.work.Work.has_own_data", True)
+    text = """
+        total = 0
+        for row in split(rows):
+            step()
+            total += row
+        result = total / len(rows)
+    """
+    (warning,) = run(text, 3)[1]
+    assert "also divide by `len(quorate.split_work(loader))`" in warning
+
+
 def follow(text, warning):
     """Return a script with the replacement that a warning gives."""
     *_, (old, number) = re.findall(r"(?:^|in place of )`([^`]+)` at script.py:(\d+)", warning)

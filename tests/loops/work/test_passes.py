@@ -170,9 +170,9 @@ def test_a_slow_process_with_collective_calls_runs_all_iterations():
 @pytest.mark.parametrize(
     ("length", "data", "ending"),
     [
-        (104, 72, "; the run ends in about 60 s, not 80 s"),  # 40 steps
-        (None, 72, "; the range ends in about 48 s, not 64 s"),  # 24 items, or 32 steps
-        (None, range(54), "; each pass ends in about 108 s, not 2.4 min"),  # 72 steps
+        (104, 72, ". Estimated remaining time: 60 s (one machine: 80 s)"),  # 40 steps
+        (None, 72, ". Estimated remaining time of this loop: 48 s (one machine: 64 s)"),  # 24 items, or 32 steps
+        (None, range(54), ". Estimated epoch time: 108 s (one machine: 2.4 min)"),  # 72 steps
         (None, None, ""),
     ],
 )
@@ -182,9 +182,9 @@ def test_the_forecast_is_for_the_end_that_is_known(length, data, ending):
     if isinstance(data, range):
         data = Items(data, script.link.place, 0)
     list(islice(script.iterate(data, batches=3, steps=4), 25))
-    assert script.link.lines == ["step 32: a step of all workers counts as 2.0 of one machine" + ending]
+    assert script.link.lines == ["step 32: each step now does the work of 2.0 steps" + ending]
     script.passes.report.finish(script.link.own_seconds, workers=2)
-    assert script.link.lines[-1].startswith("32 steps did the work of 64 ")
+    assert script.link.lines[-1].startswith("finished: 32 steps did the work of 64 ")
 
 
 def test_conditions_that_are_too_frequent_to_be_met_are_named_once():

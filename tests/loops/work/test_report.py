@@ -31,18 +31,18 @@ class Run(Worker):
 @pytest.mark.parametrize(
     ("left", "times"),
     [
-        (59, "44.2 s, not 118 s"),
-        (60, "45 s, not 2.0 min"),
-        (3597, "45.0 min, not 119.9 min"),
-        (3600, "45.0 min, not 2.0 h"),
+        (59, "44.2 s (one machine: 118 s)"),
+        (60, "45 s (one machine: 2.0 min)"),
+        (3597, "45.0 min (one machine: 119.9 min)"),
+        (3600, "45.0 min (one machine: 2.0 h)"),
     ],
 )
 def test_the_first_forecast_comes_after_32_steps(left, times):
     run = Run(earlier_steps=5)
     for steps in (31, 1):
         run.train(steps)
-        run.report.forecast(left, "it ends")  # in left / 4 steps of 3 seconds, not left steps of 2
-    assert run.link.lines == [f"step 37: a step of all workers counts as 4.0 of one machine; it ends in about {times}"]
+        run.report.forecast(left, "epoch time")  # in left / 4 steps of 3 seconds, not left steps of 2
+    assert run.link.lines == [f"step 37: each step now does the work of 4.0 steps. Estimated epoch time: {times}"]
 
 
 def test_another_forecast_needs_half_as_much_gain_again():
@@ -60,11 +60,26 @@ def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one()
     run.train(1, delay=10)
     run.train(4)
     assert run.finish() == (  # 20 + 15 * 2 seconds
-        "5 steps did the work of 20 in 21 s; this machine alone would need about 50 s: if the model is as good, a"
-        " speed-up of 2.38. If the model is worse, limit the gain, as by `max_gain=2.0` in `quorate.distributed`"
+        "finished: 5 steps did the work of 20 in 21 s. One process alone would need about 50 s. If the model is as"
+        " good, that is a speed-up of 2.38. If the model is worse, pass `max_gain=2.0` to `quorate.distributed`, which"
+        " limits the work of a step"
     )
     run.report.steps_wait = True
     assert "2.38 at most" in run.finish()
+
+
+def test_a_run_that_is_cut_off_claims_no_speed_up():
+    run = Run()
+    run.train(5)
+    run.report.finish(run.link.own_seconds, 4, is_cut_off=True)
+    assert run.link.lines == ["stopped early: 5 steps did the work of 20 in 15 s"]
+
+
+def test_a_resumed_run_says_that_it_counts_from_the_checkpoint():
+    run = Run()
+    run.clock.was_loaded = True
+    run.train(5)
+    assert run.finish().startswith("finished: since the checkpoint, 5 steps did the work of 20 ")
 
 
 def test_no_limit_is_advised_without_a_gain():
@@ -79,7 +94,7 @@ def test_what_a_latecomer_skips_is_no_gain():
     run.train(2)
     run.clock.is_behind = False
     run.train(1)
-    assert run.finish().startswith("3 steps did the work of 6 ")
+    assert run.finish().startswith("finished: 3 steps did the work of 6 ")
 
 
 def test_after_32_steps_only_every_eighth_is_timed():
@@ -96,7 +111,7 @@ def test_after_32_steps_only_every_eighth_is_timed():
 def test_nothing_is_said_without_a_measured_time():
     run = Run()
     run.clock.made = 33
-    run.report.forecast(10, "it ends")
+    run.report.forecast(10, "epoch time")
     run.train(1)
     run.link.seconds = 0.0
     run.report.finish(2.0, workers=2)
@@ -107,16 +122,16 @@ def test_one_machine_is_advised_below_a_speed_up_of_a_tenth():
     run = Run()
     run.train(11)  # 88 seconds alone
     run.link.seconds = 79
-    assert "One machine" not in run.finish()
+    assert "about as fast" not in run.finish()
     run.link.seconds = 81
-    assert "1.09. One machine" in run.finish()
+    assert "1.09. One process would be about as fast" in run.finish()
 
 
 def test_half_the_machines_are_advised_if_they_are_over_four_times_the_gain():
     run = Run(gain=3)
     run.train(2)
     assert "hardly help" not in run.finish(workers=12)
-    assert "2.00. More samples hardly help here, so 7 machines" in run.finish(workers=13)
+    assert "2.00. More batches per step hardly help here, so 7 workers" in run.finish(workers=13)
 
 
 def test_a_short_run_of_many_workers_gets_a_caveat():

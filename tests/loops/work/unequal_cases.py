@@ -53,7 +53,7 @@ def case_a_slow_worker_sits_out_steps_but_misses_no_event(folder):
         plain = script()
         with with_speeds(slowness) as (pause, read_output):
             results = gather(script(join(), distribute, pause))
-        assert "the others don't wait for rank" in read_output(), read_output()
+        assert "the other workers don't wait for rank" in read_output(), read_output()
         assert all(each.events == plain.events for each in results), (script, results, plain.events)
         assert results[slowness.index(4)].made < results[slowness.index(1)].made < plain.made, results
         assert len({each.decayed for each in results}) == 1
@@ -106,7 +106,7 @@ def case_with_a_collective_in_each_step_or_an_own_counter_all_wait_and_are_told_
                 count += 1
                 if count % 12 == 0:
                     dist.barrier()
-    assert "steps of rank 2, since the script makes a collective call in each step" in read_output()
+    assert "slower rank 2, since the script makes a collective call in each step" in read_output()
     assert "since `count += 1`" in read_output()
     assert "don't wait" not in read_output()
 
@@ -139,7 +139,7 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
 
 def case_data_that_are_not_known_to_be_the_same_wait_for_the_verdict(folder):
     own_order = [(each + join()) % 60 for each in range(60)]
-    for sampler, says in ((None, "taken to be alike"), (own_order, "until their steps have shown")):
+    for sampler, says in ((None, "assumed to be alike"), (own_order, "until it is clear")):
         with with_speeds([1, 1, 3], knows_data=False) as (pause, read_output):
             run = Noise(join(), 60, pause)
             with distribute(run.model, run.optimizer):
@@ -158,7 +158,7 @@ def case_the_roles_follow_the_speeds(folder):
                 run.step()
     said = read_output()
     assert (
-        said.index("their data are alike") < said.index("don't wait for rank 1") < said.index("the same pace again")
+        said.index("their data are alike") < said.index("don't wait for rank 1") < said.index("in every step again")
     ), said
 
 
@@ -175,7 +175,7 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
                 optimizer.zero_grad()
                 (model[0][:, rank].sum() * (step == 20)).backward()  # with momentum, it moves them by 1 in all
                 optimizer.step()
-    assert "don't wait for rank 2, with 100%" in read_output(), read_output()
+    assert "don't wait for rank 2. It makes 100%" in read_output(), read_output()
     assert model[0].mean(0).tolist() == pytest.approx([-0.4, -0.4, -0.2], abs=0.02)
 
 

@@ -73,9 +73,10 @@ def test_a_slow_worker_follows_until_it_is_as_fast_as_the_others(links):
     assert member.crew.get_averager_type() is StreamAverager
     first, second = member.script.lines
     assert first.startswith(
-        "step 1: the others don't wait for rank 2, with 25% of the steps and the model once in 4 steps;"
+        "step 1: the other workers don't wait for rank 2. It makes 25% of the steps, with a fresh copy of the model"
+        " every 4 steps."
     )
-    assert second == "step 21: all workers keep the same pace again"
+    assert second == "step 21: all workers take part in every step again"
 
 
 def test_a_follower_prints_nothing_and_does_not_mind_late_rounds():
@@ -111,9 +112,9 @@ def test_workers_with_their_own_data_follow_only_after_a_verdict():
     assert not member.crew.awaits_verdict
     assert member.script.followers == {0: 0.25, 2: 0.2}
     waiting, following = member.script.lines
-    assert "all keep the same pace until" in waiting
+    assert "wait for the slowest one until" in waiting
     assert "wait for ranks 0" in following
-    assert "taken to be alike" not in following
+    assert "assumed to be alike" not in following
 
 
 @pytest.mark.parametrize(
@@ -129,7 +130,7 @@ def test_an_obstacle_keeps_all_in_step_and_its_end_causes_a_check(obstacle, slow
     member = Member(**obstacle)
     for _ in range(2):
         assert member.plan((1.0, 1.0, slowest)) == STREAM
-    assert member.script.lines == ["the others wait for the slower steps of rank 2, since it logs"] * is_told
+    assert member.script.lines == ["all workers wait for the slower rank 2, since it logs"] * is_told
     assert member.run(1) is None
     vars(member.script).update(why_all_step="", why_all_lead=str)
     assert member.run(1) == 2

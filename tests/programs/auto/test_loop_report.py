@@ -1,5 +1,8 @@
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
 import torch
 
 from quorate.exchange.encoding import _cpu_kernels
@@ -7,9 +10,33 @@ from quorate.programs._auto.drift import Limits
 from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.policy import Choice
 from quorate.programs._auto.timings import Timings
+from quorate.programs._status import EPOCH_TIME, Outlook
 from tests.programs.auto.stand_ins import STREAM, Node, Script
 
 CHOICE = Choice(STREAM, Limits(), Timings((10.0,) * 3, 3.0))
+
+
+@pytest.mark.usefixtures("default_output")
+@pytest.mark.parametrize(("has_clock", "estimate"), [(True, "at most about 90 s"), (False, "90 s")])
+def test_the_first_line_says_what_happens_and_how_long_it_takes_and_no_line_has_settings(has_clock, estimate):
+    script = Script(has_clock=has_clock, outlook=Outlook(span=EPOCH_TIME, work=90))
+    report = LoopReport(Node(), script, torch.zeros(1), 0)
+    report.add_note("a note")
+    report.add_choice(CHOICE, 3, 1.0)
+    report.add_choice(replace(CHOICE, way=replace(STREAM, period=8)), 5, 1.0)
+    assert script.lines == [
+        "step 4: 3 workers train on different batches, and exchange compressed weight changes while they compute."
+        f" A step takes about 1 s. Estimated epoch time: {estimate}",
+        "a note",
+    ]
+
+
+def test_settings_follow_on_request_and_steps_before_a_checkpoint_count():
+    script = Script(outlook=Outlook(earlier_steps=100))
+    LoopReport(Node(), script, torch.zeros(1), 0).add_choice(CHOICE, 3, 1.0)
+    status, settings = script.lines
+    assert status.startswith("step 104: 3 workers train")
+    assert settings.startswith("step 104: streaming_sgd, 4 fragments, overlap 1")
 
 
 def test_the_speed_is_that_since_the_last_change():
@@ -21,8 +48,8 @@ def test_the_speed_is_that_since_the_last_change():
     script.program_seconds += 1
     report.end_steps()
     report.add_speed(30, 3.0)
-    assert script.lines[1:] == [
-        "steps 11 to 30: measured 5 steps a second; rank 0 spent 25% of the time on communication and waiting;"
+    assert script.lines[2:] == [
+        "steps 11 to 30: 0.2 s per step; rank 0 spent 25% of the time on communication and waiting;"
         " the learning rate is now 2.5 times yours"
     ]
 

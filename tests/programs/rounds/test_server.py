@@ -203,7 +203,7 @@ def test_with_a_clock_the_pace_ignores_stalled_workers(monkeypatch, clock, prese
 def test_a_follower_gets_one_result_when_rounds_have_taken_all_of_its_answer(monkeypatch):
     run = Run(monkeypatch, pace=HALVES)
     assert [each.header.lag for each in run.make_follower().values()] == [0, 8]
-    assert "`w2` has a thin link" in run.observer.lines[-1]
+    assert "`w2` has a slow link" in run.observer.lines[-1]
     run.send(1, 2, {0: [1.0]})
     assert list(run.advance()) == [1]
     run.send(2, 9, {0: [10.0], 1: [20.0]}, version=1)

@@ -25,6 +25,7 @@ from quorate.loops._federation.server.recorded import (
 from quorate.loops._federation.server.speedometer import Speedometer
 from quorate.loops._federation.server.storage import Saved
 from quorate.programs._rounds.messages import Report
+from quorate.programs._status import describe_work, format_seconds
 
 _LINE_SECONDS = 2.0  # between two lines about the rounds of a stream
 _LOG_SECONDS = 60.0  # between two lines of the log
@@ -52,6 +53,7 @@ class Progress:
         self._measures = Measures()
         self._speedometer = Speedometer()
         self._position: dict[str, Any] = {}
+        self._work = ""  # what the steps have done, if the scripts have `split_work`
         self._is_over = False
         self._training: Set[str] = frozenset()
         self._steps: Counter[str] = Counter()  # since the last line
@@ -188,6 +190,9 @@ class Progress:
 
     def _move_to(self, saved: Saved) -> None:
         self._position = describe_position(saved)
+        clock = saved.record.scripts.clock
+        work = describe_work(max(clock, saved.record.step), saved.setup.settings.steps)  # the clock arrives late
+        self._work = f" ({work})" if clock else ""
         self._seconds = max(self.seconds, saved.seconds)
         self._is_over = saved.record.is_over
 
@@ -227,8 +232,10 @@ class Progress:
             parts.append(f"loss {status.format_value(status.loss_name)}")
         if status.steps_per_second:
             parts.append(f"{speed} steps a second")
+        if status.steps_per_second and status.steps is not None and status.steps > status.step:
+            parts.append(f"about {format_seconds((status.steps - status.step) / status.steps_per_second)} left")
         late = [f"`{name}` is late" for name in sorted(self._late)]
         parts += late if len(late) <= _NAMED_WORKERS else [f"{len(late)} are late"]
-        self._log(f"round {self._position['round']}, step {status.step}: {', '.join(parts)}")
+        self._log(f"round {self._position['round']}, step {status.step}{self._work}: {', '.join(parts)}")
         self._named_late |= self._late
         self._late.clear()

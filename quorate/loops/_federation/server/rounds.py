@@ -35,6 +35,7 @@ from quorate.network.identity.credentials import ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Term, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
 from quorate.programs._rounds.server import Server
+from quorate.programs._status import describe_work
 from quorate.runs import run_folder
 
 _LONGEST_PAUSE = 0.2  # seconds between two looks whether an operator has stopped the server
@@ -90,7 +91,9 @@ class Rounds:
             self._start_server(self.saved.setup, (self.saved.record, self.saved.state))
             self.progress.begin(self.saved)
             append_event(where, {"step": self.saved.record.step, "note": "the server has started again"})
-            log(f"the run has done {self.saved.record.version} rounds and {self.saved.record.step} steps")
+            record = self.saved.record
+            work = f" ({describe_work(record.scripts.clock)})" if record.scripts.clock else ""
+            log(f"the run has done {record.version} rounds and {record.step} steps{work}")
 
     async def train(self) -> None:
         """Run all rounds that are left, or raise `Stopped`."""
@@ -355,7 +358,7 @@ class Rounds:
                     Problem(f"the lost run continues as `{self.run.claim.name}` at step {record.step}. {_FORGOTTEN}")
                 )
                 append_event(self._where, {"step": record.step, "note": _COUNTS_ANEW})
-            self.log(f"its settings: {self._setup.settings.describe()}")
+            self.log(self._setup.settings.describe_training())
             for line in describe_protections(self._setup.settings):
                 self.log(line)
             settings = self._setup.settings.model_dump(mode="json", exclude={"has_default_codec"}, exclude_none=True)

@@ -27,11 +27,12 @@ from quorate.engines.grpc.listener import listening
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation.server.rounds import Rounds
 from quorate.loops._federation.server.steering import change_length
-from quorate.loops._federation.server.storage import STORE, Saved
+from quorate.loops._federation.server.storage import STORE, Saved, read_run
 from quorate.loops._federation.wire import TIMEOUTS
 from quorate.network.background import start_task
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.network.signals import run_until_signal
+from quorate.programs._status import describe_work
 from quorate.runs import run_folder
 from quorate.runs.federation.handshake import Log
 from quorate.runs.federation.operators import ENGINE, Ports, control_port, listening_log, with_registry
@@ -69,6 +70,15 @@ def serve(
         with track_run(where):
             _serve_and_record(partial(_serve, store, identity, where, ports, log, show), where)
     return run_folder.recorded_result(where)
+
+
+def describe_end(where: Path, steps: int) -> str:
+    """Return the last line about a run that has finished after some steps."""
+    model = where / run_folder.parameters_name(0)
+    saved = read_run(where / STORE)  # the result lacks the clock
+    if saved is None or not saved.record.scripts.clock:
+        return f"the run is finished after {steps} steps: {model}"
+    return f"finished: {describe_work(saved.record.scripts.clock)}, in {steps} steps; the model is in {model}"
 
 
 def _serve_and_record(main: Callable[[], Coroutine[Any, Any, None]], where: Path) -> None:

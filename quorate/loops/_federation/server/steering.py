@@ -15,6 +15,7 @@ from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.recorded import record_rewind
 from quorate.loops._federation.server.storage import STORE, Saved, commit, load_run, read_run
 from quorate.loops._federation.server.validations import open_validated_models
+from quorate.programs._status import describe_work
 from quorate.runs import run_folder
 
 
@@ -94,7 +95,8 @@ def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[st
         return
     done = record.scripts.clock or record.step
     if steps <= done:
-        raise RecipeError(f"--steps is {steps}, but the run has done {done}", f"--steps {2 * done}")
+        amount = describe_work(done) if record.scripts.clock else str(done)
+        raise RecipeError(f"--steps is {steps}, but the run has done {amount}", f"--steps {2 * done}")
     if record.is_over:
         EarlierModels(where / STORE).add(record, branch(saved.state, "model"))
         record.workers = []
@@ -103,7 +105,10 @@ def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[st
     settings = saved.setup.settings.model_copy(update={"steps": steps})
     commit(store, saved._replace(setup=saved.setup.model_copy(update={"settings": settings})))
     _reopen(where)
-    log(f"the run continues from step {done} to {steps}; its workers need `steps={steps}`, too")
+    span = f"step {done} to {steps}"
+    if record.scripts.clock:
+        span = f"step {record.step} ({describe_work(done, steps)})"
+    log(f"the run continues from {span}; its workers need `steps={steps}`, too")
 
 
 def _reopen(where: Path) -> None:

@@ -38,6 +38,7 @@ from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, des
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
 from quorate.loops._parties.party import ALIKE, SHARDED, SHARING, OwnData, describe_traffic
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import Place, Share
 from quorate.loops.script._gain_trials import GainTrials
@@ -53,6 +54,7 @@ from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Cursor, Ending, Hello, Report, Schedule, State
+from quorate.programs._status import describe_work, is_verbose
 from quorate.training._rate_tolerance import find_memory
 from quorate.training._step_response import StepResponse
 
@@ -125,6 +127,7 @@ class ServerTransport:
         self._now: Callable[[], float] | None = None
         self._objects = objects
         self.step = 0
+        self._first_step = 0
         self._made = 0  # also after the run's end
         self._is_in_step = False  # whether the rates of the present step are chosen
         self._rates: Sequence[float] | None = None
@@ -155,7 +158,7 @@ class ServerTransport:
         if own is not None and team.is_sharded:
             raise QuorateError(*SHARDED)
         counts = self._protections.counts
-        self._party = FederatedParty(own, script, self._parts, team, objects, self, self._ask, self._get_step, counts)
+        self._party = FederatedParty(own, script, self._parts, team, objects, self, self._ask, self.get_step, counts)
         self.party = self._party.party
         self._shared_rates: dict[int, Sequence[float]] = {}  # of the last step, by optimizer
         self._longer_loop = LongerLoop()
@@ -167,7 +170,8 @@ class ServerTransport:
         """Whether the parties share them."""
         return self._party.is_sharing
 
-    def _get_step(self) -> int:
+    def get_step(self) -> int:
+        """Return the run's step, as far as this worker knows."""
         return self.step
 
     def _ask(self, call: Callable[[PartyWorker], Coroutine[Any, Any, Any]]) -> Any:
@@ -250,9 +254,9 @@ class ServerTransport:
         if same_samplers:
             draws.reseed_samplers(seeds, rand)
         if self._worker is not None:
-            note = f"step {self.step}: `{identity.name}` has the run's model; {self._settings.describe()}"
+            note = f"step {self.step}: `{identity.name}` has the run's model; {self._settings.describe_training()}"
             if self.has_new_seeds:
-                note += "; it has new seeds, since another process has used the script's"
+                note += "; this worker has new seeds, since another process has used the script's"
             print_event(note)
         self._print_choice()
         stack.callback(self._party.close)
@@ -444,7 +448,8 @@ class ServerTransport:
         if self._state.pace.skew and not self._has_told_skew and self.party.own is None:
             self._has_told_skew = True
             self.log(f"step {self.step}: {describe_skew(self._state.pace.skew)}")
-        if self._state.same_batch:
+        is_restarted_party = self.party.own is not None and self._first_step > 0
+        if self._state.same_batch and not is_restarted_party:  # whose predecessor has had the same data
             self.warn(
                 "another process has begun with the same batch, so they may duplicate each other's work; shuffle by"
                 " the global generators within the `with`, or pass the loader or its generator as `sampler=`"
@@ -452,7 +457,8 @@ class ServerTransport:
 
     def _print_choice(self) -> None:
         if self._worker is not None and self._settings.program == "auto" and not self._state.pace.shares_gradients:
-            print_event(f"step {self.step + 1}: {describe_pace(self._state.pace)}")
+            if is_verbose():
+                print_event(f"step {self.step + 1}: {describe_pace(self._state.pace)}")
             if self._by_clock is not None and (text := describe_rare_averages(self._state.pace.cycle)):
                 print_event(text)
 
@@ -804,7 +810,7 @@ class ServerTransport:
         """Warn once, on the first process."""
         if text not in self._warned and self._worker is not None:
             self._warned.add(text)
-            warnings.warn(text, QuorateWarning, stacklevel=2)
+            warn_in_script(text)
 
     def has_own_model(self) -> bool:
         """Compare a sample of the parameters with the server's."""
@@ -870,10 +876,12 @@ class ServerTransport:
         self._follow_worker()
         self._is_exchanging = False
         if not self.is_over and not has_notice:
-            self.warn(
-                f"this worker has left at step {self.step} of {self._settings.steps}, with the model of that step;"
-                " the run continues without it"
-            )
+            position = f"step {self.step}"
+            if clock:
+                position += f" ({describe_work(clock, self._settings.steps)})"
+            elif self._settings.steps is not None:
+                position += f" of {self._settings.steps}"
+            self.warn(f"this worker has left at {position}, with the model of that step; the run continues without it")
 
     def _choose_ending(self, clock: int) -> Ending:
         """Return what the end of a party's loop means for the others."""

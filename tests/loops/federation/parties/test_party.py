@@ -50,8 +50,9 @@ def test_the_last_line_compares_with_the_pooled_data_and_spares_no_party(world):
     machines = start(world, epochs=1)
     world.run()
     (line,) = [each for each in machines[0].lines if "did the work of" in each]
-    assert "one such machine with the pooled data would need" in line
+    assert "One process with the pooled data would need" in line
     assert "would do" not in line
+    assert "about as fast" not in line
 
 
 def test_equal_weighting_minimises_the_mean_of_the_parties_losses(world):

@@ -48,7 +48,8 @@ def test_a_new_length_must_exceed_the_steps_that_are_done(tmp_path, saved):
             change_length(store, tmp_path, 40, lines.append)
         change_length(store, tmp_path, 41, lines.append)
         assert load_run(store).setup.settings.steps == 41
-    assert "from step 40 to 41" in lines[0]
+    span = "step 12 (the work of 40 of 41 steps)" if saved.record.scripts.clock else "step 40 to 41"
+    assert f"from {span}" in lines[0]
 
 
 def test_the_export_of_an_earlier_versions_run_warns_of_missing_entries(tmp_path):

@@ -249,6 +249,15 @@ def test_a_reload_drops_the_logged_values_and_restarts_the_optimizer_once(proces
 # Notes and warnings.
 
 
+@pytest.mark.usefixtures("default_output")
+def test_a_worker_says_what_happens_and_prints_no_settings_unasked(process):
+    process.join(program="auto")
+    process.step(pace={"period": 20})
+    (line,) = process.link.lines
+    assert line.startswith("step 0: `anna` has the run's model; the workers train on different batches, and exchange")
+    assert line.endswith("while they compute, until they have done the work of 1000 steps")
+
+
 @pytest.mark.parametrize("has_clock", [False, True])
 def test_auto_prints_each_new_pace_and_what_a_long_cycle_means_for_a_clock(process, has_clock):
     process.join(program="auto")
@@ -463,6 +472,13 @@ def test_a_step_without_news_sends_no_tensors(process):
     group.broadcast = Mock()
     process.step()
     group.broadcast.assert_not_called()
+
+
+@pytest.mark.filterwarnings("error:another process has begun")
+def test_a_restarted_party_may_begin_with_the_batch_of_its_predecessor(make_process):
+    process = make_process(step=9).join()
+    process.transport.party.own = Mock(rows=8)
+    process.step(same_batch=True)
 
 
 def test_only_the_first_process_warns_and_prints(team):
