@@ -2,19 +2,23 @@
 
 QUORATE_DATA names the folder of the data.
 
-Reading: Each party runs the pooled script on its own rows, with "auto", `samples=` and `split_work`. That has one seed,
-unless a column says otherwise. A lower metric is better, and its change is over the mean of the pooled machine's three
-seeds. A model is as good if its metric is no worse than their worst, or than their mean with 90 % of the steps. The
-rule was designed on `shops`, `cameras`, `writers` and `languages`; `clinics` and `banks` ran only afterwards.
-`party_workloads.py` describes them.
+Reading: Eight real processes each run the pooled script on [their own rows](workloads.md#parties-with-their-own-data),
+with `"auto"`, `samples=` and `split_work`. The rule was designed on `shops`, `cameras`, `writers` and `languages`;
+`clinics` and `banks` were only used to test it.
+
+The first table shows how the metric differs from the mean of the pooled machine's three seeds; lower is better. The
+limit is the largest change that is still [as good](../benchmarks.md#as-good). Where the parties have several seeds, the
+change is their mean, with its range.
 
 With shared gradients, each step waits for all parties, so the model does not depend on the link. It is therefore
-trained on loopback, and once more on a link of 0.4 bits to check that. A link's budget is in bits for each trained
-parameter and step of the pooled machine. The time of a step is measured in a shorter run with padded steps and emulated
-links. Nine processes share two cores there, and all need them at once. With equal data, the whole run is timed.
+trained on loopback, and for some workloads once more at a [budget](../benchmarks.md#budget) of 0.4 bits to check that.
 
-FedAvg and SCAFFOLD are emulated, with models of 8 bits, which are assumed to lose nothing. Their periods give them the
-bytes of our run. They make all of the pooled script's steps, at the best of three learning rates.
+FedAvg and SCAFFOLD are emulated in plain PyTorch. They make all of the pooled script's steps, at the best of three
+learning rates, and average as often as the bytes of our run allow. Their models count as 8 bits for each parameter, but
+are not rounded.
+
+For the [speed-up](../benchmarks.md#speed-up), the time of a step is measured in a shorter run with emulated links. Its
+steps are padded by sleeping, since nine processes share two cores. With equal data, the whole run is timed.
 """
 
 from __future__ import annotations
@@ -24,7 +28,9 @@ import json
 import os
 import re
 import sys
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from math import isnan
 from pathlib import Path
 from statistics import geometric_mean, mean
@@ -76,31 +82,27 @@ def find_limit(runs: Runs, workload: str, share: float, reached: float) -> tuple
     return mean(metrics), max(*metrics, mean(each.metric for each in shorter))
 
 
-def show_change(runs: Runs, workload: str, share: float, metric: float, table: str, column: str) -> None:
-    """Record how a metric compares with the pooled machine's."""
+def show_change(runs: Runs, workload: str, share: float, metrics: Sequence[float], method: str) -> None:
+    """Record a row that compares the metrics of some seeds with the pooled machine's."""
+    metric = mean(metrics)
     pooled, limit = find_limit(runs, workload, share, metric)
-    change = 100 * (metric / pooled - 1)
-    most = 100 * (limit / pooled - 1)
-    place = {"table": table, "row": workload, "unit": "%"}
-    figure(
-        f"{workload}: {column}", change, column=column, metric=metric, pooled=pooled, as_good=change <= most, **place
-    )
+    change, most, lowest, highest = (100 * (each / pooled - 1) for each in (metric, limit, min(metrics), max(metrics)))
+    text = f"{change:+.1f} %"
+    if len(metrics) > 1:
+        text += f" ({lowest:+.1f} to {highest:+.1f})"
+    row = f"{workload}: {method}"
+    cell = partial(figure, table="workload and method", row=row)
+    cell(f"{row}: change", change, column="change of the metric", text=text, metrics=list(metrics), pooled=pooled)
+    cell(f"{row}: limit", most, column="limit", text=f"{most:+.1f} %")
+    cell(f"{row}: seeds", len(metrics), column="seeds")
+    cell(f"{row}: as good", float(metric <= limit), column="as good", text="yes" if metric <= limit else "no")
 
 
 def show_quality(runs: Runs, workload: str, options: argparse.Namespace) -> None:
-    table = "change of the metric"
-    worst = 0.0
     for name in options.way:
         way, settings = WAYS[name]
         jobs = [Job(workload, way, PARTIES, seed, options.share, settings=settings) for seed in range(options.seeds)]
-        metric = mean(runs.run(each).metric for each in jobs)
-        column = name if options.seeds == 1 else f"{name}, mean of {options.seeds} seeds"
-        show_change(runs, workload, options.share, metric, table, column)
-        worst = max(worst, metric)
-    pooled, limit = find_limit(runs, workload, options.share, worst)
-    figure(
-        f"{workload}: limit", 100 * (limit / pooled - 1), unit="%", table=table, row=workload, column="as good up to"
-    )
+        show_change(runs, workload, options.share, [runs.run(each).metric for each in jobs], name)
 
 
 def count_parameters(workload: str) -> int:
@@ -146,7 +148,7 @@ def show_thin_link(runs: Runs, workload: str, options: argparse.Namespace) -> No
     alone = runs.run(Job(workload, "pooled", share=options.share))
     link = describe_link(workload, _THIN_BITS, round(alone.step_seconds, 3))
     metric = runs.run(Job(workload, "federation", PARTIES, share=options.share, link=link)).metric
-    show_change(runs, workload, options.share, metric, "change of the metric", f"at {_THIN_BITS} bits")
+    show_change(runs, workload, options.share, [metric], f"`federation=` at {_THIN_BITS} bits")
 
 
 def show_equal_data(runs: Runs, options: argparse.Namespace) -> None:
@@ -178,7 +180,7 @@ def show_baselines(runs: Runs, workload: str, options: argparse.Namespace) -> No
                 pool.submit(party_baselines.train, kind, period, each, vectors > 1, 0, options.share) for each in _RATES
             ]
         best = min((each.result() for each in tasks if not isnan(each.result())), default=sys.float_info.max)
-        show_change(runs, workload, options.share, best, "change of the metric", name)
+        show_change(runs, workload, options.share, [best], name)
 
 
 CASES = {"quality": show_quality, "speed": show_speed, "thin": show_thin_link, "baselines": show_baselines}

@@ -11,8 +11,8 @@ ROOT = Path(__file__).parents[2]
 SECTION = (ROOT / "README.md").read_text().partition("## Figures\n")[2].partition("\n## ")[0]
 HEADLINES = re.findall(r"^- (.*(?:\n  .*)*)", SECTION, re.MULTILINE)
 ROWS = (
-    "the same with `federation=`",
-    "seven, and one at a quarter of the speed",
+    r"eight with `federation=`: \w+",
+    "seven, and one at a quarter of the speed: ratings",
     "median",
     "all 13 speed-ups, geometric mean",
 )
