@@ -56,7 +56,7 @@ class Crew:
         self._paces: deque[float] = deque(maxlen=_TIMED)
         self._quiet_until = 0
         self._pause = _FIRST_PAUSE
-        self._verdict_due = FIRST_VERDICT
+        self._verdict_due: int | None = None
         self._told: dict[str, str] = {}
 
     @property
@@ -203,6 +203,8 @@ class Crew:
         self.is_check_due = averager.is_check_due
         if averager.decision.has_exploded:
             self._tell("explosion", explosions.ADVICE, done)
+        if self._verdict_due is None:  # a resumed run measures its gain anew
+            self._verdict_due = FIRST_VERDICT if done < FIRST_VERDICT else done + FIRST_VERDICT
         if done >= self._verdict_due:
             self._verdict_due = 4 * done
             if spare := list_spare_workers(averager.decision, averager.conditions):

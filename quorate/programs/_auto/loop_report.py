@@ -112,8 +112,9 @@ class LoopReport:
         if way.seconds:
             text += f". A step takes about {format_seconds(way.seconds)}"
         if way.seconds and outlook.work:
-            bound = "at most about " if script.has_clock else ""  # a step will do the work of several
-            text += f". Estimated {outlook.span}: {bound}{format_seconds(outlook.work * way.seconds)}"
+            text += f". Estimated {outlook.span}: {format_seconds(outlook.work * way.seconds)}"
+            if script.has_clock:  # whose gain is not known yet
+                text += ", if no steps were saved"
         self._print(text)
 
     def _recommend_kernels(self) -> None:

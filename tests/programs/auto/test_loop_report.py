@@ -17,7 +17,7 @@ CHOICE = Choice(STREAM, Limits(), Timings((10.0,) * 3, 3.0))
 
 
 @pytest.mark.usefixtures("default_output")
-@pytest.mark.parametrize(("has_clock", "estimate"), [(True, "at most about 90 s"), (False, "90 s")])
+@pytest.mark.parametrize(("has_clock", "estimate"), [(True, "90 s, if no steps were saved"), (False, "90 s")])
 def test_the_first_line_says_what_happens_and_how_long_it_takes_and_no_line_has_settings(has_clock, estimate):
     script = Script(has_clock=has_clock, outlook=Outlook(span=EPOCH_TIME, work=90))
     report = LoopReport(Node(), script, torch.zeros(1), 0)
