@@ -9,9 +9,10 @@ from torch import Tensor
 
 from quorate.core.extras import install_command
 from quorate.core.node import Node
+from quorate.exchange.codec_candidates import DENSE
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto.policy import Choice
-from quorate.programs._auto.ways import DENSE, GIVEN, OWN_WEIGHTS, Way
+from quorate.programs._auto.ways import GIVEN, OWN_WEIGHTS, Way
 from quorate.programs._status import format_seconds, get_outlook, is_verbose, name_next_step
 from quorate.training._script import Script
 
