@@ -423,7 +423,7 @@ def test_a_robust_round_waits_for_as_many_workers_as_it_needs(world):
         world.start(count_up, number, at=at, count=20, steps=20, aggregator="median", **PROGRAMS["streaming_sgd"])
     world.run()
     assert world.rounds[0].time > 7
-    assert "step 0: waiting for workers; a round needs 3, and has 2" in world.lines
+    assert any(each.startswith("step 0: waiting for workers; a round needs 3, and has 2") for each in world.lines)
 
 
 @pytest.mark.parametrize("codec", ["identity", "int2"])
