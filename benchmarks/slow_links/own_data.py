@@ -15,7 +15,7 @@ trained on loopback, and for some workloads once more at a [budget](../benchmark
 
 FedAvg and SCAFFOLD are emulated in plain PyTorch. They make all of the pooled script's steps, at the best of three
 learning rates, and average as often as the bytes of our run allow. Their models count as 8 bits for each parameter, but
-are not rounded.
+are not rounded. They thus compute about three times as many batches as our run. They were run on three workloads.
 
 For the [speed-up](../benchmarks.md#speed-up), the time of a step is measured in a shorter run with emulated links. Its
 steps are padded by sleeping, since nine processes share two cores. With equal data, the whole run is timed.
