@@ -28,6 +28,7 @@ _STEPS_PER_ROUND = 50  # times the seconds of a round's upload; with the downloa
 _MOST_OPTIMIZERS = 64
 _OF_STEPS = ("roll", "step")
 _MISSED = "the model that the others have validated here, before this party came"
+_UNKNOWN = "this party has joined late, and the server does not have the others' result of this validation"
 _OTHER_STEPS = "its steps differ from those of the other parties, in their optimizers or parameter groups"
 
 Group = dict[int, Received]
@@ -321,7 +322,7 @@ class Meetings:
         """Give a latecomer the result that the others have got, so that its early stopping decides as theirs."""
         found = None if term.place is None else self._host.find_validation(term.place)
         if found is None or found.values.keys() != set(term.names):
-            self._answer(group, {})
+            self._answer(group, {}, note=_UNKNOWN)
             return
         numbers = [found.rows, *(found.rows * found.values[name] for name in term.names)]
         sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")

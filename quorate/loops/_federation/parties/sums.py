@@ -26,10 +26,17 @@ from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Topi
 _LARGEST_NUMBER = 1e12  # of a term; masks encode no larger one
 _MOST_OBJECTIONS = 3
 _INTERRUPTED = "the connection was interrupted, so this validation is not pooled"
-_UNKNOWN = "this party has joined late, and the server does not have the others' result of this validation"
 
 Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
 """Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
+
+
+def _read_numbers(total: Total, packet: Packet, template: Tensor) -> list[float]:
+    """Return the exact sums of a total; [] if it has no sum."""
+    if not total.parties:
+        return []
+    numbers: list[float] = read_message(packet.tensors, terms.NUMBERS, (template,))[0].tolist()
+    return numbers
 
 
 class ServerSums:
@@ -109,8 +116,7 @@ class ServerSums:
             if answer is None and is_passive:
                 return None
             if answer is not None and not answer[0].repeats:
-                total, packet = answer
-                return total, read_message(packet.tensors, terms.NUMBERS, (own,))[0].tolist() if total.parties else []
+                return answer[0], _read_numbers(*answer, own)
 
     def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
         """See `Sums`."""
@@ -158,7 +164,7 @@ class ServerSums:
                 answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, place=place, **fields)
             if answer is None:
                 return 0, [], _INTERRUPTED
-            return answer[0].parties, answer[1], escape_line(answer[0].note) or _UNKNOWN
+            return answer[0].parties, answer[1], escape_line(answer[0].note)
 
         return Pooled(*self._run(ask))
 
@@ -169,11 +175,9 @@ class ServerSums:
         async def ask(worker: PartyWorker) -> tuple[int, list[float], str]:
             term = self._make_term(worker, "recall", names=tuple(names), place=place)
             answer = await self._ask(worker, term, {}, is_passive=True)
-            if answer is None or not answer[0].parties:
-                return 0, [], _UNKNOWN
-            total, packet = answer
-            numbers = read_message(packet.tensors, terms.NUMBERS, (template,))[0]
-            return total.parties, numbers.tolist(), escape_line(total.note)
+            if answer is None:
+                return 0, [], _INTERRUPTED
+            return answer[0].parties, _read_numbers(*answer, template), escape_line(answer[0].note)
 
         return Pooled(*self._run(ask))
 
