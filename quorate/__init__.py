@@ -69,7 +69,7 @@ _PUBLIC = {
     "own_training": "tasks.own_training",
     "pool_metrics": "loops._parties.metrics",
     "resume": "api",
-    "run": "runs",  # a module that can be called: `quorate.run` was a module in version 0.1
+    "run": "runs",  # a module that can be called, since scripts for 0.1 use `quorate.run` as a module
     "simulate": "api",
     "split_batches": "loops.group.split_batches",
     "split_work": "loops._work.split_work",

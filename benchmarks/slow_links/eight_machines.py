@@ -80,7 +80,7 @@ CASES = {
     "hivemind": Case("hivemind's local updates, eight, 4 bits", way="hivemind"),
 }
 # The factor of the rate; then torchft's fragments and settings of `stream_diloco`, or those of `make_optimizer`.
-# The first ones were the best.
+# The first ones are the best.
 PEERS = {
     "torchft": ((1, 3, 7, 6, 0.5, 1.0), (1, 3, 7, 6, 0.0, 2.0), (1.5, 3, 7, 6, 0.0, 2.0), (1, 1, 20, 0, 0.7, 0.7)),
     "hivemind": ((1.5, 60, 16), (1, 32, 8), (2, 32, 8), (1.5, 120, 16)),

@@ -1,4 +1,4 @@
-"""Names of the command line that earlier releases had, and that Quorate no longer uses; see `core/old_names.txt`."""
+"""Deprecated names of the command line, which Quorate itself does not use; see `core/old_names.txt`."""
 
 from __future__ import annotations
 

@@ -201,7 +201,7 @@ def verdict_json(verdict: Verdict, old_rules: bool = False) -> str:
         exact: whether equal bits were required; false if a tolerance was applied.
         tolerance: the tolerance that was applied, for `weights` and `rest`; null if equal bits were required.
         doubt: if the proof is not accepted, why the worker may be honest all the same; otherwise null.
-        old_rules: true if the rules of an earlier version were applied; otherwise left out.
+        old_rules: true if compatibility rules were applied (see `docs/upgrading.md`); otherwise left out.
     """
     return json.dumps(
         {

@@ -94,9 +94,9 @@ def clear_residuals(state: Tree, entries: Sequence[slice]) -> None:
 
 
 def add_frozen(given: Tree, held: Tree, layout: Layout) -> Tree:
-    """Extend a saved state by the frozen parameters that `forward` changes, which releases before 0.4 did not save.
+    """Extend a saved state by the frozen parameters that `forward` changes, which states before 0.4 lack.
 
-    They restart from their initial values, as they did when such a release resumed a run.
+    They restart from their initial values.
 
     Args:
         given: The program's initial state.

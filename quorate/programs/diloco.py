@@ -137,7 +137,7 @@ def _restore_fragments(
         buckets = make_buckets(node, own_exchange, leaf(own, "local"), place, splits=is_elementwise(optimizer))
         transfer = Transfer(buckets, move_state(branch(branch(own, "exchange"), name), device))
         outer_state = move_state(branch(branch(shared, "outer"), name), device)
-        outer_state = map_tree(_widen_floats, outer_state)  # release 0.6 stored the model's dtype
+        outer_state = map_tree(_widen_floats, outer_state)  # a checkpoint of 0.6 has the model's dtype
         fragments.append(Fragment(place, transfer, training.rand.fold("fragment", name), outer_state))
     return fragments
 

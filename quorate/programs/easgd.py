@@ -142,7 +142,7 @@ async def easgd(
             update.at(step), parameters, gradient, optimizer_state, factor, donate=True
         )
         if due:
-            if training.old_rules:  # versions 0.1 and 0.2 took the elastic force after the gradient step
+            if training.old_rules:  # runs of 0.1 and 0.2 take the elastic force after the gradient step
                 before = parameters
             context = StepContext(step, node.rank, node.size, training.rand)
             if asynchronous:

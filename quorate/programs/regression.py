@@ -133,7 +133,7 @@ async def regression(
         max_rounds: The largest number of rounds of the fit.
         robust: Whether standard errors are robust (sandwich estimator) although everybody has one row. None: only for
             overdispersed counts within a plan. With `group` in [task], or if people have several rows, they are always
-            cluster-robust. Sites need version 0.8 for this setting.
+            cluster-robust. Sites that lack this setting refuse it; see `docs/upgrading.md`.
         cohort: The number of sites with which the study begins; None: all.
         gathering: The seconds for which it then waits for the others.
         patience: The seconds for which a site is waited for, before the run stops and can be resumed.

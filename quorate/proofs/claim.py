@@ -53,7 +53,7 @@ class Platform(Document):
         vectors: the processor's vector instructions that torch uses.
         device: "cpu" or the name of a GPU.
         threads: number of torch's threads.
-        arithmetic: digest of a short calculation; "" if it is not known, as in proofs of version 0.1.
+        arithmetic: digest of a short calculation; "" if the proof does not record it.
     """
 
     torch: str = Field(max_length=200)
@@ -113,7 +113,7 @@ class Claim(Document):
         root: root of the Merkle tree over the checkpoints.
         worker: the worker's public key.
         signature: the worker's signature of all other fields.
-        quorate: The version that has recorded the training; "" in proofs of versions up to 0.3.
+        quorate: The version that has recorded the training; "" if the proof names none.
     """
 
     format: Literal[1] = 1

@@ -37,7 +37,7 @@ class UnfinishedProof(Document):
     Args:
         job: the training.
         platform: the determinism class in which it runs.
-        quorate: The version that has begun the recording; "" for versions up to 0.3.
+        quorate: The version that has begun the recording; "" if the recording names none.
     """
 
     job: Job

@@ -133,7 +133,7 @@ def make_best_model(recipe: Recipe, training: PreparedTask) -> BestModel | None:
 
 
 def _continue_old_direction(settings: EarlyStoppingSettings, declared: Mapping[str, bool]) -> EarlyStoppingSettings:
-    """Fix the metric's direction for a run of version 0.3 or earlier, which guessed it.
+    """Fix the metric's direction for a run of version 0.3 or earlier, which guesses it from the name.
 
     A warning is given if the guess is doubtful.
     """

@@ -112,14 +112,14 @@ def create(
         rank: the rank of the worker or client that the folder belongs to, unless it is rank 0's.
         seed: the seed of all random numbers.
         splits: "stratified" if the task `table` splits rows by seed and stratum, and a linear model's inputs are not
-            limited; runs without this key keep the earlier behaviour.
+            limited. A run without this key keeps its own splits and limits; see `docs/upgrading.md`.
         program, task: the names of the program and the task in the recipe.
         workload: what is trained: "replicated", "divided", "columns", "table", "federated", "regression" or
             "evaluation".
         scored: the rows on which the sites of an evaluation have scored the model, in words.
         weights_sha256: on the server of an evaluation, the digest of the file that it has sent to the sites.
-        objective: how workers are weighted: "samples" by their numbers of samples, "workers" equally; since version
-            0.3.
+        objective: how workers are weighted: "samples" by their numbers of samples, "workers" equally; it may be
+            missing.
         started: date and time, UTC.
         identifier: a random name of the run, which its checkpoints and the copies of its folder share.
         recipe_sha256: a digest of the recipe as it was given, by which `quorate run --resume` recognises the run.
@@ -144,7 +144,7 @@ def create(
         self_check: what was compared with plain PyTorch before the first step; see `quorate.runs.self_check.Findings`.
         skipped: damaged samples that were left out, for "train" and "test": their number, the total, and the first few.
         tokens_per_second: the tokens that all workers have trained on per second of wall time; text tasks only.
-        rules: the rules of earlier releases that the run follows, although a later one has created its folder.
+        rules: the compatibility rules that the run follows; left out if there are none.
         batching: how a simulation computes gradients: "exact" or "vectorised".
         schedule: the faults of a simulation, in words.
         hostile: the ranks of Byzantine workers.
@@ -370,7 +370,7 @@ def read(folder: Path) -> RunFacts:
 
 
 def has_old_rules(facts: Mapping[str, Any]) -> bool:
-    """Return whether a run began with version 0.1 or 0.2, which both wrote `0.1.0.dev0` into `run.json`.
+    """Return whether a run began with version 0.1 or 0.2, whose `run.json` has the version `0.1.0.dev0`.
 
     Such a run continues by the rules of these versions: asynchronous workers wait for one another at each checkpoint,
     programs that keep a replica on each worker count all workers alike, and `easgd` takes the elastic force after the

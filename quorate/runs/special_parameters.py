@@ -82,7 +82,7 @@ def note_unused_parameters(training: PreparedTask, program: Plan | str, exchange
     lists the parameters that get no gradient on a small batch, which is the same on all workers.
 
     Args:
-        program: The program's plan. A name, which release 0.4 took, counts as a program that declares nothing. Such a
+        program: The program's plan. A name, from code for 0.4, counts as a program that declares nothing. Such a
             program may send gradients; if it does not, the marks cost one more small message per exchange.
 
     Returns:

@@ -128,7 +128,7 @@ class Regression(_Result):
     @model_validator(mode="before")
     @classmethod
     def _correct_method(cls, stored: Any) -> Any:
-        """Name the values that version 0.6 has changed, in place of its claim of the pooled rows' estimates."""
+        """If a result of 0.6 warns of changed values, name these in place of its claim of pooled estimates."""
         if not isinstance(stored, dict) or not isinstance(stored.get("warnings"), list):
             return stored
         matches = (_CHANGE_OF_0_6.match(str(each)) for each in stored["warnings"])

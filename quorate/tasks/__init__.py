@@ -88,7 +88,7 @@ class Task:
         base_model: the identity of the pretrained model that the recipe names; it is set when the task is loaded.
         validation: validation data, in any form of `train`, on which early stopping and `--tune` select models.
         records: The rows of a table in their own units, for the statistics of a study.
-        rules: The rules of earlier releases that the run keeps; they are set when the task is loaded.
+        rules: The compatibility rules that a stored run keeps; they are set when the task is loaded.
 
     Example:
         >>> x = torch.randn(200, 4)

@@ -131,8 +131,8 @@ def table(
             total weight. They multiply a class's odds by about its weight.
         split_seed: the seed of the splits alone, so that runs with other seeds have the same test rows; None: the
             recipe's.
-        preprocessing: "0.3" reads cells, splits rows and limits the inputs of a linear model as that version did, for
-            a federation with its sites. "0.5" gives each number or date a single input, as that version did.
+        preprocessing: "0.5" gives each number or date a single input. "0.3" also has its own rules for reading cells
+            and splitting rows, and limits the inputs of a linear model. `docs/upgrading.md` says when you need them.
         formula: the model of a regression, such as "died ~ age + log(creatinine) + arm * sex". In a recipe, it
             replaces `target` and `predictors`.
         entry: for a regression, the column with the time after which a row is at risk, on the scale of `time`.

@@ -1,7 +1,7 @@
 """A killed run continues by the rules of the release that began it, and ends with that release's parameters.
 
-`asynchronous/make_samples.py` has made the runs with the code of each release. Version 0.3 changed when asynchronous
-workers wait for one another, how much workers with more samples count, and the elastic force of `easgd`.
+`asynchronous/make_samples.py` has made the runs with the code of each release. Runs before 0.3 have their own rules for
+when asynchronous workers wait, for how much workers with more samples count, and for the elastic force of `easgd`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A proof is verified by the rules of the release that made it, and by the same rules in all of its segments.
 
-`proofs/make_samples.py` has made the proofs with the code of each release. Version 0.3 added settings to the claims of
-some parts, and changed how much workers with more samples count, and the elastic force of `easgd`.
+`proofs/make_samples.py` has made the proofs with the code of each release. Claims before 0.3 lack settings of some
+parts, and have their own rules for how much workers with more samples count, and for the elastic force of `easgd`.
 """
 
 from __future__ import annotations

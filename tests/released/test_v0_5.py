@@ -61,7 +61,7 @@ def require_released_federation(script, name, first_step):
     assert [each["first"] for each in printed] == [first_step] * len(printed)
     for model in (*(each["model"] for each in printed), script.read_parameters(Path(name))):
         expected = EXPECTED["federations"][name]
-        if name == "loops_overlap":  # 0.5 has left the steps of the overlap out of the running statistics
+        if name == "loops_overlap":  # the running statistics in the sample of 0.5 lack the steps of the overlap
             statistics = {key: model[key] for key in ("1.running_mean", "1.running_var")}
             expected = expected | statistics | {"1.num_batches_tracked": [24]}
         require_close(model, expected, 1e-9)

@@ -150,7 +150,7 @@ def _read_record(folder: Path) -> dict[str, str] | None:
 
 
 def _warn_of_old_trials(names: set[str]) -> None:
-    """Warn that trials of these recipes made by Quorate 0.3, which had no cache keys, are not reused."""
+    """Warn that trials of these recipes made by Quorate 0.3, which have no cache keys, are not reused."""
     versions = []
     for folder in TRIALS.glob("*"):
         if folder.name.rpartition("-")[0] in names and not _record_path(folder).exists():

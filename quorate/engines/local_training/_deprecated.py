@@ -1,4 +1,4 @@
-"""Backward passes that earlier releases computed by hand, now by autograd; see `core/old_names.txt`."""
+"""Deprecated backward passes of single layers, computed by autograd; see `core/old_names.txt`."""
 
 from __future__ import annotations
 

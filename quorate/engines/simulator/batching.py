@@ -20,7 +20,7 @@ from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Update, is_flat
 
 _CACHED = 1 << 22  # parameter elements in one pass; roughly what fits in the CPU caches
-_MOST_PARAMETERS = 60_000  # above, one pass for many replicas was slower than one by one, on two cores
+_MOST_PARAMETERS = 60_000  # above, one pass for many replicas is slower than one by one, on two cores
 
 
 class Request(NamedTuple):

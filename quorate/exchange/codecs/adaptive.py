@@ -30,7 +30,7 @@ class Adaptive(Plain):
         fraction: the tolerated overhead: the fraction of the computation time that an exchange may take, and by which a
             step may be longer than with the fastest candidate.
         coding: seconds per entry for encoding and decoding, in a simulation whose [cluster] has no `encoding`; two
-            cores of a server took 1 to 6 ns.
+            cores of a server take 1 to 6 ns.
     """
 
     alone: ClassVar[bool] = True

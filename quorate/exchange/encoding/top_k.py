@@ -21,7 +21,7 @@ from quorate.exchange.encoding import kernels
 
 Array = npt.NDArray[np.floating]
 
-_PIECE = 1 << 17  # entries, whose absolute values and mask take 640 KiB; smaller pieces were not faster
+_PIECE = 1 << 17  # entries, whose absolute values and mask take 640 KiB; smaller pieces are not faster
 _SAMPLE = 1 << 14
 _THINNED = 16  # a sample has at most this part of the entries
 _SURE = 4.0  # standard deviations by which a sample's threshold is lowered, so that rarely too few entries exceed it

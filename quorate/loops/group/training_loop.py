@@ -294,4 +294,4 @@ class DistributedLoop(Loop):
 
 
 Driven = DistributedLoop
-"""The name of `DistributedLoop` in earlier versions; it stays valid."""
+"""An alias of `DistributedLoop`, for compatibility."""

@@ -49,7 +49,7 @@ SKETCH_BYTES = 4 * _WIDTH * (_KEPT + 1)
 """The size of the all-reduce of a check."""
 _MAX_SYSTEMATIC = 0.5  # systematic drift over drift by sampling noise, at most
 _MAX_GROWTH, _LOW_GROWTH = 2.5, 1.6  # of gradients: above the first, the period shrinks; below the second, it may grow
-_MAX_LAG = 3.0  # steps; with 5 to 8, MNIST has lost up to 0.8 points of accuracy
+_MAX_LAG = 3.0  # steps; with 5 to 8, MNIST loses up to 0.8 points of accuracy
 _FIRST_COMPRESSION = 2  # codecs of `LOW_RANK` that may be tried after the first check
 _MAX_BOOST = 100.0
 _BOOST = 1.42  # factor by which the learning rate of local steps may rise from one check to the next

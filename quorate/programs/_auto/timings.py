@@ -49,7 +49,7 @@ _TRIAL_SHARE = 0.25  # of the time that an exchange may save, which its trial ma
 _ONE_PASS = 1e-9  # seconds per entry that a codec needs at least
 _WITHOUT_KERNELS = 4  # times the coding time of `int2`, which the other codecs of `streaming_sgd` need
 _STREAM_CALLS = 5e-4  # seconds per round and peer
-_FEW = 8  # workers, whose shards are taken as equal; it matters little, and their plans stay those of 0.6
+_FEW = 8  # workers, whose shards are taken as equal, since the difference matters little for so few
 _SLOWER_LINK = 2.0  # ratio of transfer times from which on a link counts as slow
 _PROBE = (1 << 19) + 1  # tag of the messages that time single links
 

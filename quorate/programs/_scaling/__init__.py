@@ -36,7 +36,7 @@ Further modules add to that:
 - `lateness`: a slow or distant worker's lag.
 - `explosions`: changes that suddenly grow halve g s, which then recovers slowly.
 - `rule`: averaged gradients earn less of the gain, and local steps on different data none.
-- `without_clock`: the older factors of a script that skips no steps, and of recipes.
+- `without_clock`: the factors of a script that skips no steps, and of recipes.
 
 Sources: a gain from the variance between workers, and a clock that follows it, are from Johnson, Agrawal, Gu and
 Guestrin, "AdaScale SGD", ICML 2020; its limit, from McCandlish, Kaplan and Amodei, "An empirical model of large-batch

@@ -36,7 +36,7 @@ def seconds(ranks: int, micro_batches: int, forward: float, input_gradient: floa
     """Return the seconds of a step; see `quorate.programs.schedules.Seconds`.
 
     There is a formula for passes of equal length only; otherwise the actions are timed one by one. Its term for fewer
-    than 2 * ranks - 1 micro-batches was found in the same way, not derived; tests compare it with the simulator.
+    than 2 * ranks - 1 micro-batches is fitted to such timings, not derived; tests compare it with the simulator.
     """
     if forward == input_gradient == weight_gradient:
         return (3 * micro_batches + max((ranks - 1) / 2, 2 * ranks - 1 - micro_batches)) * forward

@@ -52,7 +52,7 @@ def seconds(
 
     With no fewer micro-batches than ranks, and if gradients of weights take no longer than the other passes, ranks are
     idle for (ranks - 1) * (forward + input_gradient - weight_gradient) / parts, as in the source. The formula for other
-    cases was found by timing the actions, not derived; tests compare it with the simulator.
+    cases is fitted to timings of the actions, not derived; tests compare it with the simulator.
     """
     busy = micro_batches * (forward + input_gradient + weight_gradient)
     filled = (min(micro_batches, ranks) - 1) * min(forward, input_gradient, weight_gradient)

@@ -1,4 +1,4 @@
-"""Names that earlier releases had, and that Quorate no longer uses; see `core/old_names.txt`."""
+"""Deprecated names, which Quorate itself does not use; see `core/old_names.txt`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from quorate.training.gradient import Batch, Gradient
 from quorate.training.optimizer import Optimizer
 from quorate.training.training import Training
 
-__path__: list[str] = []  # so that the modules of the former package `causes` are found
+__path__: list[str] = []  # so that the modules of the deprecated package `causes` are found
 CAUSES, GAVE_UP = __name__, "The cause is unknown: the trial runs that could show it took too long."
 GAIN, PLACE, MAGNITUDES = 0.15, 0, (1, 2, 3, 5)
 MULTIPLICATIONS, SECONDS, STEPS, TRIALS = 2e10, 10.0, 300, 10

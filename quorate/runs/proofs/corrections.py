@@ -1,4 +1,4 @@
-"""Explains why an honest proof from version 0.3 or earlier may fail: some results have been corrected since."""
+"""Explains why an honest proof from version 0.3 or earlier may fail; `docs/upgrading.md` lists the causes."""
 
 from __future__ import annotations
 

@@ -104,7 +104,7 @@ class RunRecord:
         recipe: the resolved recipe, or "" if there is none.
         metrics: a mapping per line from a metric's name to its value, without nulls.
         trace: the trace; None for a run that was killed before it wrote one.
-        diverged: whether the final test loss was not finite; versions before 0.3 called such runs finished.
+        diverged: whether the final test loss was not finite; a `run.json` before 0.3 calls such a run finished.
     """
 
     folder: Path

@@ -279,7 +279,7 @@ def workload_for_recipe(recipe: Recipe, size: int) -> Workload:
 
 
 def workload_for_run(facts: Mapping[str, Any]) -> Workload:
-    """Return the `Workload` of a stored run from its `run.json`; release 0.2 recorded only whether it was federated."""
+    """Return the `Workload` of a stored run from its `run.json`; that of 0.2 says only whether it is federated."""
     return create_workload(facts.get("workload") or ("federated" if facts.get("federated") else "replicated"))
 
 

@@ -153,7 +153,7 @@ class Processing:
 
     @property
     def is_recorded(self) -> bool:
-        """Whether the exit gate has recorded what protects each message; version 0.3 had none."""
+        """Whether the exit gate has recorded what protects each message; not in a home of version 0.3."""
         return all("protection" in each for each in self.messages)
 
     def count_protected(self, protection: str) -> int:

@@ -1,4 +1,4 @@
-"""Rebuilds the privacy account of a home of version 0.3, which kept none, from its recipes and sent messages."""
+"""Rebuilds the privacy account of a home of version 0.3, which has none, from its recipes and sent messages."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ class Training(BaseModel):
         offered, decided, started, ended: when, as ISO 8601 in UTC; "" if it has not happened.
         task: the kind of task.
         reads_table, has_sequences: what the task declares, so that reports need not import it; see
-            `quorate.tasks.TaskProperties`. Versions before 0.5 did not record them.
+            `quorate.tasks.TaskProperties`. Records before 0.5 lack them.
         named: the files, columns and pretrained models that the recipe names, under the keys "files", "columns" and
             "models".
         request: what the recipe asks of the site, as texts by title; empty unless a version from 0.5 has resolved it.
@@ -46,7 +46,7 @@ class Training(BaseModel):
         rows: the number of samples that it trains on; None before the data are read.
         people: the number of people behind these samples; None if no column tells them apart.
         files: the files that the task has read, with the SHA-256 of each when the training run began here.
-        accounted: whether the site has kept its privacy account since the run began; version 0.3 kept none.
+        accounted: whether the site has kept its privacy account since the run began; false in a record of 0.3.
         quorate: the version of Quorate that was used for training.
         epsilon: the limit at which the training ends; None: it has no differential privacy.
         warning: what a person should know before approving, and names in the rules that its files don't have.

@@ -113,7 +113,7 @@ def _list_places(name: str, folder: Path, expected: BaseIdentity | None) -> list
         return [ModelName.at(hub[1], hub[2])]
     paths = [os.path.join(folder, os.path.expanduser(name)), name]
     if expected is not None and not expected.weights:
-        paths.reverse()  # versions before 0.4 looked in the working directory
+        paths.reverse()  # a run without a digest, from before 0.4, means the working directory first
     was_folder = expected is not None and os.path.isabs(expected.name)
     if expected is not None and was_folder:
         paths = [expected.from_run, expected.name, *paths]

@@ -33,7 +33,7 @@ class BaseIdentity:
         frozen: SHA-256 of the frozen parameters of a model that the user's own code builds.
         frozen_stored: whether the run's `parameters.safetensors` includes the frozen parameters, so that predictions
             don't need the originals.
-        is_old: whether the run began before version 0.4, which loads a classifier in its checkpoint's dtype.
+        is_old: whether the run keeps the compatibility rule that loads a classifier in its checkpoint's dtype.
         config: SHA-256 of its `config.json`.
     """
 

@@ -58,7 +58,7 @@ def test_a_diverged_run_is_read(tmp_path):
 
 
 def test_a_run_that_ended_without_a_finite_loss_is_not_finished(tmp_path):
-    """Before version 0.3, `run.json` called it so."""
+    """A `run.json` from before version 0.3 calls it finished."""
     folder = write_run(tmp_path / "run")
     with (folder / "metrics.jsonl").open("a") as file:
         file.write('{"step": 1000, "clock_seconds": 99, "bytes": 9, "test_loss": null, "accuracy": 0.1}\n')

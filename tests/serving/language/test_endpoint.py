@@ -185,7 +185,7 @@ def test_what_is_not_used_is_named_in_the_reply(url):
     messages = [HELLO[0] | {"name": "Ada"}]
     reply = json.loads(post(url, "chat/completions", messages=messages, user="a", max_completion_tokens=2)[1])
     assert [each.split("`")[1] for each in reply["notes"]] == ["user", "max_tokens", "name"]
-    others = {"best_of": 2, "typical_p": 0.5, "stream_options": {"other": 1}}  # which release 0.3 has accepted
+    others = {"best_of": 2, "typical_p": 0.5, "stream_options": {"other": 1}}  # which programs for 0.3 may send
     reply = json.loads(post(url, "completions", prompt="a", max_tokens=2, **others)[1])
     assert [each.split("`")[1] for each in reply["notes"]] == ["best_of", "typical_p", "stream_options.other"]
     reply = json.loads(post(url, "completions", prompt="a" * 64, max_tokens=2)[1])

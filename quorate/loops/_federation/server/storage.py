@@ -2,8 +2,8 @@
 
 Frequent rounds are stored by time. After a crash, the workers have the newer model, and give it back.
 
-The facts of a stored state have the keys `format` (2), `setup`, `record` and `seconds`. Version 0.5 had no `format`,
-kept the record's fields beside the setup, and had the states of one fragment without its number.
+The facts of a stored state have the keys `format` (2), `setup`, `record` and `seconds`. A state without `format`, of
+0.5, has the record's fields beside the setup, and the states of one fragment without its number.
 """
 
 from __future__ import annotations

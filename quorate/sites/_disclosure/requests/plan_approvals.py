@@ -17,7 +17,7 @@ class PlanApproval(BaseModel):
     """Who has approved a plan, when, and with which training run it was shown.
 
     Args:
-        true_values: Whether the approval covers true values; None if it is of version 0.6, which did not ask.
+        true_values: Whether the approval covers true values; None if nobody was asked, as in an approval of 0.6.
     """
 
     by: str

@@ -42,8 +42,8 @@ class AnalysisPlan(BaseModel):
             for classes that are texts.
         subgroups: Columns of categories, or thresholds such as "I(age >= 65)". A model may be fitted to the people
             with one of their values. For numeric codes, write "C(stage)". A column may have one threshold.
-        exact_extremes: Numeric predictors, or the `person`, that are not tested for extremes. Only approvals of
-            version 0.6 need it: later ones cover the true values of all columns.
+        exact_extremes: Numeric predictors, or the `person`, that are not tested for extremes. Only a stored approval
+            that lacks `true_values` needs it: a new approval covers the true values of all columns.
         outputs: What a study may have besides its model.
         times: The grid of all survival curves; empty: chosen from the data.
         risk_at: The times of absolute risks; empty: there are none.

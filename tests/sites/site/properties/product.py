@@ -1,4 +1,4 @@
-"""The modules that have moved since version 0.3, so that the property test also runs against that release."""
+"""The modules that have another path in version 0.3, so that the property test also runs against that release."""
 
 from importlib import import_module
 
