@@ -16,8 +16,9 @@ WITH_BUDGET = (
     " rows, its columns' names and types, and its refusals and errors."
 )
 WITHOUT_BUDGET = (
-    "Without an epsilon budget, only what the operator or the rules allowed leaves a site, as totals; the checks"
-    " prevent accidents, and the analyst must be trusted."
+    "Without an epsilon budget, a site sends only what its operator or its rules have allowed, and only as totals over"
+    " its rows. The site's checks prevent accidental disclosures, but not deliberate ones, so the site must trust the"
+    " analyst."
 )
 _UNATTENDED = (
     'With `approve = "rules"`, runs start that nobody here has read, and their results can reveal a person. Either set'
