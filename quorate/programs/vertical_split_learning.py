@@ -71,6 +71,7 @@ def _plan(
     """Validate optimizer and exchange; return a `Plan` for data split by columns, with a privacy summary."""
     require_activations_only("vertical_split_learning", optimizer, exchange)
     noisy = f" with noise of standard deviation {noise:g}" if noise else ""
+    secret = "are a secret of each party, unless [task] loads them from `weights`"
     traced = "follow from the seed: rank 0 can compute columns from activations, and the others labels"
     return Plan(
         1,
@@ -81,7 +82,7 @@ def _plan(
             ("sent to rank 0", f"the outputs of each party's layers for its columns{noisy}; they reveal some of these"),
             ("sent back", "derivatives of the loss by these outputs; they reveal some of the labels"),
             ("not sent", "columns, labels, parameters"),
-            ("initial layers", "are a secret of each party" if secret_layers else traced),
+            ("initial layers", secret if secret_layers else traced),
         ),
         by_columns=True,
         sends_gradients=False,
