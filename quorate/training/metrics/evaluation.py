@@ -14,6 +14,7 @@ from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
+from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls
@@ -36,12 +37,15 @@ class Piece(tuple[Any, Tensor]):
 
 
 @torch.no_grad()
-def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.device | str = "cpu") -> Any:
+def compute_output(
+    objective: Objective, x: Any, y: Any = None, device: torch.device | str = "cpu", *, batch: int = 0
+) -> Any:
     """Run a model in evaluation mode on a batch, and return its output with the tensors on the CPU.
 
     Args:
         y: the targets, for a model that computes its own loss; None to pass no targets.
         device: the model's device.
+        batch: the number of the batch, which decides the random numbers that the model draws.
 
     Raises:
         TaskError: if the model raises an exception.
@@ -55,7 +59,7 @@ def compute_output(objective: Objective, x: Any, y: Any = None, device: torch.de
         return apply(objective.model, to_device(inputs, device), **targets)
 
     try:
-        with use_precision(precision, device):
+        with use_precision(precision, device), seed_evaluation("model", batch, device=device):
             if hasattr(objective.model, "_ignored_padding"):
                 from quorate.training.metrics._by_length import run_by_length  # which only texts need
 
@@ -102,8 +106,8 @@ def outputs_on(
         batches: pairs of inputs and targets, each with at most `samples_at_once` samples.
     """
     held, shapes, total = list[Piece](), set[Any](), 0
-    for x, y in batches:
-        piece = _compute_piece(objective, x, y, device)
+    for number, (x, y) in enumerate(batches):
+        piece = _compute_piece(objective, x, y, device, number)
         held.append(piece)
         shapes.add((output_shapes(piece[0]), y.shape[1:]))
         total += output_bytes(piece[0])
@@ -123,12 +127,12 @@ def fits_in_memory(size: float) -> bool:
     return size <= _OF_ALL
 
 
-def _compute_piece(objective: Objective, x: Any, y: Tensor, device: torch.device | str) -> Piece:
+def _compute_piece(objective: Objective, x: Any, y: Tensor, device: torch.device | str, batch: int) -> Piece:
     """Compute a batch's output and targets, plus the loss's denominator if the model computes its own loss."""
     if objective.loss is not own_loss:
-        return Piece((compute_output(objective, x, y, device), y))
+        return Piece((compute_output(objective, x, y, device, batch=batch), y))
     with LossCalls() as recorded:
-        piece = Piece((compute_output(objective, x, y, device), y))
+        piece = Piece((compute_output(objective, x, y, device, batch=batch), y))
     piece.normalizer = recorded.compute_normalizer()
     if piece.normalizer is None and y[:1].numel() == 1 and not (y.double() == IGNORED).any():
         piece.normalizer = len(y)  # one label for each sample

@@ -18,6 +18,7 @@ from torch import Tensor
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.normalizer import IGNORED, compute_normalizer, is_sum, unwrap_loss
 from quorate.tasks import Data, accuracy, accuracy_of_probabilities, count_correct, own_loss
+from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training.gradient import describe_exception
 from quorate.training.losses.loss_calls import LossCalls
 from quorate.training.metrics.accuracy import Accuracy
@@ -46,7 +47,8 @@ def measure_whole(measures: Mapping[str, Measure], output: Any, y: Tensor) -> Me
     output = output.cpu() if isinstance(output, Tensor) else output  # where the targets are
     for name, measure in measures.items():
         try:
-            found = measure(output, y)
+            with seed_evaluation("metric"):
+                found = measure(output, y)
         except (Exception, SystemExit) as error:
             problems[name] = _describe_error(error)
             continue
@@ -80,7 +82,8 @@ def measure_pieces(measures: Mapping[str, Measure], pieces: Iterable[tuple[Any, 
     samples, largest = 0, 0.0
     for piece in chain(first, rest):
         for mean in means.values():
-            mean.add(piece)
+            with seed_evaluation("metric", samples):
+                mean.add(piece)
         samples, largest = samples + len(piece[1]), max(largest, output_bytes(piece[0]) / len(piece[1]))
         is_needed = others or (LOSS in means and means[LOSS].may_be_padded)
         if held is not None and is_needed and fits_in_memory(samples * largest):

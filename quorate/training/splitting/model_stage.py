@@ -22,6 +22,7 @@ from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
+from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import (
     Batch,
@@ -435,8 +436,9 @@ class ModelStage:
         if part and self._in_place:
             x = map_activations(Tensor.clone, x)
         try:
-            for unit in self._units[part]:
-                x = apply(unit, x)
+            with seed_evaluation("part", part, device=self._training.device):
+                for unit in self._units[part]:
+                    x = apply(unit, x)
         except QuorateError:
             raise
         except Exception as error:

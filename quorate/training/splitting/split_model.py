@@ -19,6 +19,7 @@ from torch.func import functional_call
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.tasks.data import to_device
+from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import isolate
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite
@@ -138,7 +139,8 @@ class ModelPart:
         """
         self.gradient.objective.eval()
         try:
-            return self._apply(self._parameter_views(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
+            with seed_evaluation("part", device=parameters.device):
+                return self._apply(self._parameter_views(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
         except QuorateError:
             raise
         except Exception as error:

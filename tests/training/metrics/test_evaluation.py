@@ -130,7 +130,7 @@ def test_large_outputs_are_evaluated_in_small_batches(monkeypatch):
     pieces = list(outputs(objective, data))
     assert seen == [1, 6, 6, 6, 2]
     assert len(pieces) > 1
-    assert torch.allclose(torch.cat([output for output, _ in pieces]), whole)
+    torch.testing.assert_close(torch.cat([output for output, _ in pieces]), whole)
     assert len(y) == 20
 
 
@@ -139,3 +139,33 @@ def test_cached_batches_are_not_reused_for_another_batch_size():
     assert len(next(iter(test.batches(2)))[1]) == 2
     assert [len(y) for _, y in test.batches(256)] == [12]
     assert len(test.take(torch.arange(3), Rand(0))[1]) == 3
+
+
+class Sampling(nn.Linear):
+    """Draws noise in evaluation mode too, as a variational autoencoder does."""
+
+    def forward(self, x):
+        return super().forward(x) + torch.randn(len(x), 1)
+
+
+def compute_noisy_loss(output, y):
+    return (output + torch.randn_like(output) - y).square().mean()
+
+
+@pytest.mark.parametrize("rows", [500, 3 * evaluation.MOST_SAMPLES])
+def test_equal_weights_get_equal_metrics_although_model_and_loss_draw_random_numbers(rows):
+    data = Data(torch.zeros(rows, 1), torch.zeros(rows, 1))
+    losses = set()
+    for seed in range(2):
+        made = training(Task(lambda: Sampling(1, 1), compute_noisy_loss, data, data), size=1, seed=seed)
+        before = torch.manual_seed(seed).get_state()
+        losses.add(made.evaluate(torch.zeros(2))["test_loss"])
+        assert torch.get_rng_state().equal(before)
+    (loss,) = losses
+    assert loss == pytest.approx(2, rel=0.2)  # the variance of two independent draws
+
+
+def test_each_batch_of_an_evaluation_gets_other_random_numbers():
+    batch = (torch.zeros(4, 1), torch.zeros(4, 1))
+    ((output, _),) = evaluation.outputs_on(Objective(Sampling(1, 1), compute_noisy_loss, 0.0), [batch, batch])
+    assert len(output.unique()) == 8
