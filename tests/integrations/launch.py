@@ -16,7 +16,6 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from multiprocessing.connection import wait
 from pathlib import Path
 from types import ModuleType
@@ -79,9 +78,9 @@ def require_cases_pass(
         names = [name for name in names if (f"{file}::case_{name}" in listed) == (tier == "rest")]
     command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tier else ())]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
-    # A new interpreter takes seconds to import torch.
-    copying = copies.copying("all") if tier == "quick" else nullcontext()
-    with (folder / "output.txt").open("w") as output, copying:
+    # A new interpreter takes seconds to import torch. But the imports of a copy may have initialised real GPUs.
+    copied = "commands" if torch.cuda.is_available() else "all"
+    with (folder / "output.txt").open("w") as output, copies.copying(copied):
         subprocess.run(command, cwd=ROOT, env=environment, stdout=output, stderr=output, timeout=280, check=False)
     failures = []
     for name in names:
