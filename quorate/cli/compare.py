@@ -202,7 +202,7 @@ def _progress() -> Iterator[Callable[[int, int], None]]:
                 announced.add(total)
                 err_console.print(f"{total} runs, of which {done} are done already", markup=False)
             if bar is not None:
-                bar(round(_PARTS * done / total), {"done": done})
+                bar(round(_PARTS * done / total), {})
 
         yield show
 

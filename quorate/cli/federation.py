@@ -123,7 +123,11 @@ def serve(
     details: _Details = False,
     steps: Annotated[
         int | None,
-        typer.Option(min=1, help="Without a recipe: continue the run in --out up to this step.", show_default=False),
+        typer.Option(
+            min=1,
+            help="Without a recipe: continue the run in --out until it has done the work of this many steps.",
+            show_default=False,
+        ),
     ] = None,
 ) -> None:
     """Run a federation's server, which trains with its clients according to the recipe and relays their messages.

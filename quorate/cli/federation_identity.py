@@ -181,6 +181,7 @@ def invite(
         write_output(f"on the client: quorate federation join {bundle} RECIPE --data FOLDER")
         write_output(f"or, for many training runs: quorate federation attend {bundle} --data FOLDER --rules FILE")
         write_output(f'or, in your own script: quorate.distributed(model, optimizer, "auto", federation="{bundle}")')
+        write_output("if that script trains on the client's own data, add `samples=len(dataset)`")
 
 
 def _create_secret(folder: Path, name: str, out: Path | None, members: int, days: float) -> None:

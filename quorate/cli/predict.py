@@ -198,7 +198,9 @@ def export(
     ] = False,
     step: Annotated[
         int | None,
-        typer.Option(min=0, help="For a federation of own loops: the step of an earlier model.", show_default=False),
+        typer.Option(
+            min=0, help="For a run of scripts with a server: the step of an earlier model.", show_default=False
+        ),
     ] = None,
 ) -> None:
     """Export a run's model to a file: its named tensors, or a program that runs without Quorate.

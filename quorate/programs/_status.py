@@ -6,14 +6,11 @@ In a message, a step is one that the workers really make. The steps that one mac
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
 
+from quorate.training._outlook import Outlook
 from quorate.training._script import Script
 
 VERBOSE = "QUORATE_VERBOSE"
-REMAINING_TIME = "remaining time"
-LOOP_TIME = "remaining time of this loop"
-EPOCH_TIME = "epoch time"
 
 
 def is_verbose() -> bool:
@@ -39,26 +36,21 @@ def describe_work(done: int, total: int | None = None) -> str:
     return f"the work of {done} of {total} steps"
 
 
-@dataclass
-class Outlook:
-    """What a script's loop knows of its run, and its program does not. Only messages read it.
+def describe_duration(step_seconds: float, outlook: Outlook, *, saves_steps: bool) -> str:
+    """Return the duration of a step, and the first estimate of the run's time that follows from it.
 
     Args:
-        earlier_steps: The steps before a checkpoint from which the program has started again at 0.
-        span: The name of the time that can be estimated, such as `EPOCH_TIME`.
-        work: The steps that one machine would make in that time; None if they are unknown.
+        saves_steps: Whether the script will skip steps; how many is not known yet.
     """
-
-    earlier_steps: int = 0
-    span: str = REMAINING_TIME
-    work: int | None = None
-
-
-def get_outlook(script: Script) -> Outlook:
-    """Return a script's outlook; a simulated script has none, since it prints nothing."""
-    return getattr(script, "outlook", Outlook())
+    text = f"about {format_seconds(step_seconds)}"
+    if not outlook.work:
+        return text
+    text += f". Estimated {outlook.span}: {format_seconds(outlook.work * step_seconds)}"
+    if saves_steps:
+        text += ", if no iterations are skipped"
+    return text
 
 
 def name_next_step(script: Script, done: int) -> str:
     """Return the beginning of a line about the step that follows a program's `done` steps."""
-    return f"step {get_outlook(script).earlier_steps + done + 1}"
+    return f"step {script.outlook.earlier_steps + done + 1}"

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.node import Node
+from quorate.training._outlook import Outlook
 
 NOT_YET_KNOWN = "no ordinary iteration has been watched yet"
 """The first value of `Script.why_all_step`."""
@@ -71,6 +72,8 @@ class Script(Protocol):
     """For each worker, the processes whose own steps it averages; () if each has one."""
     has_nodes: bool
     """Whether the workers are the machines of a user's cluster, and not its ranks."""
+    outlook: Outlook
+    """What the status lines need to know of the run."""
     gather_shards: Callable[[Any], list[Any]]
     """Returns a JSON value of each process that has a shard of this worker's model; all of them must call it."""
 

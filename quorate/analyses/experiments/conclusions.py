@@ -39,14 +39,14 @@ def _compare_with_best(found: Experiment) -> Iterator[str]:
     worse = [name for name in others if found.beaten_by(name)]
     unsure = [name for name in others if name not in worse]
     if not others:
-        yield f"{best}: {title} {mean}."
+        yield f"{best}: the {title} is {mean}."
     elif not found.differences:
         first = [name for name in (best, *others) if found.intervals[name].mean == found.intervals[best].mean]
         who = f"{best} comes" if len(first) == 1 else f"{_join_names(first)} come"
         yield f"{who} first, with one run each: luck may decide. `--seeds 5` tests the differences."
     elif not unsure:
         whom = others[0] if len(others) == 1 else "both others" if len(others) == 2 else f"all {len(others)} others"
-        yield f"{best} is better than {whom}: mean {title} {mean}."
+        yield f"{best} is better than {whom}: its mean {title} is {mean}."
     elif all(found.values[name] == found.values[best] for name in others):
         yield f"No difference shown: {_join_names([best, *others])} have the same {title} with every seed, mean {mean}."
     elif len(others) == 1:

@@ -97,21 +97,29 @@ def _require_valid_audits(settings: _Settings) -> None:
         raise RecipeError("an auditor can't check the speeds that `weighting` needs", "leave out `weighting`")
 
 
+def _describe_members(settings: _Settings) -> str:
+    if settings.members is None:
+        return (
+            "without `members`, the server's operator could add two fake workers, and subtract their updates from a sum"
+            " to read a real worker's; to prevent that, pass the workers' public keys as `members`"
+        )
+    return (
+        f"only the {len(settings.members)} `members` take part; members that collude with the server can read"
+        " another member's updates"
+    )
+
+
 def describe_protections(settings: _Settings) -> list[str]:
     """Return who can read what, and what is checked."""
     lines = []
     if settings.secure_aggregation:
         lines += [
-            f"secure aggregation: the server reads only sums of at least {FEWEST_SUMMED} workers' changes, running"
+            f"secure aggregation: the server reads only sums of at least {FEWEST_SUMMED} workers' updates, running"
             " statistics and logged values. It also reads the initial weights, and each worker's steps, times, learning"
             " rates and given batch size. All workers read the model, which can still reveal samples",
-            "without `members`, whoever can invite workers can invent two, and so read a third one's changes"
-            if settings.members is None
-            else f"only the {len(settings.members)} `members` take part; some that help the server can read another's"
-            f" changes",
-            "the server can't check for outliers, use a robust aggregator, notice repeated batches, or spare a thin"
-            " link."
-            " Each worker checks its own changes, but one that lies can ruin the model unnamed",
+            _describe_members(settings),
+            "since the server can't read single updates, it can't reject a harmful one. Each worker checks its own"
+            " updates for faults, but a dishonest worker could ruin the model without being identified",
         ]
     if settings.auditor is not None:
         lines.append(

@@ -17,7 +17,7 @@ from quorate.training._step_response import StepResponse
 _MOST_ROWS = 10**12
 SHARING = (
     "the parties share their gradients in every step, as their data may differ. Each step waits for the slowest party,"
-    " and for about {size} in each direction"
+    " and for its upload of about {size}"
 )
 ALIKE = "the parties' data are alike, so they now take local steps, and no longer wait for each other"
 MORE_PASSES = (
@@ -66,8 +66,13 @@ def read_own_data(samples: Any, weighting: Any) -> OwnData | None:
     return OwnData(int(samples), weighting == "samples")
 
 
-def describe_traffic(entries: int, bits: float = _BITS) -> str:
-    """Return the size of a message with the gradients of a model."""
+def describe_traffic(entries: int, word_bits: int | None = None) -> str:
+    """Return the size of a message with the gradients of a model.
+
+    Args:
+        word_bits: The bits of each entry, if the message is masked and so can't be compressed.
+    """
+    bits = _BITS if word_bits is None else word_bits
     size = entries * bits / 8
     return f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB"
 

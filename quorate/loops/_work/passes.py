@@ -20,7 +20,7 @@ from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
 from quorate.loops.script._transport import InStep, Transport
 from quorate.loops.script._watched import WatchedScript
-from quorate.programs._status import EPOCH_TIME, LOOP_TIME, REMAINING_TIME
+from quorate.training._outlook import EPOCH_TIME, LOOP_TIME, REMAINING_TIME
 
 _MOST_CREDIT = 4  # times that of one step
 _RARE = 1.001  # strides; a condition with a longer period is not met in each

@@ -8,9 +8,10 @@ from statistics import median
 
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._transport import Transport
-from quorate.programs._status import format_seconds
+from quorate.programs._status import describe_duration, format_seconds
 
-_EARLY = 32  # steps before the first forecast
+_WARM_UP = 4  # steps that also load and compile code; as many more give the first duration of a step
+_EARLY = 32  # steps before the first forecast with a gain
 _NEWS = 1.5  # times the gain of the last forecast, from which on there is another one
 _TIMED_EVERY = 8  # steps, later on; reading a time waits for a GPU
 _KEPT = 33
@@ -28,12 +29,15 @@ class TimeReport:
         self._own_began = transport.read_own_seconds()
         self._first = (transport.now(), clock.made)
         self._step_seconds: deque[float] = deque(maxlen=_KEPT)
+        self._warm: tuple[float, int] | None = None  # the time and the steps at the end of the warm-up
         self._mark: float | None = None
         self._skipped = 0
         self._sat_out = 0
         self._told_gain = 0.0
         self.steps_wait = False
         """Whether the script's own steps include a wait for the others."""
+        self.came_too_late = False
+        """Whether the run had ended before the first pass, so that this worker's steps count for nothing."""
 
     def begin_steps(self) -> None:
         """Note that the script begins an iteration after a step."""
@@ -54,10 +58,14 @@ class TimeReport:
 
     def forecast(self, left: int | None, span: str) -> None:
         """Estimate a time, such as `EPOCH_TIME`, given the steps that one machine would make in it."""
+        if self.came_too_late:
+            return
         self._clock.outlook.span = span
         self._clock.outlook.work = left
         began, made_before = self._first
         made = self._clock.made - made_before
+        if made >= _WARM_UP and not self._clock.outlook.was_timed:
+            self._tell_duration(made)
         gain = self._clock.gain
         if gain < _NEWS * self._told_gain or made < _EARLY or not self._step_seconds:
             return
@@ -69,6 +77,18 @@ class TimeReport:
             text += f". Estimated {span}: {format_seconds(seconds)} (one machine: {format_seconds(alone)})"
         self._transport.log(text)
 
+    def _tell_duration(self, made: int) -> None:
+        """Say how long a step takes, once that is measured. Only `auto` in a process group says so by itself."""
+        if self._warm is None:
+            self._warm = (self._transport.now(), made)
+        began, made_before = self._warm
+        if made < made_before + _WARM_UP:
+            return
+        seconds = (self._transport.now() - began) / (made - made_before)
+        duration = describe_duration(seconds, self._clock.outlook, saves_steps=True)
+        self._transport.log(f"step {self._transport.get_step()}: a step takes {duration}")
+        self._clock.outlook.was_timed = True
+
     def finish(self, own_ended: float, workers: int, is_cut_off: bool = False) -> None:
         """Say what the run has gained.
 
@@ -78,7 +98,7 @@ class TimeReport:
         """
         made = self._clock.made - self._first[1]
         seconds = self._transport.now()
-        if not self._step_seconds or seconds <= 0:
+        if self.came_too_late or not self._step_seconds or seconds <= 0:
             return
         text = f"{made} steps did the work of {made + self._skipped} in {format_seconds(seconds)}"
         if self._clock.was_loaded:

@@ -167,6 +167,7 @@ class Work:
                 if self._own is not None:
                     schedulers = self._stretch_schedules(self._own, iterable, schedulers)
                 self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
+                self.passes.report.came_too_late = self.loop.is_over
                 self.loop._on_finish = self._finish
         return self.passes
 

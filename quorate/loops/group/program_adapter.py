@@ -23,7 +23,7 @@ from quorate.loops.group._collectives import ScriptCollectives
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group.replicas import Replicas
 from quorate.loops.script._shared_rates import SharedRates
-from quorate.programs._status import Outlook
+from quorate.training._outlook import Outlook
 from quorate.training._rate_tolerance import Memory, Tolerance, find_memory, find_tolerance
 from quorate.training._script import NOT_YET_KNOWN, Script
 from quorate.training._step_response import StepResponse

@@ -9,7 +9,7 @@ from torch.optim import Optimizer
 
 from quorate.programs._rounds.messages import Cursor
 from quorate.programs._scaling.clock import WorkClock, round_gain
-from quorate.programs._status import Outlook
+from quorate.training._outlook import Outlook
 
 CLOCK_KEY = "quorate_clock"  # in the first parameter group, where PyTorch keeps unknown keys when it loads them
 _STATE = ("time", "credit", "passes", "surplus")

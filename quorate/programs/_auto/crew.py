@@ -167,9 +167,10 @@ class Crew:
         cycle = self.roster.spacing * self.roster.forecast.rounds.cycle
         followers = list(self.roster.followers)
         who = "It makes" if len(followers) == 1 else "They make"
+        gets = "gets" if len(followers) == 1 else "get"
         text = (
-            f"the other workers don't wait for {self._name(followers)}. {who} {shares} of the steps, with a fresh copy"
-            f" of the model every {cycle} steps"
+            f"the other workers don't wait for {self._name(followers)}. {who} {shares} of the steps, and"
+            f" {gets} the averaged model every {cycle} steps"
         )
         if not self.has_verdict:
             text += ". The workers' data are assumed to be alike, since their first samples are"

@@ -13,7 +13,7 @@ from quorate.exchange.codec_candidates import DENSE
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.programs._auto.policy import Choice
 from quorate.programs._auto.ways import GIVEN, OWN_WEIGHTS, Way
-from quorate.programs._status import format_seconds, get_outlook, is_verbose, name_next_step
+from quorate.programs._status import describe_duration, format_seconds, is_verbose, name_next_step
 from quorate.training._script import Script
 
 _FEWEST = 8  # steps whose speed is worth reporting
@@ -109,13 +109,9 @@ class LoopReport:
             return
         self._training = training
         text = f"{name_next_step(script, done)}: {training}"
-        outlook = get_outlook(script)
         if way.seconds:
-            text += f". A step takes about {format_seconds(way.seconds)}"
-        if way.seconds and outlook.work:
-            text += f". Estimated {outlook.span}: {format_seconds(outlook.work * way.seconds)}"
-            if script.has_clock:  # whose gain is not known yet
-                text += ", if no steps were saved"
+            text += f". A step takes {describe_duration(way.seconds, script.outlook, saves_steps=script.has_clock)}"
+            script.outlook.was_timed = True
         self._print(text)
 
     def _recommend_kernels(self) -> None:
@@ -134,7 +130,7 @@ class LoopReport:
         self._reported = done
         seconds = self._seconds
         share = self._communicating / seconds
-        earlier = get_outlook(self._script).earlier_steps
+        earlier = self._script.outlook.earlier_steps
         text = (
             f"steps {earlier + self._first_step + 1} to {earlier + done}: {format_seconds(seconds / steps)} per step;"
             f" rank 0 spent {share:.0%} of the time on communication and waiting"

@@ -28,6 +28,7 @@ from quorate.programs._scaling.optimizers import (
     shorten_betas,
     spread_step,
 )
+from quorate.training._outlook import Outlook
 from quorate.training._rate_tolerance import Memory, Tolerance
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer, _Factors
@@ -91,6 +92,7 @@ class SimulatedScript:
         self.shares_gradients = False
         self.are_data_alike = False
         self.rates = _EqualRates()
+        self.outlook = Outlook()
         self.streams = False
         self.followers: Mapping[int, float] = {}
         self.is_behind: Callable[[], bool] = bool

@@ -272,7 +272,7 @@ class Server:
             return True
         missing = self._method.workers - len(hellos)
         if missing > 0 and hellos:
-            self._observer.note_waiting(f"the run begins when {missing} more of its `workers` have joined")
+            self._observer.note_waiting(f"the run begins when all its `workers` have joined; still missing: {missing}")
         return missing > 0
 
     def _receive_model(self, worker: int, upload: Upload, tensors: Mapping[str, Message]) -> None:

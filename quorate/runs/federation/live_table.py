@@ -96,7 +96,10 @@ def run_table(status: Status) -> Table:
         table.add_row("rounds", f"{status.round} of {status.rounds or '?'} done")
     else:
         last = "" if training.age is None else f", the last one {format_duration(training.age)} ago"
-        table.add_row("steps", f"{training.step} of {training.steps or '?'} done, in {status.round} rounds{last}")
+        total = str(training.steps or "?")
+        if training.steps and training.steps != training.step:  # a forecast, since `split_work` skips steps
+            total = f"about {total}"
+        table.add_row("steps", f"{training.step} of {total} done, in {status.round} rounds{last}")
     if states and training is not None:
         table.add_row("workers", f"{busy} training, {len(states)} in total")
     elif states:

@@ -21,19 +21,22 @@ BAD, GOOD, SAME = (0.5, 0.51, 0.49, 0.5), (0.9, 0.92, 0.88, 0.9), (0.91, 0.88, 0
 @pytest.mark.parametrize(
     ("results", "says"),
     [
-        ({"a": BAD, "b": GOOD}, "b is better than a: mean test accuracy 0.9000."),
-        ({"a": BAD, "b": GOOD, "c": BAD}, "b is better than both others: mean test accuracy 0.9000."),
+        ({"a": BAD, "b": GOOD}, "b is better than a: its mean test accuracy is 0.9000."),
+        ({"a": BAD, "b": GOOD, "c": BAD}, "b is better than both others: its mean test accuracy is 0.9000."),
         ({"a": SAME, "b": GOOD}, "No difference shown: a has a mean test accuracy of 0.9025, b 0.9000."),
         (
             {"a": SAME, "b": GOOD, "c": BAD},
             "a has the best mean test accuracy, 0.9025. Worse: c (0.5000). Can't be told apart from the best: b",
         ),
         ({"a": (0.5,), "b": (0.9,)}, "b comes first, with one run each: luck may decide."),
-        ({"a": GOOD}, "a: test accuracy 0.9000."),
-        ({"a": GOOD, "b": (0.99, None, 0.99, 0.99)}, "a: test accuracy 0.9000. Not compared: b (1 of 4 runs failed)."),
+        ({"a": GOOD}, "a: the test accuracy is 0.9000."),
+        (
+            {"a": GOOD, "b": (0.99, None, 0.99, 0.99)},
+            "a: the test accuracy is 0.9000. Not compared: b (1 of 4 runs failed).",
+        ),
         (
             {"a": GOOD, "b": (0.9, nan, 0.9, 0.9)},
-            "a: test accuracy 0.9000. Not compared: b (1 of 4 runs have no",
+            "a: the test accuracy is 0.9000. Not compared: b (1 of 4 runs have no",
         ),
         ({"a": (0.9,), "b": (0.9,)}, "a and b come first, with one run each"),
         ({"a": GOOD, "b": GOOD}, "No difference shown: a and b have the same test accuracy with every seed"),
@@ -47,7 +50,7 @@ def test_the_first_sentence_is_the_result(results, says):
 
 def test_less_loss_is_better():
     found = experiment({"a": BAD, "b": GOOD}, "loss")
-    assert headline(found) == "b is better than a: mean test loss 0.1000."
+    assert headline(found) == "b is better than a: its mean test loss is 0.1000."
 
 
 @pytest.mark.parametrize(

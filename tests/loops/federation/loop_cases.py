@@ -128,7 +128,7 @@ def case_nobody_waits_for_a_slow_frozen_or_refused_worker(folder):
         assert min(each["worker_steps"].get("w1", 5) for each in net.rounds()) < 3
         os.kill(slow.pid, signal.SIGSTOP)
         net.await_rounds(3)
-        assert "`w1` is late" in net.server.log
+        assert "`w1` has missed a round" in net.server.log
         os.kill(slow.pid, signal.SIGCONT)
         net.await_rounds(1, "w1")
         refusal = "refuses `w2`: it has another model: `0.weight` of shape [9, 4]"

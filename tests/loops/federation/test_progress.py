@@ -121,7 +121,8 @@ def test_the_log_has_a_line_each_minute_and_when_a_worker_is_first_late(run):
     run.train(98, late=["ben"])
     assert [each.split(",")[0] for each in run.log] == ["round 1", "round 3", "round 63", "round 100"]
     assert (
-        run.log[1] == "round 3, step 12: 1 worker, loss 0.5 (step 8), 4 steps a second, about 97 s left, `ben` is late"
+        run.log[1]
+        == "round 3, step 12: 1 worker, loss 0.5 (step 8), 4 steps a second, about 97 s left, `ben` has missed a round"
     )
 
 
@@ -342,17 +343,17 @@ def test_a_late_worker_is_named_again_after_it_has_joined_again(run):
     run.progress.add_event("joined", "ben", 2)
     run.progress.add_round(make_saved(8), {}, [], streams=True)
     assert run.log == [
-        "round 1, step 4: 2 workers, `ben` is late",
-        "round 1, step 4: 2 workers, `anna` is late",
+        "round 1, step 4: 2 workers, `ben` has missed a round",
+        "round 1, step 4: 2 workers, `anna` has missed a round",
         "step 4: `ben` has joined; workers now: 2",
-        "round 2, step 8: 2 workers, `ben` is late",
+        "round 2, step 8: 2 workers, `ben` has missed a round",
     ]
 
 
 def test_more_than_eight_late_workers_are_only_counted(run):
     run.train(late="abcdefgh")
     run.train(late="abcdefghi")
-    assert [each.split(", ")[-1] for each in run.log] == ["`h` is late", "9 are late"]
+    assert [each.split(", ")[-1] for each in run.log] == ["`h` has missed a round", "9 workers have missed a round"]
 
 
 def test_the_line_before_a_halt_has_the_workers_columns_even_in_a_long_run(run):

@@ -207,7 +207,7 @@ def test_the_run_waits_for_its_workers_and_begins_with_the_weights_of_the_first(
         settings = {"workers": 2, "period": 4, "overlap": 0, "codec": "identity"}
         world.start(train, number, at=at, create=lambda number=number: create(number), **settings)
     require_same(world.run(), machines.train_by_hand(2, 10, 4))
-    assert "the run begins when 1 more of its `workers` have joined" in world.lines
+    assert "the run begins when all its `workers` have joined; still missing: 1" in world.lines
 
 
 @pytest.mark.parametrize("program", PROGRAMS)

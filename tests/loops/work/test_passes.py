@@ -182,7 +182,8 @@ def test_the_forecast_is_for_the_end_that_is_known(length, data, ending):
     if isinstance(data, range):
         data = Items(data, script.link.place, 0)
     list(islice(script.iterate(data, batches=3, steps=4), 25))
-    assert script.link.lines == ["step 32: each step now does the work of 2.0 steps" + ending]
+    assert script.link.lines[0].startswith("step 8: a step takes about 3 s")
+    assert script.link.lines[1:] == ["step 32: each step now does the work of 2.0 steps" + ending]
     script.passes.report.finish(script.link.own_seconds, workers=2)
     assert script.link.lines[-1].startswith("finished: 32 steps did the work of 64 ")
 

@@ -9,11 +9,12 @@ from tests.loops.work.stand_ins import Worker
 
 
 class Run(Worker):
-    def __init__(self, gain=4, earlier_steps=0):
+    def __init__(self, gain=4, earlier_steps=0, was_timed=True):
         super().__init__(gain)
         self.clock.is_running = True
         for _ in range(earlier_steps):
             self.step()
+        self.clock.outlook.was_timed = was_timed
         self.report = TimeReport(self.clock, self.link)
 
     def train(self, steps, delay=0):
@@ -26,6 +27,18 @@ class Run(Worker):
     def finish(self, workers=4):
         self.report.finish(self.link.own_seconds, workers)
         return self.link.lines.pop()
+
+
+@pytest.mark.parametrize(
+    ("left", "ending"), [(30, ". Estimated epoch time: 90 s, if no iterations are skipped"), (None, "")]
+)
+def test_the_duration_of_a_step_comes_after_8_steps_and_leaves_out_the_warm_up(left, ending):
+    run = Run(was_timed=False)
+    run.link.seconds += 100
+    for _ in range(20):
+        run.train(1)
+        run.report.forecast(left, "epoch time")
+    assert run.link.lines == [f"step 8: a step takes about 3 s{ending}"]
 
 
 @pytest.mark.parametrize(

@@ -163,6 +163,15 @@ def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
     assert "did the work of 16" in worker.link.lines[0]
 
 
+def test_a_worker_that_joins_a_finished_run_claims_no_time_and_no_speed_up():
+    worker = Worker()
+    worker.is_over = True
+    with worker.open():
+        assert len(train(worker, quorate.split_work(list(range(200))))) > 32
+    worker._on_finish(worker.link.own_seconds, 4)
+    assert worker.link.lines == []
+
+
 def test_counts_around_multiples_of_50_and_the_end_of_the_run_are_never_skipped():
     worker = Worker(gain=100)
     with worker.open(steps=70):

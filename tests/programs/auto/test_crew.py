@@ -73,7 +73,7 @@ def test_a_slow_worker_follows_until_it_is_as_fast_as_the_others(links):
     assert member.crew.get_averager_type() is StreamAverager
     first, second = member.script.lines
     assert first.startswith(
-        "step 1: the other workers don't wait for rank 2. It makes 25% of the steps, with a fresh copy of the model"
+        "step 1: the other workers don't wait for rank 2. It makes 25% of the steps, and gets the averaged model"
         " every 4 steps."
     )
     assert second == "step 21: all workers take part in every step again"
@@ -244,6 +244,15 @@ def test_spare_workers_are_named_at_step_128_and_then_four_times_as_late(monkeyp
         member.run(1)
     beginnings = [each.partition(",")[0] for each in member.script.lines]
     assert beginnings == ["step 129: without rank 2", "step 2049: without rank 1"]
+
+
+def test_a_resumed_run_measures_its_gain_before_it_names_spare_workers(monkeypatch):
+    member = Member()
+    monkeypatch.setattr(crew, "list_spare_workers", lambda *_: [2])
+    for step in (1001, 1128, 1129):
+        member.done = step - 1
+        member.run(1)
+    assert [each.partition(",")[0] for each in member.script.lines] == ["step 1130: without rank 2"]
 
 
 def test_an_explosion_is_reported_once_with_the_setting_that_limits_the_gain():

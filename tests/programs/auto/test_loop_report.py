@@ -10,14 +10,14 @@ from quorate.programs._auto.drift import Limits
 from quorate.programs._auto.loop_report import LoopReport
 from quorate.programs._auto.policy import Choice
 from quorate.programs._auto.timings import Timings
-from quorate.programs._status import EPOCH_TIME, Outlook
+from quorate.training._outlook import EPOCH_TIME, Outlook
 from tests.programs.auto.stand_ins import STREAM, Node, Script
 
 CHOICE = Choice(STREAM, Limits(), Timings((10.0,) * 3, 3.0))
 
 
 @pytest.mark.usefixtures("default_output")
-@pytest.mark.parametrize(("has_clock", "estimate"), [(True, "90 s, if no steps were saved"), (False, "90 s")])
+@pytest.mark.parametrize(("has_clock", "estimate"), [(True, "90 s, if no iterations are skipped"), (False, "90 s")])
 def test_the_first_line_says_what_happens_and_how_long_it_takes_and_no_line_has_settings(has_clock, estimate):
     script = Script(has_clock=has_clock, outlook=Outlook(span=EPOCH_TIME, work=90))
     report = LoopReport(Node(), script, torch.zeros(1), 0)

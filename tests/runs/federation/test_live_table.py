@@ -129,7 +129,7 @@ def read_rows(*clients, **facts):
 def test_running_loops_show_their_latest_measurements():
     assert read_rows(client(state="asked"), training=LOOPS) == {
         "run": "runs/a, running",
-        "steps": "40 of 90 done, in 3 rounds, the last one 7 s ago",
+        "steps": "40 of about 90 done, in 3 rounds, the last one 7 s ago",
         "workers": "1 training, 1 in total",
         "logged": "loss 1.5 (step 38)",
         "speed": "2.5 steps a second, 25% of the time waiting",

@@ -9,9 +9,10 @@ from quorate.core.trees import Tree, map_tree
 from quorate.loops._federation.parties.adder import Adder
 from quorate.loops._federation.parties.meetings import Meetings, Validation
 from quorate.loops._federation.parties.quorum import LostQuorum
+from quorate.loops._federation.parties.terms import describe_sharing
 from quorate.loops._federation.server.guarded import GuardedServer
 from quorate.loops._federation.setup import Setup
-from quorate.loops._parties.party import ALIKE, SHARING, describe_traffic
+from quorate.loops._parties.party import ALIKE
 from quorate.programs._rounds.choice import Chooser
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import LONGEST_NOTICE, Arrival, Call, Hello, Pace, Packet, Term, Update
@@ -55,6 +56,7 @@ class PartiesServer(GuardedServer):
         self._kept: dict[int, tuple[Record, Tree]] = {}  # by version
         self._meetings: Meetings | None = None
         self._is_ended_by_party = False
+        self._sharing = describe_sharing(setup)
         super().__init__(setup, observer, now, training, saved)
         method = self._method
         adder = Adder(method.layout.numel, self._unmasking if method.summed else None, observer)
@@ -170,7 +172,7 @@ class PartiesServer(GuardedServer):
 
     def _choose_first_pace(self) -> Pace:
         if self._method.own_data and self._method.pace is None:
-            self._observer.log(SHARING.format(size=describe_traffic(self._method.layout.numel)))
+            self._observer.log(self._sharing)
             return Pace(period=1, fragments=1, shares_gradients=True)
         return super()._choose_first_pace()
 
@@ -185,7 +187,7 @@ class PartiesServer(GuardedServer):
         if not pace.shares_gradients:
             if pace.skew and may_change and self._chooser is not None and self._can_all_share:
                 self._chooser.followers = frozenset()
-                self._observer.log(SHARING.format(size=describe_traffic(self._method.layout.numel)))
+                self._observer.log(self._sharing)
                 self._change_pace(Pace(period=1, fragments=1, shares_gradients=True, skew=pace.skew))
             return
         self._parties.note_round(self._now)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from math import isqrt
+from math import isqrt, prod
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from quorate.core.digests import digest_of_json
+from quorate.loops._federation.setup import Setup
 from quorate.loops._parties import codes
+from quorate.loops._parties.party import SHARING, describe_traffic
 from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import MOST_PARTS, Packet, Term
 
@@ -54,6 +56,16 @@ def join(totals: Sequence[Packet], parts: Sequence[Part]) -> Part:
 def choose_word_type(parties: int) -> torch.dtype:
     """Return the type of the masked words of gradients, which must hold the sum of all parties'."""
     return torch.int16 if parties <= _MOST_IN_SHORT_WORDS else torch.int32
+
+
+def describe_sharing(setup: Setup) -> str:
+    """Return the line that announces shared gradients, with the size of a party's message."""
+    settings = setup.settings
+    entries = sum(prod(shape) for _, shape in setup.parameters)
+    word_bits = None
+    if settings.secure_aggregation:
+        word_bits = torch.iinfo(choose_word_type(settings.workers)).bits
+    return SHARING.format(size=describe_traffic(entries, word_bits))
 
 
 def take_words(values: Tensor, parties: int) -> Tensor:

@@ -234,8 +234,8 @@ class Progress:
             parts.append(f"{speed} steps a second")
         if status.steps_per_second and status.steps is not None and status.steps > status.step:
             parts.append(f"about {format_seconds((status.steps - status.step) / status.steps_per_second)} left")
-        late = [f"`{name}` is late" for name in sorted(self._late)]
-        parts += late if len(late) <= _NAMED_WORKERS else [f"{len(late)} are late"]
+        late = [f"`{name}` has missed a round" for name in sorted(self._late)]
+        parts += late if len(late) <= _NAMED_WORKERS else [f"{len(late)} workers have missed a round"]
         self._log(f"round {self._position['round']}, step {status.step}{self._work}: {', '.join(parts)}")
         self._named_late |= self._late
         self._late.clear()

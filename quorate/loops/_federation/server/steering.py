@@ -14,9 +14,13 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.recorded import record_rewind
 from quorate.loops._federation.server.storage import STORE, Saved, commit, load_run, read_run
-from quorate.loops._federation.server.validations import open_validated_models
+from quorate.loops._federation.server.validations import BEST, open_validated_models
 from quorate.programs._status import describe_work
 from quorate.runs import run_folder
+
+
+def _join(steps: list[int]) -> str:
+    return ", ".join(map(str, steps))
 
 
 def export_model(where: Path, step: int | None, out: Path) -> list[str]:
@@ -25,6 +29,9 @@ def export_model(where: Path, step: int | None, out: Path) -> list[str]:
     earlier = EarlierModels(where / STORE)
     record, model = saved.record, branch(saved.state, "model")
     validated = open_validated_models(where)
+    steps = sorted({record.step, *earlier.list_steps(), *validated.list_steps()})
+    if step is not None and step not in steps:
+        raise RunError(f"the server has kept no model of step {step}", f"--step with one of {_join(steps)}")
     if step in validated.list_steps():  # a later round of the same step may have added what a codec had left out
         record, model = validated.load(step)
     elif step is not None and step != record.step:
@@ -34,10 +41,10 @@ def export_model(where: Path, step: int | None, out: Path) -> list[str]:
     except OSError as error:
         raise RunError(f"can't write `{out}`: {error.strerror}", "name another file with --out") from error
     notes = [f"this is the model of step {record.step}"]
-    if others := [str(each) for each in earlier.list_steps() if each != record.step]:
-        notes[0] += f"; --step takes {', '.join(others)}"
-    if validated.list_steps():
-        notes.append("--step also takes the steps in `validations.jsonl`")
+    if others := [each for each in steps if each != record.step]:
+        notes[0] += f"; --step takes {_join(others)}"
+    if (where / BEST).exists():
+        notes.append(f"the model with the best validation is in {where / BEST}")
     if saved.setup.lacks_naming:
         notes.append(
             "an earlier version has stored this run, so tied weights and constant buffers may be missing until a"

@@ -19,6 +19,7 @@ from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import drive
 from quorate.loops._federation.parties.party import FederatedParty
+from quorate.loops._federation.parties.terms import describe_sharing
 from quorate.loops._federation.parties.worker import PartyWorker
 from quorate.loops._federation.setup import Settings, to_worker
 from quorate.loops._federation.worker import draws
@@ -37,7 +38,7 @@ from quorate.loops._federation.worker.schedules import Schedules
 from quorate.loops._federation.worker.script_end import RunEnded, ScriptEnd, describe_interruption, find_script_line
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
-from quorate.loops._parties.party import ALIKE, SHARDED, SHARING, OwnData, describe_traffic
+from quorate.loops._parties.party import ALIKE, SHARDED, OwnData
 from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._clock import Place, Share
@@ -191,7 +192,7 @@ class ServerTransport:
         was_sharing = self._party.is_sharing
         self._party.follow_pace(self._state.pace.shares_gradients and not self.is_over)
         if self._party.is_sharing and not was_sharing:
-            self.log(SHARING.format(size=describe_traffic(len(self._parts.parameters))))
+            self.log(describe_sharing(self._parts.setup))
         if was_sharing and not self._party.is_sharing and not self.is_over:
             self._shared_rates = {}
             self._made_without_clock = self._made
@@ -256,7 +257,7 @@ class ServerTransport:
         if self._worker is not None:
             note = f"step {self.step}: `{identity.name}` has the run's model; {self._settings.describe_training()}"
             if self.has_new_seeds:
-                note += "; this worker has new seeds, since another process has used the script's"
+                note += "; this worker's random generators were reseeded, so that its batches differ from the others'"
             print_event(note)
         self._print_choice()
         stack.callback(self._party.close)

@@ -10,6 +10,8 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
+from quorate.loops._federation.parties.terms import describe_sharing
+from quorate.loops._federation.setup import Settings, Setup
 from quorate.programs._rounds.messages import PARAMETERS, Term, Update
 from tests.loops.federation.parties.scripts import BATCH, solve, train
 
@@ -44,6 +46,14 @@ def test_the_run_says_once_that_it_takes_more_batches_than_the_pooled_script(wor
     (line,) = [each for each in machines[0].lines if "close to overfitting" in each]
     gain, batches = map(float, re.findall(r"\d\.\d", line))
     assert gain * batches == pytest.approx(len(SIZES), rel=0.1)
+
+
+@pytest.mark.parametrize(("masks", "size"), [(False, "0.312 MB"), (True, "2 MB")])
+def test_the_announced_upload_has_16_bits_for_each_parameter_with_masks(masks, size):
+    settings = Settings(secure_aggregation=masks, workers=3)
+    shapes = (("w", (1000, 1000)),)
+    setup = Setup(settings=settings, dtype="float32", parameters=shapes, statistics=(), buffer_bytes=0, frozen=0)
+    assert describe_sharing(setup).endswith(f"upload of about {size}")
 
 
 def test_the_last_line_compares_with_the_pooled_data_and_spares_no_party(world):

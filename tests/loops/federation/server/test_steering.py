@@ -11,6 +11,7 @@ from quorate.loops._federation.server.recorded import read_recorded
 from quorate.loops._federation.server.server import _create_folder
 from quorate.loops._federation.server.steering import change_length, export_model, rewind
 from quorate.loops._federation.server.storage import STORE, commit, load_run, read_run
+from quorate.loops._federation.server.validations import BEST, open_validated_models
 from tests.loops.federation.server.stand_ins import change, make_saved, make_setup
 
 
@@ -50,6 +51,19 @@ def test_a_new_length_must_exceed_the_steps_that_are_done(tmp_path, saved):
         assert load_run(store).setup.settings.steps == 41
     span = "step 12 (the work of 40 of 41 steps)" if saved.record.scripts.clock else "step 40 to 41"
     assert f"from {span}" in lines[0]
+
+
+def test_an_export_lists_the_earlier_and_the_validated_models_and_names_the_best(tmp_path):
+    create_run(tmp_path, make_saved(40), make_saved(12))
+    validated = make_saved(20)
+    open_validated_models(tmp_path).add(validated.record, validated.state["model"])
+    (tmp_path / BEST).touch()
+    steps, best = export_model(tmp_path, None, tmp_path / "out")[:2]
+    assert steps == "this is the model of step 40; --step takes 12, 20"
+    assert best.endswith("best.safetensors")
+    with pytest.raises(RunError, match="no model of step 13") as caught:
+        export_model(tmp_path, 13, tmp_path / "out")
+    assert caught.value.hint == "--step with one of 12, 20, 40"
 
 
 def test_the_export_of_an_earlier_versions_run_warns_of_missing_entries(tmp_path):
