@@ -81,7 +81,8 @@ A row with one seed has no spread, and another seed may reverse a close verdict.
 ## Repeating a benchmark
 
 Each section ends with its command, machine and commits. Its file in `benchmarks/results/` has each run's arguments,
-versions and date, and the figures that the page leaves out. Run the command in the repository's root; emulated links
+versions and date, and the figures that the page leaves out. A figure holds for the commit named, and later commits may
+give another. Run the command in the repository's root; emulated links
 need root. `make bench` runs a quick form of all, and `python -m benchmarks.page` writes these pages.
 
 Timings and speed-ups depend on the machine:

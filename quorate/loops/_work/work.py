@@ -70,6 +70,10 @@ _OWN_STEPS = (
     "Opacus counts this party's batches, so `split_work` leaves its passes as they are. If its loop ends before the"
     " others', the run goes on without its data"
 )
+_TRAINED_IN_EVAL_MODE = (
+    "this pass began in evaluation mode, so `split_work` took it for a validation, and every worker has trained on all"
+    " its batches. Later passes are divided again; to avoid this, call `model.train()` before each epoch"
+)
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
     " from the global generators within the loop, while the model is in training mode"
@@ -280,6 +284,8 @@ class Work:
         yield from enumerate(iterable)
         if self._script.clock.made > made:
             self._trains_in_eval_mode = True
+            self.loop._transport.log(_TRAINED_IN_EVAL_MODE)
+            self.end_late_steps()
 
     def run_pass(
         self, iterable: Any, begun: Iterator[Any] | None, start: int | None, read_source: Callable[[], LoopSource]
@@ -336,7 +342,7 @@ class Work:
             self.passes.draws.expect_after_pass()
 
     def end_late_steps(self) -> None:
-        """End a pass again, whose last batches a generator had loaded before their steps."""
+        """Show the common model after steps that were no part of a pass, such as those of batches loaded ahead."""
         if self._script.has_own_model():
             self.loop._leave_pass(None)
 

@@ -267,13 +267,15 @@ class GroupTransport:
         trials = GainTrials(self._script.optimizers, responses, self.loops[0].training.max_gain)
         self._trials = trials
         self.party.responses = responses
+        collectives = self.loops[0].training._collectives  # one for all, or another optimizer's would be the script's
+        collectives.is_active = self._traits.chooses_strategy
+        collectives.site = frozenset(self.model.site)
         for number, loop in enumerate(self.loops):
             loop.training.response = responses[number]._replace(momentum=trials.find_momentum(number))
             loop.training.rates.patience = sys.maxsize if self.party.has_own_schedules else _CLOCKS_APART
             loop.training.has_same_data = self._script.has_same_data
             loop.training.why_all_lead = self._explain_why_all_lead
-            loop.training._collectives.is_active = self._traits.chooses_strategy
-            loop.training._collectives.site = frozenset(self.model.site)
+            loop.training._collectives = collectives
             if may_average and not responses[number].obstacle:
                 self._gains[loop] = GradientGain(loop, self.model.replicas, responses[number])
                 loop._after_average = partial(self._measure_gain, loop)

@@ -416,6 +416,24 @@ def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypat
     run_workers(script, 1, WITH_MOMENTUM)
 
 
+def test_the_collectives_of_a_second_optimizer_are_not_the_scripts(monkeypatch):
+    def script(worker):
+        monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
+        optimizers = [torch.optim.SGD([each], lr=1.0, momentum=0.9) for each in worker.model.parameters()]
+        with worker.open(make_program(chooses_strategy=True), optimizers):
+            worker.transport.begin_clock()
+            worker.training.streams = True
+            counted = worker.transport.count_collectives()
+            made = worker.node.calls
+            worker.backward()
+            for each in optimizers:
+                each.step()
+            assert worker.node.calls > made
+            assert worker.transport.count_collectives() == counted
+
+    run_workers(script, 1)
+
+
 def test_own_time_is_that_since_the_start_outside_all_programs(monkeypatch):
     def script(worker):
         with worker.open(optimizers=worker.make_two_optimizers()):

@@ -418,7 +418,10 @@ def test_a_pass_in_evaluation_mode_has_all_items_unless_the_script_trains_in_tha
         worker.model.eval()
         assert list(quorate.split_work(rows)) == rows
         assert worker.ends == [False]
+        worker._script.has_own_model = lambda: True
         assert train(worker, quorate.split_work(rows)) == rows
+        assert worker.ends == [False, "left"]  # so that the next validation sees the common model
+        assert "call `model.train()` before each epoch" in worker.link.lines[-1]
         assert len(train(worker, quorate.split_work(rows))) < 10
     assert worker.link.warnings == []
 
