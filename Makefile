@@ -1,6 +1,9 @@
 # Needs Linux, Python 3.11 to 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
 
-PYTHON ?= python3
+# A distribution's Python is built with profile-guided optimization, so it is preferred if its version fits. Tests take
+# about a quarter less time with it than with a default build of pyenv.
+PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
+	2> /dev/null && echo /usr/bin/python3 || echo python3)
 # `CONSTRAINTS=/dev/null` installs the newest version of every package into a new environment.
 CONSTRAINTS ?= constraints.txt
 VENV = .venv
@@ -69,7 +72,7 @@ test-all: test test-integration test-flower test-release test-bounds
 test-integration: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
 
-# The long statistical tests and repetitions for which CI has no time.
+# The long tests for which CI has no time.
 test-release: $(READY) $(VENV)/.openfhe
 	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier release $(FLOWER_TESTS:%=--ignore %)
 

@@ -283,5 +283,7 @@ def end(status: int) -> NoReturn:
 
 
 if __name__ == "__main__":
-    _import_all()
-    _serve(socket.socket(fileno=int(sys.argv[1])))
+    from tests import copies  # the module whose `copying` the copies will call, which `__main__` is not
+
+    copies._import_all()
+    copies._serve(socket.socket(fileno=int(sys.argv[1])))

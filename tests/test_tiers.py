@@ -33,6 +33,8 @@ def test_long(): pass
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_seeds(seed): pass
+@pytest.mark.release
+def test_marked(): pass
 def test_gpu(): pytest.skip("needs a GPU")
 @pytest.mark.xfail
 def test_known(): assert False
@@ -46,7 +48,8 @@ def project(tmp_path):
     (tmp_path / "pytest.ini").write_text("[pytest]\n")
     (tmp_path / "test_a.py").write_text(TESTS)
     (tmp_path / "integration.txt").write_text("# header\ntest_a.py::test_listed\ntest_a.py::test_sizes[1000]\n")
-    (tmp_path / "release.txt").write_text("test_a.py::test_long\ntest_a.py::test_seeds\ntest_a.py::test_quick\n")
+    listed = ("long", "seeds", "seeds[7]", "quick")
+    (tmp_path / "release.txt").write_text("".join(f"test_a.py::test_{each}\n" for each in listed))
     (tmp_path / "allowed_skips.toml").write_text(ALLOWED)
     return tmp_path
 
@@ -62,8 +65,8 @@ def run_pytest(folder, *words):
     ("tier", "expected"),
     [
         ("quick", {"quick", "sizes[1]", "engine", "gpu", "known"}),
-        ("rest", {"listed", "sizes[1000]", "process", "slow", "seeds[0]", "seeds[7]"}),
-        ("release", {"long", *(f"seeds[{seed}]" for seed in range(1, 7))}),
+        ("rest", {"listed", "sizes[1000]", "process", "slow", "seeds[0]"}),
+        ("release", {"long", "marked", *(f"seeds[{seed}]" for seed in range(1, 8))}),
     ],
 )
 def test_each_test_is_in_one_tier(project, tier, expected):

@@ -3,8 +3,8 @@
 `--tier quick` selects what `make test` runs: tests that take a fraction of a second, and those marked `engine_run`.
 `--tier rest` selects those marked `integration`, `processes` or `slow`. Tests that `integration.txt` lists get the
 marker `integration`. `--record-integration` rewrites that list from the durations of a complete run.
-`--tier release` selects what does not fit into the time of CI: the functions that `release.txt` lists. If one has
-several cases, a sample of them stays in the tier `rest`.
+`--tier release` selects what does not fit into the time of CI: the tests marked `release`, and those that
+`release.txt` lists. If it lists a function with several cases, a sample of them stays in the tier `rest`.
 """
 
 from __future__ import annotations
@@ -64,16 +64,20 @@ def assign_tiers(items: Sequence[pytest.Item]) -> dict[pytest.Item, str]:
     for item in items:
         if tiers[item] == "rest":
             functions[function_id(item.nodeid)].append(item)
-    for function in read_list(RELEASE):
+    listed = set(read_list(RELEASE))
+    for function in listed & functions.keys():
         cases = functions[function]
         sample = cases[::SAMPLE_STRIDE] if len(cases) > 1 else []
         tiers |= {item: "release" for item in cases if item not in sample}
+    tiers |= {item: "release" for item in items if item.nodeid in listed and tiers[item] == "rest"}
     return tiers
 
 
 def tier_of(item: pytest.Item) -> str:
-    """Return "quick" or "rest", according to a test's markers."""
+    """Return the tier that a test's markers give it."""
     markers = {marker.name for marker in item.iter_markers()}
+    if "release" in markers:
+        return "release"
     return "quick" if "engine_run" in markers or markers.isdisjoint(_NOT_QUICK) else "rest"
 
 

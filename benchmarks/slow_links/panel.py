@@ -7,7 +7,7 @@ optimizer. To test that, eight simulated machines run `"auto"` on [30 small
 workloads](workloads.md#the-panel-of-optimizers), at a [budget](../benchmarks.md#budget) of 4 bits.
 
 The rule was fitted on the twelve "fitted" workloads, so their results flatter it. Two further groups,
-"held-out" and "later", test it, with two exceptions: `autoencoder` and `student` have each shaped a part of the rule, too.
+"held-out" and "later", test it, with two exceptions: `autoencoder` and `student` have each shaped a part of the rule.
 
 In this section, the change of the metric is relative to one machine's mean over three seeds, and lower is better. The
 limit is the largest such change that is still [as good](../benchmarks.md#as-good), so it also shows how much chance

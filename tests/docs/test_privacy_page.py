@@ -31,7 +31,7 @@ def test_the_server_sees_only_sums(tmp_path, monkeypatch, capsys):
 
 def test_the_printed_epsilon_is_that_of_the_recipe(tmp_path, monkeypatch, capsys):
     pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
-    printed = re.search(r"^epsilon .*$", PAGE, re.MULTILINE)[0]
+    printed = re.search(r"^epsilon  .*$", PAGE, re.MULTILINE)[0]
     assert " ".join(printed.split()) in checked(PRIVATE, tmp_path, monkeypatch, capsys)
 
 

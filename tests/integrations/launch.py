@@ -27,15 +27,19 @@ import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
 from tests import copies
-from tests.tiers import read_integration_list
+from tests.tiers import RELEASE, read_integration_list, read_list
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
 OFFLINE = {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1", "RAY_USAGE_STATS_ENABLED": "0"}
 OWN_MODEL = "the script(?:'s last| saves| validates)"
 """The warnings about uses of a worker's own model, which many cases inspect on purpose."""
-in_both_tiers = pytest.mark.parametrize("tier", [pytest.param("quick", marks=pytest.mark.engine_run), "rest"])
-"""Divides a module's cases between `make test` and the other tests; see `require_cases_pass`."""
+_LAUNCHES = {
+    "quick": pytest.param(["quick"], marks=pytest.mark.engine_run, id="quick"),
+    "rest": pytest.param(["rest"], id="rest"),
+    "ci": pytest.param(["quick", "rest"], id="ci"),  # for a module that `make test` does not launch
+    "release": pytest.param(["release"], marks=pytest.mark.release, id="release"),
+}
 _DILOCO = '"diloco", period=8'
 _SHORTER = {
     "EPOCHS = 6": "EPOCHS = 2",
@@ -53,13 +57,25 @@ def list_cases(module: str, package: str) -> list[str]:
     return [name.removeprefix("case_") for name in names if name.startswith("case_")]
 
 
+def in_tiers(*launches: str) -> pytest.MarkDecorator:
+    """Return a decorator that divides a module's cases among launches; the test passes `tiers` to the module."""
+    return pytest.mark.parametrize("tiers", [_LAUNCHES[each] for each in launches])
+
+
+def find_tier(case: str) -> str:
+    """Return the tier of a case, given as `PATH::case_NAME`."""
+    if case in read_list(RELEASE):
+        return "release"
+    return "rest" if case in read_integration_list() else "quick"
+
+
 def require_cases_pass(
     module: str,
     folder: Path,
     prefix: Sequence[str] = (),
     package: str = "integrations",
     ranks: int = 2,
-    tier: str | None = None,
+    tiers: Sequence[str] | None = None,
     **variables: str,
 ) -> None:
     """Run all cases of a module, and fail with the traceback of each that has not passed on all ranks.
@@ -68,15 +84,15 @@ def require_cases_pass(
         prefix: The words before the command.
         package: The package of the module in `tests`.
         ranks: The number of processes.
-        tier: "rest" for only the cases that `integration.txt` lists, "quick" for only the others.
+        tiers: Run only the cases of these tiers. `release.txt` and `integration.txt` list the slower ones.
         variables: Additional environment variables.
     """
     names = list_cases(module, package)
-    if tier is not None:
-        listed = read_integration_list()
+    if tiers is not None:
         file = f"tests/{package.replace('.', '/')}/{module}.py"
-        names = [name for name in names if (f"{file}::case_{name}" in listed) == (tier == "rest")]
-    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tier else ())]
+        names = [name for name in names if find_tier(f"{file}::case_{name}") in tiers]
+    assert names, f"{module} has no cases in {tiers}"
+    command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tiers else ())]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables
     # A new interpreter takes seconds to import torch. But the imports of a copy may have initialised real GPUs.
     copied = "commands" if torch.cuda.is_available() else "all"
@@ -128,7 +144,8 @@ def _run_rank(
         outcome = folder / f"{name}.rank-{rank}"
         outcome.write_text("did not end")
         try:
-            case(folder / name)
+            with copies.copying("none"):  # a copy would be the child of the launch, and not of this fork
+                case(folder / name)
         except BaseException:
             outcome.write_text(traceback.format_exc())
             os._exit(1)

@@ -6,7 +6,7 @@ import pytest
 
 from quorate.core.errors import QuorateError
 from quorate.integrations.transformers import distribute
-from tests.integrations.launch import require_cases_pass
+from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.integrations.small_trainer import make_trainer, replace_distributed
 from tests.loops.work.stand_ins import Worker
 
@@ -18,8 +18,9 @@ def distributed():
 
 
 @pytest.mark.processes
-def test_the_cases_of_trainer_trl_and_accelerate_pass_on_two_processes(tmp_path):
-    require_cases_pass("transformers_cases", tmp_path)
+@in_tiers("ci", "release")
+def test_the_cases_of_trainer_trl_and_accelerate_pass_on_two_processes(tmp_path, tiers):
+    require_cases_pass("transformers_cases", tmp_path, tiers=tiers)
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from quorate.loops.distributed import _find_loop_class, distributed
 from quorate.loops.group.split_batches import split_batches
 from quorate.loops.group.training_loop import DistributedLoop
 from tests.forked import as_torchrun
-from tests.integrations.launch import in_both_tiers, require_cases_pass
+from tests.integrations.launch import in_tiers, require_cases_pass
 
 SCRIPT = """
 import json
@@ -170,15 +170,15 @@ def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
 
 
 @pytest.mark.processes
-@in_both_tiers
-def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path, tier):
-    require_cases_pass("script_cases", tmp_path, package="loops", tier=tier)
+@in_tiers("quick", "rest")
+def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path, tiers):
+    require_cases_pass("script_cases", tmp_path, package="loops", tiers=tiers)
 
 
 @pytest.mark.processes
-@in_both_tiers
-def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path, tier):
-    require_cases_pass("parity_cases", tmp_path, package="loops", tier=tier)
+@in_tiers("quick", "rest")
+def test_scripts_get_the_same_results_warnings_and_errors_with_both_transports(tmp_path, tiers):
+    require_cases_pass("parity_cases", tmp_path, package="loops", tiers=tiers)
 
 
 @pytest.mark.parametrize(

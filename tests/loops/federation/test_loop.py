@@ -9,7 +9,7 @@ from torch import nn
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops._federation.worker.loop import FederatedLoop
-from tests.integrations.launch import in_both_tiers, require_cases_pass
+from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops.federation import machines
 from tests.loops.federation.machines import create, make_batch, require_same, take_step
 from tests.loops.federation.scripts import move_at_two_rates, train
@@ -24,9 +24,9 @@ def test_scripts_train_as_workers_of_a_federation(tmp_path, module):
 
 
 @pytest.mark.processes
-@in_both_tiers
-def test_real_processes_survive_failures(tmp_path, tier):
-    require_cases_pass("quick_cases", tmp_path, package="loops.federation", ranks=1, tier=tier)
+@in_tiers("quick", "rest")
+def test_real_processes_survive_failures(tmp_path, tiers):
+    require_cases_pass("quick_cases", tmp_path, package="loops.federation", ranks=1, tiers=tiers)
 
 
 def test_both_kinds_of_loop_have_one_type_with_all_members():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integrations.launch import require_cases_pass
+from tests.integrations.launch import in_tiers, require_cases_pass
 
 pytestmark = [pytest.mark.processes, pytest.mark.integration]
 
@@ -13,5 +13,6 @@ def test_parties_in_a_process_group(tmp_path):
     require_cases_pass("group_cases", tmp_path, package="loops.parties", ranks=3)
 
 
-def test_parties_in_a_federation(tmp_path):
-    require_cases_pass("federation_cases", tmp_path, package="loops.parties", ranks=1)
+@in_tiers("ci", "release")
+def test_parties_in_a_federation(tmp_path, tiers):
+    require_cases_pass("federation_cases", tmp_path, package="loops.parties", ranks=1, tiers=tiers)

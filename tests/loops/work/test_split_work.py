@@ -16,7 +16,7 @@ from quorate.loops._work.items import Items
 from quorate.loops._work.stops import INDEX, LoopSource, Stop
 from quorate.loops._work.work import UNSPLIT
 from quorate.loops.script._clock import Place
-from tests.integrations.launch import in_both_tiers, require_cases_pass
+from tests.integrations.launch import in_tiers, require_cases_pass
 from tests.loops import habits
 from tests.loops.transports import run_in_federation
 from tests.loops.work.drawn_scripts import Resumable
@@ -31,9 +31,9 @@ def test_scripts_do_the_work_of_one_machine(tmp_path):
 
 
 @pytest.mark.processes
-@in_both_tiers
-def test_fast_workers_do_not_wait_for_slow_ones(tmp_path, tier):
-    require_cases_pass("unequal_cases", tmp_path, package="loops.work", ranks=3, tier=tier)
+@in_tiers("ci", "release")
+def test_fast_workers_do_not_wait_for_slow_ones(tmp_path, tiers):
+    require_cases_pass("unequal_cases", tmp_path, package="loops.work", ranks=3, tiers=tiers)
 
 
 def test_fast_workers_take_over_the_items_that_slow_ones_do_not_reach():
