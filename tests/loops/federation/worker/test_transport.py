@@ -86,7 +86,7 @@ def test_all_processes_replace_only_the_seeds_that_another_worker_has_used(make_
         process = make_process(same_generator=generator, same_samplers=samplers).join(group, sampler=[sampler])
         assert (bool(process.global_seeds), sampler.seed != 0) == (generator, samplers)
         assert process.loop._adapt_to_framework() == (generator or samplers)
-        assert process.count_lines("new seeds") == (group is first and (generator or samplers))
+        assert process.count_lines("were reseeded") == (group is first and (generator or samplers))
 
 
 def test_new_seeds_depend_on_the_runs_seed_the_worker_and_its_first_step(make_process):
