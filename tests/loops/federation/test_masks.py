@@ -55,7 +55,7 @@ def list_updates(world):
 def test_masked_diloco_equals_the_algorithm_by_hand(world, workers, codec, tolerance):
     require_same(run(world, workers, codec=codec), train_by_hand(workers, 10, 4), tolerance)
     assert list_updates(world)[-1].tensors["0"][1].dtype == (torch.int32 if codec else torch.int8)
-    assert any("can't check for outliers" in each for each in world.machines[0].lines)
+    assert any("can't reject a harmful one" in each for each in world.machines[0].lines)
 
 
 @pytest.mark.parametrize("rate", [1e-6, 0.3])
