@@ -1,7 +1,7 @@
 # Needs Linux, Python 3.11 to 3.14, and nothing else: each target installs what it uses. `make demo` is the first command.
 
 # A distribution's Python is built with profile-guided optimization, so it is preferred if its version fits. Tests take
-# about a quarter less time with it than with a default build of pyenv.
+# 30 % less time with it than with a default build of pyenv.
 PYTHON ?= $(shell /usr/bin/python3 -c 'import ensurepip, sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))' \
 	2> /dev/null && echo /usr/bin/python3 || echo python3)
 # `CONSTRAINTS=/dev/null` installs the newest version of every package into a new environment.

@@ -100,8 +100,8 @@ def _require_valid_audits(settings: _Settings) -> None:
 def _describe_members(settings: _Settings) -> str:
     if settings.members is None:
         return (
-            "without `members`, the server's operator could add two fake workers, and subtract their updates from a sum"
-            " to read a real worker's; to prevent that, pass the workers' public keys as `members`"
+            "without `members`, whoever can invite workers could add two fake ones, and subtract their updates from a"
+            " sum to read a real worker's; to prevent that, pass the workers' public keys as `members`"
         )
     return (
         f"only the {len(settings.members)} `members` take part; members that collude with the server can read"

@@ -66,13 +66,8 @@ def read_own_data(samples: Any, weighting: Any) -> OwnData | None:
     return OwnData(int(samples), weighting == "samples")
 
 
-def describe_traffic(entries: int, word_bits: int | None = None) -> str:
-    """Return the size of a message with the gradients of a model.
-
-    Args:
-        word_bits: The bits of each entry, if the message is masked and so can't be compressed.
-    """
-    bits = _BITS if word_bits is None else word_bits
+def describe_traffic(entries: int, bits: float = _BITS) -> str:
+    """Return the size of a message with the gradients of a model."""
     size = entries * bits / 8
     return f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB"
 

@@ -62,10 +62,10 @@ def describe_sharing(setup: Setup) -> str:
     """Return the line that announces shared gradients, with the size of a party's message."""
     settings = setup.settings
     entries = sum(prod(shape) for _, shape in setup.parameters)
-    word_bits = None
-    if settings.secure_aggregation:
-        word_bits = torch.iinfo(choose_word_type(settings.workers)).bits
-    return SHARING.format(size=describe_traffic(entries, word_bits))
+    size = describe_traffic(entries)
+    if settings.secure_aggregation:  # masked words can't be compressed
+        size = describe_traffic(entries, torch.iinfo(choose_word_type(settings.workers)).bits)
+    return SHARING.format(size=size)
 
 
 def take_words(values: Tensor, parties: int) -> Tensor:
