@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
+from os.path import basename
 from types import FrameType
 from typing import Any
 
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._work.own_averages import CopyWatch, describe_copy, rank_names
+from quorate.loops._work.own_averages import CopyWatch, describe_copy
 from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
 from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.source import find_first_target, find_loop
@@ -154,7 +155,10 @@ class BodyWatch:
             return explain_counts(code, grown, local_names, make_evaluator(frame))
         if self._weight.was_read:
             return []
-        problem = f"runs through fewer values, since `split_work` skips iterations; multiply what it adds by `{WEIGHT}`"
+        problem = (
+            f"in {basename(frame.f_code.co_filename)} counts too few iterations, since `split_work` skips some;"
+            f" multiply what it adds by `{WEIGHT}`"
+        )
         counters = [each for each, growth in grown.items() if growth.increment and not growth.is_list]
         count = find_first_target(frame) if self._has_counts else ""
         names = [each.text for each in counters if each.text == each.root != count]
@@ -165,7 +169,7 @@ class BodyWatch:
             return
         variables = [each for frame in frames for each in list_variables(frame)]
         code = find_loop(frames[-1])
-        for variable in self._copies.look(sorted(variables, key=rank_names(code)), is_ordinary):
+        for variable in self._copies.look(variables, code, is_ordinary):
             names = () if code is None else find_weighted_names(code.scope)
             if text := describe_copy(variable, code, names, self._weight.was_read):
                 self._warn(text, frames[-1])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections import OrderedDict
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -32,16 +32,21 @@ def _get_part(tensor: Tensor) -> Tensor:
     return get_local(tensor) if is_sharded(tensor) else tensor
 
 
-def _list_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
-    """Yield the tensors that an object holds; those of an `AveragedModel` are kept right, and so are left out."""
+def _list_tensors(value: Any, depth: int = 0) -> Iterator[tuple[int, Tensor]]:
+    """Yield the tensors that an object holds, each after the number of objects between them.
+
+    Those of an `AveragedModel` are kept right, and so are left out.
+    """
     kind = type(value)
     if _is_plain_or_sharded(value):
-        yield _get_part(value)
+        yield depth, _get_part(value)
     elif issubclass(kind, Optimizer | AveragedModel) or depth > 2:
         return
     elif issubclass(kind, nn.Module):
         kept = {id(each) for part in value.modules() if isinstance(part, AveragedModel) for each in part.parameters()}
-        yield from (_get_part(each) for each in (*value.parameters(), *value.buffers()) if id(each) not in kept)
+        for each in (*value.parameters(), *value.buffers()):
+            if id(each) not in kept:
+                yield depth, _get_part(each)
     elif kind in (list, tuple, dict, OrderedDict):
         for each in (value.values() if isinstance(value, dict) else value) if len(value) <= _MOST_ENTRIES else ():
             if _is_plain_or_sharded(each):
@@ -49,6 +54,12 @@ def _list_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
     elif not kind.__module__.startswith("quorate."):
         for each in read_attributes(value).values():
             yield from _list_tensors(each, depth + 1)
+
+
+def _is_trainer(variable: Variable, value: Any) -> bool:
+    """Return whether an object does more than average, so that its calls must not be repeated."""
+    holds_optimizer = any(issubclass(type(each), Optimizer) for each in read_attributes(value).values())
+    return holds_optimizer or variable.text == "self"
 
 
 class CopyWatch:
@@ -69,17 +80,16 @@ class CopyWatch:
         return bool(self._sums)
 
     @torch.no_grad()
-    def look(self, variables: Iterable[tuple[Variable, Any]], counts: bool) -> list[Variable]:
+    def look(self, variables: Iterable[tuple[Variable, Any]], code: LoopCode | None, counts: bool) -> list[Variable]:
         """Return the variables that have just proved to follow the weights.
 
         Args:
-            variables: A copy that several of them lead to belongs to the first.
             counts: False after an iteration that may have saved a copy, since it has met a condition.
         """
         found = []
         seen: set[int] = set()
-        for variable, value in variables:
-            copies = [each for each in _list_tensors(value) if each.data_ptr() not in seen and self._is_copy(each)]
+        for variable, held in self._list_holders(variables, code):
+            copies = [each for each in held if each.data_ptr() not in seen]
             seen.update(each.data_ptr() for each in copies)
             if not copies:
                 continue
@@ -91,6 +101,27 @@ class CopyWatch:
             self._sums[variable] = total
         return found
 
+    def _list_holders(
+        self, variables: Iterable[tuple[Variable, Any]], code: LoopCode | None
+    ) -> list[tuple[Variable, list[Tensor]]]:
+        """Return the variables that lead to copies, with their copies.
+
+        Several may lead to one copy, and the first should be the one whose method updates it. So those come first that
+        the loop names, and of these `ema` before `ema.module`, and before a `saver` that holds `ema`.
+        """
+        nodes = () if code is None else ast.walk(code.node)
+        named = {ast.unparse(each) for each in nodes if isinstance(each, ast.Name | ast.Attribute)}
+        holders = []
+        for variable, value in variables:
+            copies = [(depth, each) for depth, each in _list_tensors(value) if self._is_copy(each)]
+            if copies:
+                is_candidate = variable.text in named and not _is_trainer(variable, value)
+                nearest = min(depth for depth, _ in copies)
+                rank = (not is_candidate, is_candidate and variable.text != variable.root, nearest)
+                holders.append((rank, variable, [each for _, each in copies]))
+        holders.sort(key=lambda each: each[0])
+        return [(variable, copies) for _, variable, copies in holders]
+
     def _is_copy(self, tensor: Tensor) -> bool:
         parameter = self._parameter
         if parameter is None or tensor.shape != parameter.shape or tensor.data_ptr() in self._own:
@@ -100,13 +131,6 @@ class CopyWatch:
         return bool((tensor.to(parameter) - parameter).norm() < _NEAR * parameter.norm())
 
 
-def rank_names(code: LoopCode | None) -> Callable[[tuple[Variable, Any]], int]:
-    """Return a key that sorts first the variables that a loop names, and of these `self.ema` before `self`."""
-    nodes = () if code is None else ast.walk(code.node)
-    named = {ast.unparse(each) for each in nodes if isinstance(each, ast.Name | ast.Attribute)}
-    return lambda pair: -len(pair[0].text) * (pair[0].text in named)
-
-
 def describe_copy(variable: Variable, code: LoopCode | None, weighted_names: Collection[str], asked: bool) -> str:
     """Return a warning about a copy that follows the weights; "" if the script repeats its update already.
 
@@ -114,24 +138,35 @@ def describe_copy(variable: Variable, code: LoopCode | None, weighted_names: Col
         asked: Whether the script has asked for the iteration's weight anywhere.
     """
     problem = f"`{variable.text}` follows the weights, like a moving average, but lags, since `split_work` skips steps"
-    for statement in () if code is None else _list_simple_statements(code.node.body):
-        if any(ast.unparse(each) == variable.text for each in ast.walk(statement) if isinstance(each, ast.expr)):
-            assert code is not None
-            if has_weight(statement, weighted_names):
-                return ""
-            repeated = f"for _ in range({WEIGHT}):"
-            if isinstance(statement, ast.Expr):
-                line = describe_node(statement, code.file)
-                return f"{problem}; in place of {line}, write `{repeated} {ast.unparse(statement)}`"
-            place = describe_node(statement, code.file).rpartition("` ")[2]
-            return f"{problem}; put its update {place} under `{repeated}`"
-    return "" if asked else f"{problem}; put its update under `for _ in range({WEIGHT}):`"
+    repeated = f"for _ in range({WEIGHT}):"
+    unplaced = f"{problem}; put its update under `{repeated}`"
+    statements = () if code is None else _list_simple_statements(code.node.body)
+    uses = [(conditions, each) for conditions, each in statements if _names(each, variable)]
+    if code is None or not uses:
+        return "" if asked else unplaced
+    if any(has_weight(each, weighted_names) for _, each in uses):
+        return ""
+    # The update runs more often than a validation or a save of the average, so it is under fewer conditions.
+    fewest = min(conditions for conditions, _ in uses)
+    update, *others = (each for conditions, each in uses if conditions == fewest)
+    if others:
+        return unplaced
+    line = describe_node(update, code.file)
+    if isinstance(update, ast.Expr):
+        return f"{problem}; in place of {line}, write `{repeated} {ast.unparse(update)}`"
+    return f"{problem}; put its update {line.rpartition('` ')[2]} under `{repeated}`"
 
 
-def _list_simple_statements(body: Iterable[ast.stmt]) -> Iterator[ast.stmt]:
-    """Yield the statements of a body, and those under its `if` and `with`; a loop stays whole."""
+def _names(statement: ast.stmt, variable: Variable) -> bool:
+    return any(ast.unparse(each) == variable.text for each in ast.walk(statement) if isinstance(each, ast.expr))
+
+
+def _list_simple_statements(body: Iterable[ast.stmt], conditions: int = 0) -> Iterator[tuple[int, ast.stmt]]:
+    """Yield the statements that a body runs, each after the number of `if`s around it; a loop stays whole."""
     for each in body:
-        if isinstance(each, ast.If | ast.With):
-            yield from _list_simple_statements([*each.body, *getattr(each, "orelse", ())])
-        else:
-            yield each
+        if isinstance(each, ast.If):
+            yield from _list_simple_statements([*each.body, *each.orelse], conditions + 1)
+        elif isinstance(each, ast.With):
+            yield from _list_simple_statements(each.body, conditions)
+        elif not isinstance(each, ast.FunctionDef):
+            yield conditions, each

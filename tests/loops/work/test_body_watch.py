@@ -363,3 +363,59 @@ def test_copies_of_the_weights_under_a_condition_are_no_moving_average():
         result = 0
     """
     assert run(text, 3)[1] == []
+
+
+AVERAGE = """
+class Saver:
+    def __init__(self, average):
+        self.average = average
+    def save(self):
+        pass
+class Average:
+    def __init__(self):
+        self.copy = 0.9 * model.weight.data
+    def update(self):
+        self.copy.lerp_(model.weight.data, 0.02)
+    def log(self):
+        pass
+ema = Average()
+checkpoint_saver = Saver(ema)
+result = 0
+for number in split(range(60)):
+    def describe():
+        return ema
+    step()
+"""
+
+
+@pytest.mark.parametrize(
+    ("lines", "advice"),
+    [
+        (["if tracks: checkpoint_saver.save()", "if ema: ema.update()"], "in place of `ema.update()`"),
+        (["if tracks: print(ema.copy)", "ema.update()"], "in place of `ema.update()`"),
+        (["ema.log()", "ema.update()"], "put its update under `for"),
+    ],
+)
+def test_no_other_use_of_a_moving_average_is_taken_for_its_update(lines, advice):
+    (warning,) = run(AVERAGE + "".join(f"    {each}\n" for each in lines), 3)[1]
+    assert warning.startswith("`ema` follows the weights")
+    assert advice in warning
+
+
+def test_a_trainers_step_is_not_taken_for_the_update_of_its_moving_average():
+    text = """
+        class Trainer:
+            def __init__(self):
+                self.optimizer = torch.optim.SGD(model.parameters())
+                self.average = 0.9 * model.weight.data
+            def train_step(self):
+                step()
+                self.average.lerp_(model.weight.data, 0.02)
+        trainer = Trainer()
+        for _ in split(range(60)):
+            trainer.train_step()
+        result = 0
+    """
+    (warning,) = run(text, 3)[1]
+    assert warning.startswith("`trainer.average` follows the weights")
+    assert "train_step" not in warning
