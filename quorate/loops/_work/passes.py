@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
+from quorate.core.torchrun import count_local_ranks
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
 from quorate.loops._work.own_bars import OwnBars
@@ -76,6 +77,8 @@ class Passes:
         self.place = transport.begin_clock()
         self.draws = ValidationDraws(script, self.place.seed)
         self.report = TimeReport(self._clock, transport)
+        is_on_cpu = all(each.is_cpu for each in script.model.parameters())
+        self.report.shares_cpu = is_on_cpu and count_local_ranks(1) > transport.shards
 
     def run(
         self,
@@ -313,6 +316,7 @@ class Passes:
         for line in source.unknown:
             self._findings.append(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
         if source.limit:
+            self._clock.is_followed = False
             self._findings.append(
                 f"{source.limit} counts only this worker's iterations, which are fewer now; {_REMEDY}."
                 " If you can't change that loop, `max_gain=1` in `quorate.distributed` keeps all iterations"

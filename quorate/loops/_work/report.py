@@ -32,10 +32,13 @@ class TimeReport:
         self._warm: tuple[float, int] | None = None  # the time and the steps at the end of the warm-up
         self._mark: float | None = None
         self._skipped = 0
+        self._missed = 0  # steps that the run has done while this worker was away
         self._sat_out = 0
         self._told_gain = 0.0
         self.steps_wait = False
         """Whether the script's own steps include a wait for the others."""
+        self.shares_cpu = False
+        """Whether other processes of the run compute on the same CPU, and so make this one's steps longer."""
         self.came_too_late = False
         """Whether the run had ended before the first pass, so that this worker's steps count for nothing."""
 
@@ -53,7 +56,9 @@ class TimeReport:
         """Count the steps since `begin_steps`, and those that are skipped after them."""
         if self._mark is not None:
             self._step_seconds.append((self._transport.read_own_seconds() - self._mark) / made)
-        if not self._clock.is_behind:  # otherwise, the run has done them before this worker came
+        if self._clock.is_behind:
+            self._missed += skipped
+        else:
             self._skipped += skipped
 
     def forecast(self, left: int | None, span: str) -> None:
@@ -103,6 +108,8 @@ class TimeReport:
         text = f"{made} steps did the work of {made + self._skipped} in {format_seconds(seconds)}"
         if self._clock.was_loaded:
             text = f"since the checkpoint, {text}"
+        if self._missed:
+            text += f"; the other workers did the work of {self._missed} more steps without this one"
         if is_cut_off:
             self._transport.log(f"stopped early: {text}")
             return
@@ -117,6 +124,8 @@ class TimeReport:
         )
         if self.steps_wait:
             text += " at most, since that estimate includes the waiting in the script's own collective calls"
+        elif self.shares_cpu:
+            text += " at most, since that estimate comes from steps in which the workers shared this computer's CPU"
         may_spare = not has_own_data  # a party is there for its data
         if may_spare and alone < _NO_GAIN * seconds:
             text += f". One {unit} would be about as fast, or faster"

@@ -255,7 +255,7 @@ class GroupTransport:
         if warning:  # only now, since a filter may turn it into an error
             self.warn(warning)
         clock = self._script.clock
-        self._script.uses.finish(all_save, clock.time if clock.is_used else self.loops[0].steps)
+        self._script.uses.finish(all_save, clock.get_length() if clock.is_used else self.loops[0].steps)
 
     def begin_clock(self) -> Place:
         """Give the processes different random numbers, and measure the gain of averaged gradients."""

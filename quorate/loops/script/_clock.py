@@ -93,6 +93,8 @@ class Clock(WorkClock):
         """The steps by which the clock was put forward to another process's, unknown to the script's schedulers."""
         self.was_loaded = False
         """Whether it continues from a checkpoint."""
+        self.is_followed = True
+        """False if the script's loop counts its own iterations, and so runs past the time at which it should end."""
         self.was_read = False
         self.was_gain_read = False
         self.cursor: list[int] = []
@@ -110,6 +112,10 @@ class Clock(WorkClock):
         super().count_step()
         self.made += 1
         self.on_step()
+
+    def get_length(self) -> int | None:
+        """Return the steps that one machine would make in a loop that has just ended; None if they are unknown."""
+        return self.time if self.is_followed else None
 
     def count_skippable(self) -> int:
         """Return the steps that the script may skip now."""

@@ -121,11 +121,16 @@ class OwnModelUses:
     def _report(self, uses: Collection[str]) -> None:
         if not self._has_warned:
             self._has_warned = True
-            self._warn(
+            text = (
                 f"the script {' and '.join(sorted(uses, reverse=True))} this worker's own model, which differs from the"
-                " workers' common one, as may a best model that it keeps; do that within"
-                " `with loop.common():`, or after the loop has ended"
+                " workers' common one; do that within `with loop.common():`, or after the loop has ended"
             )
+            if _SAVES in uses:  # a hook can't see what becomes of a `state_dict`
+                text += (
+                    ". Each `state_dict()` or copy of the model counts as a save, such as that of a best model. If only"
+                    " a moving average reads it, nothing needs to change"
+                )
+            self._warn(text)
 
     def report(self, may_resume: bool) -> None:
         """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
@@ -147,18 +152,19 @@ class OwnModelUses:
         """Whether this process has saved its own model with its optimizer, now or before."""
         return self._has_checkpoints or (_SAVES in self._own and self._has_saved_optimizer)
 
-    def finish(self, all_save: bool, steps: int) -> None:
+    def finish(self, all_save: bool, steps: int | None) -> None:
         """Report a use that the script takes for its last, before the last average.
 
         Args:
             all_save: Whether `saves_checkpoints` holds on all processes.
-            steps: The length of the loop.
+            steps: The length of the loop, if it is known.
         """
         uses = self._old | self._own
         if uses or self._evaluating:
+            argument = "as `steps`" if steps is None else f"as `steps={steps}`"
             self._warn(
                 f"the script's last {'save' if _SAVES in uses else 'validation'} came before the last average, so it"
-                f" lacks the final model; repeat it after the loop has ended, or give its length, `steps={steps}`"
+                f" lacks the final model; repeat it after the loop has ended, or give its length {argument}"
             )
         elif self._has_checkpoints and not all_save:
             self._report([_SAVES])

@@ -77,8 +77,10 @@ def test_one_machine_needs_the_own_time_and_a_median_step_for_each_skipped_one()
         " good, that is a speed-up of 2.38. If the model is worse, pass `max_gain=2.0` to `quorate.distributed`, which"
         " limits the work of a step"
     )
+    run.report.shares_cpu = True
+    assert "2.38 at most, since that estimate comes from steps in which the workers shared" in run.finish()
     run.report.steps_wait = True
-    assert "2.38 at most" in run.finish()
+    assert "2.38 at most, since that estimate includes the waiting" in run.finish()
 
 
 def test_a_run_that_is_cut_off_claims_no_speed_up():
@@ -107,7 +109,9 @@ def test_what_a_latecomer_skips_is_no_gain():
     run.train(2)
     run.clock.is_behind = False
     run.train(1)
-    assert run.finish().startswith("finished: 3 steps did the work of 6 ")
+    assert run.finish().startswith(
+        "finished: 3 steps did the work of 6 in 9 s; the other workers did the work of 6 more steps without this one."
+    )
 
 
 def test_after_32_steps_only_every_eighth_is_timed():

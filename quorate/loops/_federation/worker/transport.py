@@ -217,9 +217,9 @@ class ServerTransport:
             )
         samplers = self._objects.list_samplers()
         seeds = list_seeds(samplers)
+        protections = []
         if self._team.is_first:
-            for line in self._protections.start(invitation, samplers, stack):
-                print_event(line)
+            protections = self._protections.start(invitation, samplers, stack)
             model = self._parts.read()
             link = GrpcLink(
                 invitation,
@@ -259,6 +259,8 @@ class ServerTransport:
             if self.has_new_seeds:
                 note += "; this worker's random generators were reseeded, so that its batches differ from the others'"
             print_event(note)
+        for line in protections:
+            print_event(line)
         self._print_choice()
         stack.callback(self._party.close)
         if self.party.own is not None and not self.is_over:
@@ -908,7 +910,7 @@ class ServerTransport:
         if self._end.cut_passes and not self._script.was_interrupted:
             self.warn(self._end.describe_cut_passes(self._made))
         if self.is_over and not self._script.was_interrupted:
-            self._script.uses.finish(all_save=False, steps=self._script.clock.time)
+            self._script.uses.finish(all_save=False, steps=self._script.clock.get_length())
         if self._parts.compute_frozen_checksum() != self._parts.setup.frozen:
             self.warn("parameters that no optimizer of the loop trains have changed; each worker keeps its own")
 
