@@ -164,7 +164,7 @@ def train_privately(
         work = replace(work, orders=private.prepend_placeholder(batches), batch="full", scheduler_steps=work.schedule)
         # An example shifts the dropout masks of those after it, so the masks must be as secret as the sampling.
         seed = privacy.randomness("forward", client, round, *work.stream)(8)
-        with gradient.seed_temporarily(int.from_bytes(seed, "big")):
+        with gradient.seed_temporarily(int.from_bytes(seed, "big"), "private training"):
             trained = train(private, gradient.layout, work, find_gpu(gradient))
         if noise:  # the loss has none, and an algorithm could put it into its update
             return replace(trained, loss=0.0)

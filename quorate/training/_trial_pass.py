@@ -5,16 +5,15 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from quorate.core import global_generators
+from quorate.core._other_generators import seed_others
 from quorate.core.memory import is_large, scale_size
 from quorate.training._saved_state import (
     Saved,
@@ -56,9 +55,7 @@ def isolate(
         stack.enter_context(_preserve_registration(modules, parameters))
         stack.enter_context(_preserve_values(tensors, _list_written(module, changing)))
         stack.enter_context(global_generators.seed_temporarily(seed, device))
-        stack.callback(global_generators.restore, global_generators.states())
-        np.random.seed(seed % 2**32)
-        random.seed(seed)
+        stack.enter_context(seed_others(seed))
         yield
 
 

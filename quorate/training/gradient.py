@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 import torch
 from torch import Tensor, nn
 
+from quorate.core._other_generators import PassSeeding
 from quorate.core._torch_internals import AnyBatchNorm
 from quorate.core.errors import QuorateError, QuorateWarning
-from quorate.core.global_generators import Drawn, seed_temporarily
+from quorate.core.global_generators import Drawn
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.core.memory import is_large
 from quorate.core.missing_gradients import set_marks
@@ -244,6 +245,7 @@ class Gradient:
         self.rollback = Rollback(objective)
         """Restores the attributes of the model and its loss after a pass that is discarded or repeated."""
         self.stochastic = False
+        self._seeding = PassSeeding()
         """Whether the module draws random numbers; known after `probe`."""
 
     def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
@@ -308,9 +310,13 @@ class Gradient:
                 view.add_(piece, alpha=-lr)
         return loss
 
-    def seed_temporarily(self, seed: int) -> AbstractContextManager[Drawn]:
-        """Return a context that seeds torch's generators for the model's device, and restores them on exit."""
-        return seed_temporarily(seed, self._parameters[0].device)
+    def seed_temporarily(self, seed: int, kind: str = "gradient") -> AbstractContextManager[Drawn]:
+        """Return a context that seeds the global generators for the model's device, and restores them on exit.
+
+        Args:
+            kind: a name for the code that runs within the context, if that is not the whole model with its loss.
+        """
+        return self._seeding.seed(kind, seed, self._parameters[0].device)
 
     @contextmanager
     def isolate(self, parameters: Tensor, seed: int = 0) -> Iterator[None]:
@@ -378,7 +384,7 @@ class Gradient:
             if weights.need_forward:
                 self._prepare(parameters, batch)
                 stack.enter_context(self.rollback.discard())
-                stack.enter_context(self.seed_temporarily(batch.seed))  # it may draw its mask
+                stack.enter_context(self.seed_temporarily(batch.seed, "count"))  # it may draw its mask
             for indices, stream in self.divide(batch):
                 x, y = self._load_samples(indices, batch.rand, stream)
                 kept += sum(each.nbytes for each in find_tensors((x, y)))

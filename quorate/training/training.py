@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from quorate.core._other_generators import seed_others
 from quorate.core.device_time import finish
 from quorate.core.devices import move_model
 from quorate.core.errors import QuorateError
@@ -129,7 +130,8 @@ class Training:
 
     def _build_model(self, device: torch.device | str) -> nn.Module:
         """Build the model, with its initial parameters and buffers."""
-        with seed_temporarily(self.rand.fold("model").seed, device):
+        seed = self.rand.fold("model").seed
+        with seed_temporarily(seed, device), seed_others(seed):
             model = build_model(self.task.model)
             if any(is_lazy(each) for each in (*model.parameters(), *model.buffers())):
                 from quorate.training.initial_weights import initialize_lazy_modules
@@ -413,7 +415,8 @@ class Training:
         if not len(self.task.test):
             return {}, {"test data": "there are none"}
         try:
-            return self._measure(parameters)
+            with seed_others(0):  # torch's generators are seeded for each batch
+                return self._measure(parameters)
         except QuorateError as error:
             return {}, {"test data": error.problem}
         except Exception as error:  # of the data set

@@ -199,11 +199,11 @@ class GroupPasses(PartPasses):
             )
             await self.node.compute(self.stage.weight_gradient, one, total, later, samples=cost)
 
-    async def outputs(self, part: int, parameters: Tensor, x: Any, *, samples: float) -> Tensor:
+    async def outputs(self, part: int, parameters: Tensor, x: Any, batch: int, *, samples: float) -> Tensor:
         """Compute a part's outputs without saving passes, summing those of sharded segments over the group."""
         for number, segment in self._segments(part):
             cost = samples * self._work[number]
-            x = await self.node.compute(self.stage.outputs, number, parameters, x, samples=cost)
+            x = await self.node.compute(self.stage.outputs, number, parameters, x, batch, samples=cost)
             if segment.is_divided:
                 x = await self.group.all_reduce(x.clone())
         return x  # type: ignore[no-any-return]

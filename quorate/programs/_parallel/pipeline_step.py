@@ -233,7 +233,7 @@ class StageWorker:
         self.stage.adopt(parameters)
         await self._sync_tied_weights(step)
         outputs, targets = list[Tensor](), list[Any]()
-        for x, y in test.batches(_TEST_BATCH):
+        for batch, (x, y) in enumerate(test.batches(_TEST_BATCH)):
             for part in range(last + 1):
                 if self.holders[part] != node.rank:
                     continue
@@ -243,7 +243,7 @@ class StageWorker:
                     else await self._receive(part - 1, part, self._empty_output(part - 1, len(y)), step, _TEST)
                 )
                 cost = _COSTS[Kind.FORWARD] * self.shares[part] * len(y)
-                output = await self.passes.outputs(part, parameters, given, samples=cost)
+                output = await self.passes.outputs(part, parameters, given, batch, samples=cost)
                 if part != last:
                     self._send(part + 1, output, step, _TEST)
                 elif node.rank:

@@ -154,13 +154,14 @@ class ShardedModel:
         batches = iter(test.batches(_TEST_BATCH) if len(test) else ())  # they may be smaller than that
         while taken := list(islice(batches, node.size)):
             first = len(targets)
+            batch = first + node.rank
             targets += [y for _, y in taken]
             x = taken[node.rank][0] if node.rank < len(taken) else None
             for number in range(last + 1):
                 parameters, tied = await self._gather_part(shares, number)
                 if x is not None:
                     cost = _FORWARD * self._work[number] * len(taken[node.rank][1])
-                    x = await node.compute(self.parts[number].outputs, parameters, tied, x, samples=cost)
+                    x = await node.compute(self.parts[number].outputs, parameters, tied, x, batch, samples=cost)
                 del parameters, tied
                 self._free([number + 1] if number < last else [])
             if node.rank:

@@ -125,12 +125,12 @@ class PartyBatch:
             outputs = list[Tensor]()
             if part is not None:
                 samples = FORWARD * part.share * len(x)
-                outputs.append(await node.compute(part.outputs, parameters[:split], x, samples=samples))
+                outputs.append(await node.compute(part.outputs, parameters[:split], x, place, samples=samples))
             if node.rank:
                 await self._send(outputs[0], step, TEST_ACTIVATIONS, secret.fold("test noise", step, place))
                 continue
             for rank, its in self._senders.items():
                 outputs.append(await self.channel.receive(rank, its.output_like(len(x)), step, TEST_ACTIVATIONS))
             joined, samples = torch.cat(outputs, dim=1), FORWARD * top.share * len(x)
-            found.append(await node.compute(top.outputs, parameters[split:], joined, samples=samples))
+            found.append(await node.compute(top.outputs, parameters[split:], joined, place, samples=samples))
         return self.training.measure_outputs(torch.cat(found), self.rows.test_y)[0] if found else {}

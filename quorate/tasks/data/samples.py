@@ -35,8 +35,9 @@ from torch.utils.data import (
     default_convert,
 )
 
+from quorate.core._other_generators import preserve_others
 from quorate.core.errors import DataError, QuorateWarning
-from quorate.core.global_generators import restore, states
+from quorate.core.global_generators import preserve_rng_state
 from quorate.core.prng import Rand
 from quorate.tasks.data import CompactData, Data, to_device
 from quorate.tasks.data.rows import TARGETS as TARGETS
@@ -570,19 +571,8 @@ def _preserve_random_state() -> Iterator[Callable[[], bool]]:
     Yields:
         A function that returns whether NumPy's or Python's generator has been used since entry.
     """
-    before = states()
-    of_numpy: Any = before[1]
-
-    def has_state_changed() -> bool:
-        """Return whether NumPy's or Python's global random generator was used since the context was entered."""
-        now: Any = np.random.get_state()  # name, keys, position and more
-        same = now[2:] == of_numpy[2:] and np.array_equal(now[1], of_numpy[1])
-        return not same or random.getstate() != before[2]
-
-    try:
-        yield has_state_changed
-    finally:
-        restore(before)
+    with preserve_rng_state("cpu"), preserve_others() as has_drawn:
+        yield has_drawn
 
 
 def _estimate_bytes(value: Any) -> int:

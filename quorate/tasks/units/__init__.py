@@ -9,6 +9,7 @@ from typing import Protocol
 import torch
 from torch import nn
 
+from quorate.core._other_generators import seed_others
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.prng import Rand
@@ -47,8 +48,10 @@ class Units:
         seed, found = Rand(torch.initial_seed()), dict[str, nn.Module]()
         with preserve_rng_state("cpu"):
             for name in names:
-                torch.default_generator.manual_seed(seed.fold("unit", name).seed)
-                found[name] = self.builders[name]()
+                own = seed.fold("unit", name).seed
+                torch.default_generator.manual_seed(own)
+                with seed_others(own):
+                    found[name] = self.builders[name]()
         return found
 
 

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from quorate.core._other_generators import seed_others
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_temporarily
@@ -205,7 +206,8 @@ class DividedTraining(Training):
 
     def build(self, names: Collection[str]) -> Chain:
         """Build the named units with their initial parameters, which don't depend on which other units are built."""
-        with seed_temporarily(self.rand.fold("model").seed, self.device):
+        seed = self.rand.fold("model").seed
+        with seed_temporarily(seed, self.device), seed_others(seed):
             if isinstance(self.task.model, Units):
                 chain = build_chain(self.task.model.build(names))
             elif self._graph is not None:

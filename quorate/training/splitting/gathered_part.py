@@ -103,11 +103,11 @@ class GatheredPart:
                 total.flat[-self.layout.buffers :].mul_(self._training.buffer_factor(batch))
             return by_input, total.flat, {alias: self._stage.pop_alias_gradient(alias) for alias in self.tied}
 
-    def outputs(self, parameters: Tensor, tied: Mapping[str, Tensor], x: Any) -> Activations:
-        """Run the part's forward pass for an evaluation, and return its output."""
+    def outputs(self, parameters: Tensor, tied: Mapping[str, Tensor], x: Any, batch: int = 0) -> Activations:
+        """Run the part's forward pass for a numbered batch of an evaluation, and return its output."""
         self._stage.adopt(parameters)
         with self._attach_parameters(parameters, tied):
-            return self._stage.outputs(self._number, parameters, x)
+            return self._stage.outputs(self._number, parameters, x, batch)
 
     def untrained_state(self) -> dict[str, Tensor]:
         """Return the state dict entries of these units that are not trained parameters, by name."""

@@ -16,8 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
+from quorate.core._other_generators import PassSeeding
 from quorate.core.errors import QuorateError
-from quorate.core.global_generators import seed_temporarily
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
@@ -145,6 +145,7 @@ class ModelStage:
         self._owned, self._known = dict[int, list[nn.Parameter]](), set[int]()
         self._alone = dict[int, list[nn.Parameter]]()
         self._stochastic, self._in_place = dict[int, bool](), False
+        self._seeding = PassSeeding()
 
     def initial(self) -> Tensor:
         """Return a flat copy (k,) of the module's current parameters; before training, these are the initial ones."""
@@ -286,7 +287,7 @@ class ModelStage:
     def _run_seeded_unit(self, unit: nn.Module, x: Any, batch: Batch) -> Any:
         """Run a unit with its own random seed, and record whether it draws random numbers."""
         stream = (*batch.stream, self._unit_names[id(unit)])
-        with seed_temporarily(batch._replace(stream=stream).seed, self._training.device) as drawn:
+        with self._seeding.seed(id(unit), batch._replace(stream=stream).seed, self._training.device) as drawn:
             try:
                 with nullcontext() if id(unit) in self._stochastic else Rollback(unit).attempt():
                     found = apply(unit, x)
@@ -423,8 +424,11 @@ class ModelStage:
             self._find_owners(child, owner, called)
 
     @torch.no_grad()
-    def outputs(self, part: int, parameters: Tensor, x: Any) -> Activations:
+    def outputs(self, part: int, parameters: Tensor, x: Any, batch: int = 0) -> Activations:
         """Run one part's forward pass in evaluation mode, and return its output.
+
+        Args:
+            batch: The number of the batch within its evaluation, which seeds the part's random numbers.
 
         Raises:
             TaskError: if the model raises an exception.
@@ -436,7 +440,7 @@ class ModelStage:
         if part and self._in_place:
             x = map_activations(Tensor.clone, x)
         try:
-            with seed_evaluation("part", part, device=self._training.device):
+            with seed_evaluation("part", part, batch, device=self._training.device):
                 for unit in self._units[part]:
                     x = apply(unit, x)
         except QuorateError:

@@ -99,7 +99,7 @@ class ModelPart:
         start = x if self.takes_inputs else x.detach().requires_grad_()
         given = x if self.takes_inputs else start.clone()  # a layer may work in place
         try:
-            with self.gradient.seed_temporarily(batch._replace(stream=(*batch.stream, self.name)).seed):
+            with self.gradient.seed_temporarily(batch._replace(stream=(*batch.stream, self.name)).seed, self.name):
                 if self.no_peek is None:
                     output, penalty = self._apply(views | buffers, given), None
                 else:
@@ -131,15 +131,18 @@ class ModelPart:
         return found
 
     @torch.no_grad()
-    def outputs(self, parameters: Tensor, x: Tensor) -> Tensor:
+    def outputs(self, parameters: Tensor, x: Tensor, batch: int = 0) -> Tensor:
         """Run the part in evaluation mode, and return its output.
+
+        Args:
+            batch: The number of the batch within its evaluation, which seeds the part's random numbers.
 
         Raises:
             TaskError: if a layer raises an exception.
         """
         self.gradient.objective.eval()
         try:
-            with seed_evaluation("part", device=parameters.device):
+            with seed_evaluation("part", self.name, batch, device=parameters.device):
                 return self._apply(self._parameter_views(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
         except QuorateError:
             raise
