@@ -41,6 +41,7 @@ import quorate
 from benchmarks.support.figures import data_folder, figure, run, skip
 from benchmarks.support.forked_machines import FORK
 from benchmarks.support.ordinary_workloads import FILES, Characters, Vae, Workload
+from benchmarks.support.speed_ups import format_with_range
 from quorate import cli
 from quorate.network.identity import provisioning
 
@@ -185,16 +186,18 @@ def compare(name: str, seeds: range) -> None:
     if disturbed.loss > limit:
         limit = max(limit, mean(measure(name, seed, False, 0.9).loss for seed in seeds))
 
-    def record(column: str, value: float, target: float, at_least: bool = False, digits: int = 3) -> None:
+    def record(
+        column: str, values: list[float], target: float | None = None, at_least: bool = False, style: str = ".3f"
+    ) -> None:
         place = {"table": "with replacements, over without", "row": name, "column": column}
-        figure(f"{name}: {column}", value, target, at_least=at_least, text=f"{value:.{digits}f}", **place)
+        text = format_with_range(values, style)
+        figure(f"{name}: {column}", mean(values), target, at_least=at_least, text=text, **place)
 
-    record("held-out loss", disturbed.loss / calm.loss, limit / calm.loss)
-    place = {"table": "with replacements, over without", "row": name, "column": "limit of the loss"}
-    figure(f"{name}: limit of the loss", limit / calm.loss, text=f"{limit / calm.loss:.3f}", **place)
-    record("samples", disturbed.samples / calm.samples, 1.1)
-    record("distinct samples", disturbed.distinct / calm.distinct, 0.95, at_least=True)
-    record("seconds after SIGTERM", max(each.leaving for _, each in pairs), 20, digits=1)
+    record("held-out loss", [each.loss / calm.loss for _, each in pairs], limit / calm.loss)
+    record("limit of the loss", [limit / calm.loss])
+    record("samples", [each.samples / calm.samples for _, each in pairs], 1.1)
+    record("distinct samples", [each.distinct / calm.distinct for _, each in pairs], 0.95, at_least=True)
+    record("seconds after SIGTERM", [max(each.leaving for _, each in pairs)], 20, style=".1f")
 
 
 def main() -> None:
