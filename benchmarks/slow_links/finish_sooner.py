@@ -7,7 +7,11 @@ workloads, among others; see `panel`. QUORATE_DATA names the folder of the data.
 Reading: Eight real processes train each of the [five ordinary scripts](workloads.md#ordinary-scripts) with `"auto"` and
 `split_work`. Their emulated links have a [budget](../benchmarks.md#budget) of 4 bits, and a round trip takes 20 ms. The
 table shows the [speed-up](../benchmarks.md#speed-up) over one machine, and whether the model is [as
-good](../benchmarks.md#as-good). The next section judges the same five workloads by three seeds.
+good](../benchmarks.md#as-good).
+
+Only the first seed is timed. The other two train on loopback with the settings that `"auto"` chose for the first, and
+their speed-ups follow from their numbers of steps. The range of a speed-up therefore leaves out the variation of
+timings, which is larger.
 
 Two cores cannot compute for eight machines, so each step is padded by sleeping, as if a GPU computed it. The workers
 still delay each other when they need the cores at the same time. One machine's padded steps all take equally long, so

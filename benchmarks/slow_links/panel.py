@@ -11,14 +11,14 @@ The rule was fitted on the twelve "fitted" workloads, so their results flatter i
 
 In this section, the change of the metric is relative to one machine's mean over three seeds, and lower is better. The
 limit is the largest such change that is still [as good](../benchmarks.md#as-good), so it also shows how much chance
-alone can do. A change is a mean of three seeds. Where no range follows it, the single seeds were not stored. The first
-table also counts the clear failures: the workloads that end worse than one machine does with only 80 % of its steps.
+alone can do. A change is a mean of three seeds, with their range. The first table also counts the clear failures: the
+workloads that end worse than one machine does with only 80 % of its steps.
 
 The table of constants switches off one constant of the rule at a time, on the workload that needs it. It shows the
 change of the metric and the saving of steps, first with the constant and then without. Only real processes with
 `"synchronous_sgd"` use `averaged_power`, so its row was measured on those.
 
-The last table compares the simulator's forecast with the real process groups of the previous section. The simulator is
+The last table compares the simulator's forecast with real process groups, as in the previous section. The simulator is
 given one machine's measured times for a step and for encoding. Its times are too short, because it knows neither the
 start of the processes, nor that eight of them share two cores.
 """
