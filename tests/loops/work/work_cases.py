@@ -80,7 +80,7 @@ def case_a_latecomer_reaches_the_clock_and_the_speed_up_is_the_measured_one(fold
     assert late.events[-4:] == first.events[-4:]
     assert late.made < first.made - 20
     assert late.decayed == first.decayed
-    speed_up = world.machines[0].lines[-1].rpartition("speed-up of ")[2].partition(". ")[0]
+    speed_up = world.machines[0].lines[-1].rpartition("speed-up of ")[2].split()[0].rstrip(".")
     assert float(speed_up) == pytest.approx(80 / seconds, rel=0.03)
 
 
