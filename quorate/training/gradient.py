@@ -245,8 +245,8 @@ class Gradient:
         self.rollback = Rollback(objective)
         """Restores the attributes of the model and its loss after a pass that is discarded or repeated."""
         self.stochastic = False
-        self._seeding = PassSeeding()
         """Whether the module draws random numbers; known after `probe`."""
+        self._seeding = PassSeeding()
 
     def __call__(self, parameters: Tensor, batch: Batch) -> tuple[float, Tensor]:
         """Compute loss and gradient on one batch.

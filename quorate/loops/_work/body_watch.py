@@ -171,5 +171,6 @@ class BodyWatch:
         code = find_loop(frames[-1])
         for variable in self._copies.look(variables, code, is_ordinary):
             names = () if code is None else find_weighted_names(code.scope)
-            if text := describe_copy(variable, code, names, self._weight.was_read):
+            searched = None if variable in self._copies.trainers else code
+            if text := describe_copy(variable, searched, names, self._weight.was_read):
                 self._warn(text, frames[-1])

@@ -58,7 +58,9 @@ def _list_tensors(value: Any, depth: int = 0) -> Iterator[tuple[int, Tensor]]:
 
 def _is_trainer(variable: Variable, value: Any) -> bool:
     """Return whether an object does more than average, so that its calls must not be repeated."""
-    holds_optimizer = any(issubclass(type(each), Optimizer) for each in read_attributes(value).values())
+    parts = list(read_attributes(value).values())
+    parts += [inner for each in parts for inner in read_attributes(each).values()]
+    holds_optimizer = any(issubclass(type(each), Optimizer) for each in parts)
     return holds_optimizer or variable.text == "self"
 
 
@@ -73,6 +75,8 @@ class CopyWatch:
         self._parameter = min(matrices, key=Tensor.numel, default=None)
         self._sums: dict[Variable, float] = {}
         self._changes: dict[Variable, int] = {}
+        self.trainers: set[Variable] = set()
+        """The variables that lead to copies, but also do other things than update them."""
 
     @property
     def has_copies(self) -> bool:
@@ -107,7 +111,8 @@ class CopyWatch:
         """Return the variables that lead to copies, with their copies.
 
         Several may lead to one copy, and the first should be the one whose method updates it. So those come first that
-        the loop names, and of these `ema` before `ema.module`, and before a `saver` that holds `ema`.
+        the loop names, and of these `ema` before `ema.module`, and before a `saver` that holds `ema`. Trainers
+        come last.
         """
         nodes = () if code is None else ast.walk(code.node)
         named = {ast.unparse(each) for each in nodes if isinstance(each, ast.Name | ast.Attribute)}
@@ -115,9 +120,12 @@ class CopyWatch:
         for variable, value in variables:
             copies = [(depth, each) for depth, each in _list_tensors(value) if self._is_copy(each)]
             if copies:
-                is_candidate = variable.text in named and not _is_trainer(variable, value)
+                if _is_trainer(variable, value):
+                    self.trainers.add(variable)
+                is_named = variable.text in named
+                is_attribute = is_named and variable.text != variable.root
                 nearest = min(depth for depth, _ in copies)
-                rank = (not is_candidate, is_candidate and variable.text != variable.root, nearest)
+                rank = (variable in self.trainers, not is_named, is_attribute, nearest)
                 holders.append((rank, variable, [each for _, each in copies]))
         holders.sort(key=lambda each: each[0])
         return [(variable, copies) for _, variable, copies in holders]

@@ -199,7 +199,7 @@ class GroupPasses(PartPasses):
             )
             await self.node.compute(self.stage.weight_gradient, one, total, later, samples=cost)
 
-    async def outputs(self, part: int, parameters: Tensor, x: Any, batch: int, *, samples: float) -> Tensor:
+    async def outputs(self, part: int, parameters: Tensor, x: Any, batch: int = 0, *, samples: float) -> Tensor:
         """Compute a part's outputs without saving passes, summing those of sharded segments over the group."""
         for number, segment in self._segments(part):
             cost = samples * self._work[number]

@@ -402,8 +402,9 @@ def test_no_other_use_of_a_moving_average_is_taken_for_its_update(lines, advice)
     assert advice in warning
 
 
-def test_a_trainers_step_is_not_taken_for_the_update_of_its_moving_average():
-    text = """
+@pytest.mark.parametrize(("trainer", "named"), [("trainer", "trainer.average"), ("job.trainer", "job")])
+def test_a_trainers_step_is_not_taken_for_the_update_of_its_moving_average(trainer, named):
+    text = f"""
         class Trainer:
             def __init__(self):
                 self.optimizer = torch.optim.SGD(model.parameters())
@@ -411,11 +412,12 @@ def test_a_trainers_step_is_not_taken_for_the_update_of_its_moving_average():
             def train_step(self):
                 step()
                 self.average.lerp_(model.weight.data, 0.02)
-        trainer = Trainer()
+        job = Meter()
+        {trainer} = Trainer()
         for _ in split(range(60)):
-            trainer.train_step()
+            {trainer}.train_step()
         result = 0
     """
     (warning,) = run(text, 3)[1]
-    assert warning.startswith("`trainer.average` follows the weights")
+    assert warning.startswith(f"`{named}` follows the weights")
     assert "train_step" not in warning

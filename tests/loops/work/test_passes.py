@@ -8,12 +8,13 @@ from itertools import islice
 import pytest
 from torch.optim.lr_scheduler import StepLR
 
+import quorate
 from quorate.core.errors import QuorateError
 from quorate.loops._work.items import Counts, Items
 from quorate.loops._work.passes import Passes
 from quorate.loops._work.stops import INDEX, STEPS, LoopSource, Stop
 from quorate.loops._work.weights import Weight
-from tests.loops.work.stand_ins import Link, SlowLink, Worker
+from tests.loops.work.stand_ins import Link, SlowLink, Worker, run_script
 
 PLAIN = LoopSource([], is_read=True)
 
@@ -315,3 +316,11 @@ def test_a_call_under_a_condition_is_not_repeated_although_each_iteration_meets_
         if position % 5 == 4:
             script.schedulers[0].step()
     assert script.schedulers[0].last_epoch == 12
+
+
+@pytest.mark.parametrize(("header", "length"), [("split(range(40))", 40), ("zip(split(range(400)), range(40))", None)])
+def test_only_a_loop_that_follows_the_clock_has_a_known_length(header, length):
+    worker = Worker()
+    with worker.open():
+        run_script(f"for _ in {header}:\n    worker.step()", {"worker": worker, "split": quorate.split_work})
+    assert worker.clock.get_length() == length
