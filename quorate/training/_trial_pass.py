@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from quorate.core import global_generators
-from quorate.core._other_generators import seed_others
+from quorate.core._model_draws import seed_others
 from quorate.core.memory import is_large, scale_size
 from quorate.training._saved_state import (
     Saved,

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self, cast
 import torch
 from torch import Tensor, nn
 
-from quorate.core._other_generators import PassSeeding
+from quorate.core._model_draws import PassSeeding
 from quorate.core._torch_internals import AnyBatchNorm
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.global_generators import Drawn

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from quorate.core._other_generators import seed_others
+from quorate.core._model_draws import seed_others
 from quorate.core.device_time import finish
 from quorate.core.devices import move_model
 from quorate.core.errors import QuorateError

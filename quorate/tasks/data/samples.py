@@ -35,7 +35,7 @@ from torch.utils.data import (
     default_convert,
 )
 
-from quorate.core._other_generators import preserve_others
+from quorate.core._model_draws import preserve_others
 from quorate.core.errors import DataError, QuorateWarning
 from quorate.core.global_generators import preserve_rng_state
 from quorate.core.prng import Rand

@@ -8,13 +8,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from quorate.core._model_draws import seed_evaluation
 from quorate.core._precision import HALF_DTYPES, use_precision
 from quorate.core.errors import QuorateError
 from quorate.core.normalizer import IGNORED
 from quorate.core.prng import Rand
 from quorate.tasks import Data, own_loss
 from quorate.tasks.data import to_device
-from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import isolate
 from quorate.training.gradient import Objective, TaskError, apply, describe_exception
 from quorate.training.losses.loss_calls import LossCalls

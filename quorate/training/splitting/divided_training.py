@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from quorate.core._other_generators import seed_others
+from quorate.core._model_draws import seed_others
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm, count_writes
 from quorate.core.errors import RecipeError
 from quorate.core.global_generators import seed_temporarily

@@ -16,13 +16,12 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from quorate.core._other_generators import PassSeeding
+from quorate.core._model_draws import PassSeeding, seed_evaluation
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
 from quorate.tasks.data import to_device
 from quorate.tasks.units import Chain, tie
-from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import Rollback
 from quorate.training.gradient import (
     Batch,

@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from quorate.core._model_draws import seed_evaluation
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.tasks.data import to_device
-from quorate.training._evaluation_draws import seed_evaluation
 from quorate.training._trial_pass import isolate
 from quorate.training.distance_correlation import DistanceCorrelationLoss
 from quorate.training.gradient import Batch, Gradient, TaskError, apply, describe_exception, require_finite

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from quorate.core._other_generators import PassSeeding
+from quorate.core._model_draws import PassSeeding
 from quorate.core.global_generators import seed_all_temporarily
 from quorate.core.prng import Rand
 from quorate.tasks.partitions.iid import iid

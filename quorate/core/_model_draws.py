@@ -1,19 +1,21 @@
-"""The global generators of NumPy and Python, from which a model or a loss may draw besides torch's.
+"""Seeds the random numbers that a model or a loss draws, in training and in evaluations.
 
-Mixup usually draws from NumPy's generator, and LayerDrop from Python's.
+"The others" are the global generators of NumPy and Python, besides torch's. Mixup usually draws from NumPy's, and
+LayerDrop from Python's.
 """
 
 from __future__ import annotations
 
 import random
 from collections.abc import Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import numpy as np
 import torch
 
 from quorate.core.global_generators import Drawn, seed_temporarily
+from quorate.core.prng import Rand
 
 
 def _read_states() -> tuple[Any, Any]:
@@ -45,6 +47,15 @@ def seed_others(seed: int) -> Iterator[None]:
         np.random.seed(seed % 2**32)
         random.seed(seed)
         yield
+
+
+def seed_evaluation(*names: str | int, device: torch.device | str = "cpu") -> AbstractContextManager[Drawn]:
+    """Return a context in which torch's generators depend only on `names`, and which restores them on exit.
+
+    A variational autoencoder draws even in evaluation mode. The run's seed is left out, so that equal weights get equal
+    metrics in every run.
+    """
+    return seed_temporarily(Rand(0).fold("evaluation", *names).seed, device)
 
 
 class PassSeeding:
