@@ -19,6 +19,7 @@ from quorate.engines.processes.sockets import connected_sockets, duplicate, peer
 T = TypeVar("T")
 
 REPLY_TIMEOUT = 1.0  # seconds for a reply of the lighthouse or the store
+_DNS_RETRY = 5.0  # seconds after which the system's resolver repeats a lost query
 
 
 class Unreachable(RunError):
@@ -53,8 +54,9 @@ def connect(address: str) -> Store:
     try:
         with socket.create_connection((host, int(port)), timeout=REPLY_TIMEOUT):
             pass
+        # `TCPStore` asks DNS for the name of each address that it connects to, even for that of the loopback.
         store = with_timeout(
-            3 * REPLY_TIMEOUT,
+            3 * REPLY_TIMEOUT + _DNS_RETRY,
             lambda: TCPStore(host, int(port), is_master=False, timeout=duration(3 * REPLY_TIMEOUT)),
         )
     except ConnectionRefusedError as error:

@@ -5,6 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 
 import pytest
+from torch.distributed import TCPStore
 
 from quorate.core.errors import QuorateError, RunError
 from quorate.engines.elastic.membership import FAILURE_TIMEOUT, LEASE, Coordinator, Epoch, Membership, QuorumLost
@@ -125,6 +126,15 @@ def test_a_coordinator_that_has_ended_is_named():
     del coordinator
     with pytest.raises(Unreachable, match=rf"the coordinator of the elastic run at {address} has ended"):
         connect(address)
+
+
+def test_a_lost_dns_query_does_not_make_the_coordinator_unreachable(coordinator, monkeypatch):
+    def open_store_late(*arguments, **settings):
+        time.sleep(5)  # the default `timeout` of resolv.conf(5)
+        return TCPStore(*arguments, **settings)
+
+    monkeypatch.setattr("quorate.engines.elastic.store_client.TCPStore", open_store_late)
+    assert connect(coordinator.address).get("first") == b"2"
 
 
 @pytest.mark.parametrize("address", ["", "host", "host:", ":1", "host:0", "host:99999", "host:-1"])
