@@ -58,6 +58,14 @@ def seed_evaluation(*names: str | int, device: torch.device | str = "cpu") -> Ab
     return seed_temporarily(Rand(0).fold("evaluation", *names).seed, device)
 
 
+@contextmanager
+def seed_part_evaluation(part: str | int, batch: int, device: torch.device | str) -> Iterator[None]:
+    """Seed all global generators while a part of a split model evaluates a batch."""
+    seed = Rand(0).fold("evaluation", "part", part, batch).seed
+    with seed_temporarily(seed, device), seed_others(seed):
+        yield
+
+
 class PassSeeding:
     """Seeds the passes of a model.
 

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 
-from quorate.core._model_draws import PassSeeding, seed_evaluation
+from quorate.core._model_draws import PassSeeding, seed_part_evaluation
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import empty_sum
@@ -439,7 +439,7 @@ class ModelStage:
         if part and self._in_place:
             x = map_activations(Tensor.clone, x)
         try:
-            with seed_evaluation("part", part, batch, device=self._training.device):
+            with seed_part_evaluation(part, batch, self._training.device):
                 for unit in self._units[part]:
                     x = apply(unit, x)
         except QuorateError:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
-from quorate.core._model_draws import seed_evaluation
+from quorate.core._model_draws import seed_part_evaluation
 from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.layout import Layout, copy_to_buffer
 from quorate.tasks.data import to_device
@@ -142,7 +142,7 @@ class ModelPart:
         """
         self.gradient.objective.eval()
         try:
-            with seed_evaluation("part", self.name, batch, device=parameters.device):
+            with seed_part_evaluation(self.name, batch, parameters.device):
                 return self._apply(self._parameter_views(parameters) | self._buffers(parameters), x)  # type: ignore[no-any-return]
         except QuorateError:
             raise

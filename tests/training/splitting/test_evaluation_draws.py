@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from dataclasses import replace
 from functools import partial
 
@@ -28,8 +29,15 @@ class Noise(nn.Module):
         return x + torch.randn_like(x)
 
 
-@pytest.mark.parametrize("program", [pipeline, partial(sharded_sgd, shards="parameters")], ids=["pipeline", "sharded"])
-def test_no_two_rows_get_the_same_noise(program):
+class PythonNoise(nn.Module):
+    def forward(self, x):
+        return x + random.random()
+
+
+PROGRAMS = {"pipeline": pipeline, "sharded": partial(sharded_sgd, shards="parameters")}
+
+
+def evaluate(program, noise):
     seen = []
 
     def keep_outputs(output, _):
@@ -37,10 +45,20 @@ def test_no_two_rows_get_the_same_noise(program):
         return 0.0
 
     def make_model():
-        return nn.Sequential(nn.Linear(2, 2), Noise(), nn.Linear(2, 2))
+        return nn.Sequential(nn.Linear(2, 2), noise(), nn.Linear(2, 2))
 
     data = Data(torch.zeros(ROWS, 2), torch.zeros(ROWS, 2))
     task = replace(Task(make_model, functional.mse_loss, data, data), metrics={"kept": keep_outputs})
     training = DividedTraining(task, iid, 1 if program is pipeline else 2, Rand(0))
     simulate(partial(program, training=training, exchange=Exchange(), optimizer=ADAM, steps=1, batch=8), 2)
-    assert len(seen[-1].unique(dim=0)) == ROWS
+    return seen[-1]
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_no_two_rows_get_the_same_noise(name):
+    assert len(evaluate(PROGRAMS[name], Noise).unique(dim=0)) == ROWS
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_draws_from_pythons_generator_are_repeatable(name):
+    assert torch.equal(evaluate(PROGRAMS[name], PythonNoise), evaluate(PROGRAMS[name], PythonNoise))
