@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack
 from functools import partial
@@ -13,8 +12,9 @@ from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer, optimization
 
 from quorate.core._library_versions import require_attributes, require_version
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.integrations._epochs import Epochs, Interval
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops._work.loaders import find_length
 from quorate.loops.script._hooks import replace_attributes
 
@@ -30,7 +30,7 @@ def _require_splittable(trainer: Trainer) -> None:
             'train_sampling_strategy="group_by_length"',
         )
     if args.data_seed not in (None, args.seed):
-        warnings.warn("with `split_work`, `seed` orders the data, and not `data_seed`", QuorateWarning, stacklevel=4)
+        warn_in_script("with `split_work`, `seed` orders the data, and not `data_seed`")
     if hasattr(args, "num_generations"):
         raise QuorateError(
             f"`{type(trainer).__name__}` shares its generations among processes and steps, so no batch can be skipped",

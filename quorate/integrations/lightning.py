@@ -8,7 +8,6 @@ Launchers, samplers, logging and precision plugins are those of Lightning's `DDP
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from datetime import timedelta
@@ -19,10 +18,11 @@ import torch
 import torch.distributed as dist
 
 from quorate.core._library_versions import is_older, require_attributes
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.integrations._epochs import must_stop, require_flag
 from quorate.loops._log import log_numbers
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
 from quorate.loops.group.joining import join_processes
 from quorate.loops.group.loop_checkpoints import KEY
@@ -268,11 +268,9 @@ class QuorateStrategy(ShardingStrategy):
         with ExitStack() as stack:
             stack.enter_context(_without_inference_mode())
             if trainer.interrupted:
-                warnings.warn(
+                warn_in_script(
                     "training was interrupted, so the checkpoint holds the model and optimizer of rank 0 only, not the "
-                    "workers' average; resume from a regular checkpoint to repeat the run exactly",
-                    QuorateWarning,
-                    stacklevel=2,
+                    "workers' average; resume from a regular checkpoint to repeat the run exactly"
                 )
             elif self.loop is not None and self._is_requeued:
                 stack.enter_context(self.loop.common() if trainer.is_global_zero else nullcontext())

@@ -24,6 +24,7 @@ from quorate.core._library_versions import OLDEST, require_attributes, require_v
 from quorate.core._torch_internals import AnyBatchOrInstanceNorm
 from quorate.core.errors import QuorateWarning, RecipeError
 from quorate.core.global_generators import seed_all_temporarily
+from quorate.loops._script_warnings import warn_in_script
 from quorate.tasks import Task
 from quorate.tasks.own_training import own_training
 
@@ -250,7 +251,10 @@ class _Rounds:
         for each in caught:
             if (text := str(each.message)) not in self.warned:
                 self.warned.add(text)
-                warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
+                if each.category is QuorateWarning:
+                    warn_in_script(text)
+                else:
+                    warnings.warn_explicit(each.message, each.category, each.filename, each.lineno)
 
 
 @contextmanager
@@ -295,7 +299,7 @@ def _check_remaining_schedule(trainer: Any) -> None:
         if isinstance(scheduler, OneCycleLR) and scheduler.last_epoch >= scheduler.total_steps:
             raise RecipeError(f"{problem} it has no steps left", _LONGER)
         if not any(group["lr"] for group in scheduler.optimizer.param_groups):
-            warnings.warn(QuorateWarning(f"{problem} its learning rate is 0; {_LONGER}"), stacklevel=2)
+            warn_in_script(f"{problem} its learning rate is 0; {_LONGER}")
 
 
 def _list_optimizers(trainer: Any) -> list[Any]:

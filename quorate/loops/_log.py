@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from numbers import Real
 from typing import Any
@@ -10,7 +9,8 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
+from quorate.loops._script_warnings import warn_in_script
 
 _LONGEST_NAME = 64
 _DROPPED: set[str] = set()  # the names of frameworks' values that have had a warning
@@ -63,7 +63,7 @@ def _warn_late(values: Mapping[str, float | Tensor]) -> None:
         f"this worker has left its federation, so the server does not show {names}; log it before"
         " `with quorate.distributed(...)` or the trainer's loop ends"
     )
-    warnings.warn(QuorateWarning(text), stacklevel=3)
+    warn_in_script(text)
 
 
 def is_name(name: object) -> bool:
@@ -91,5 +91,5 @@ def log_numbers(values: Mapping[str, Any]) -> None:
             why = "it is not one number"
             if not is_name(name):
                 why = f"a name has 1 to {_LONGEST_NAME} printable characters"
-            warnings.warn(QuorateWarning(f"the federation's server does not show {name!r}: {why}"), stacklevel=2)
+            warn_in_script(f"the federation's server does not show {name!r}: {why}")
     log(taken)

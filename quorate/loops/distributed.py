@@ -5,7 +5,6 @@ from __future__ import annotations
 import inspect
 import os
 import re
-import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -17,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from quorate.core.errors import QuorateError, QuorateWarning, RecipeError
+from quorate.core.errors import QuorateError, RecipeError
 from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
@@ -25,6 +24,7 @@ from quorate.exchange.codecs import Codec
 from quorate.loops._parties.metrics import pool_within
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops._work.work import Work
 from quorate.loops.group._machine_mesh import list_machines
 from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
@@ -46,11 +46,9 @@ def _warn_unless_entered(function: Callable[_P, _C]) -> Callable[_P, _C]:
 
     def check(generator: Any) -> None:
         if inspect.getgeneratorstate(generator) == inspect.GEN_CREATED:
-            warnings.warn(
+            warn_in_script(
                 "`quorate.distributed(...)` has no effect without `with`, so each process trains alone;"
-                " write `with quorate.distributed(...):` around the loop",
-                QuorateWarning,
-                stacklevel=3,
+                " write `with quorate.distributed(...):` around the loop"
             )
 
     @wraps(function)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,13 +16,14 @@ import torch.distributed as dist
 
 from quorate.core import registry
 from quorate.core._program_traits import get_traits
-from quorate.core.errors import QuorateWarning, RecipeError, suggestion
+from quorate.core.errors import RecipeError, suggestion
 from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._default_feedback import with_error_feedback
 from quorate.exchange.exchange import Exchange
 from quorate.loops._parties.party import read_own_data
+from quorate.loops._script_warnings import warn_in_script
 from quorate.programs import make_plan
 from quorate.runs.recipe import builders, schema
 
@@ -60,7 +60,7 @@ class LoopSettings:
             settings = {key: value for key, value in program.items() if key != "name"} | settings
             program = str(program.get("name"))
         for name in _OF_LOOP.keys() & settings.keys():
-            warnings.warn(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}", QuorateWarning, stacklevel=5)
+            warn_in_script(f"`{name}` has no effect in your own loop: {_OF_LOOP[name]}")
             del settings[name]
         self._facts = {
             "the program": _canonical_text(program),

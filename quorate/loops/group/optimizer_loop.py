@@ -10,7 +10,6 @@ The gradients are exchanged when they are first read after `backward()`: by clip
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from functools import partial, reduce
@@ -24,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from quorate.core._flat_views import FlatView, materialize
 from quorate.core._program_traits import get_traits
 from quorate.core._torch_internals import call_after_backward, count_writes, get_backward_pass_id
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
 from quorate.core.trees import Tree
@@ -33,6 +32,7 @@ from quorate.engines.processes.coroutines import drive
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.exchange import Exchange
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.group._common_draws import CommonDraws
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_exchange import GradientExchange
@@ -178,11 +178,9 @@ class OptimizerLoop:
             return [(get_local(each), values[name]) for name, each in tensors.items() if name not in loaded]
         if self.has_own_model() and not self._has_warned_of_own_model:
             self._has_warned_of_own_model = True
-            warnings.warn(
+            warn_in_script(
                 f"after step {self.steps}, `{self.name or 'this program'}` has no common model, so `loop.common()`"
-                " shows this worker's own; `loop.averaged()` on all processes gives their average",
-                QuorateWarning,
-                stacklevel=2,
+                " shows this worker's own; `loop.averaged()` on all processes gives their average"
             )
         return []
 
@@ -462,11 +460,9 @@ class OptimizerLoop:
         equalize_optimizer(self.training.layers, replicas, self.training.written_keys, averages=False)
         self._draws.expect_draws()
         if replicas.node.rank == 0:
-            warnings.warn(
+            warn_in_script(
                 "equal gradients have given the workers different weights, as with an optimizer that also uses its"
-                " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found",
-                QuorateWarning,
-                stacklevel=2,
+                " worker's own loss or Hessian; all continue from those of rank 0 whenever that is found"
             )
 
     def compare_rates(self) -> None:
@@ -532,14 +528,12 @@ class OptimizerLoop:
         self._skipped += 1
         if self._skipped >= max(3, self.steps / 3):  # a loop may skip a bad step now and then
             self._has_warned_of_skip = True
-            warnings.warn(
+            warn_in_script(
                 "the loop often reads gradients and computes new ones without `optimizer.step()` in between, which"
                 f" `{self.name or 'this program'}` counts as a step, so it may synchronise there;"
                 " unless it skips steps on purpose,"
                 " read gradients only after the last `backward()` of a step, or use `synchronous_sgd`."
-                " An optimizer that is created within the `with` needs a `with` of its own",
-                QuorateWarning,
-                stacklevel=2,
+                " An optimizer that is created within the `with` needs a `with` of its own"
             )
 
     def _replace_gradients(self, unless: Tensor | None) -> None:

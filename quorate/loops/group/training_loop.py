@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -12,10 +11,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops._parties.party import read_own_data
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.group._loads import find_share
 from quorate.loops.group._meetings import Meetings
 from quorate.loops.group._transport import GroupTransport
@@ -169,11 +169,7 @@ class DistributedLoop(Loop):
             self._warn_of_absence("`loop.synchronize()`", "has no effect")
 
     def _warn_of_absence(self, what: str, effect: str) -> None:
-        warnings.warn(
-            f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line",
-            QuorateWarning,
-            stacklevel=3,
-        )
+        warn_in_script(f"{what} {effect}, since not all processes call it: some have left the loop, or skip that line")
 
     def average_copy(self, model: Any) -> None:
         """Average a copy of the model over the workers, in place. All processes must call this.

@@ -6,7 +6,6 @@ The garbage collector does not list objects that are older than a `gc.freeze()`.
 from __future__ import annotations
 
 import gc
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -18,7 +17,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import DataLoader, Sampler
 
 from quorate.core._torch_internals import LoaderIterator
-from quorate.core.errors import QuorateWarning
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._reachable import list_reachable
 
 INNER_OPTIMIZERS = ("optimizer", "_optimizer", "base_optimizer", "_base_optimizer", "original_optimizer")
@@ -44,11 +43,9 @@ def _find(base: type, is_wanted: Callable[[Any], bool], remedy: str) -> list[Any
             if is_wanted(each):
                 found.append(each)
         except Exception as error:  # it may be any subclass, and half constructed
-            warnings.warn(
+            warn_in_script(
                 f"the search for `{base.__name__}` objects leaves out a `{type(each).__name__}`, which has raised"
-                f" {error!r}; if the loop uses it, {remedy}",
-                QuorateWarning,
-                stacklevel=2,
+                f" {error!r}; if the loop uses it, {remedy}"
             )
     return found
 

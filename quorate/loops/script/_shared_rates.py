@@ -6,7 +6,6 @@ within `optimizer.step()` alone.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Iterable, Sequence
 from functools import cached_property
 from math import inf, isclose
@@ -16,7 +15,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._host_copies import copy_to_host, mark_copies
-from quorate.core.errors import QuorateWarning
+from quorate.loops._script_warnings import warn_in_script
 
 _ROUNDING = 1e-6  # processors may round a cosine differently
 _NEAR = 0.1  # the relative difference of two rates of a smooth schedule that are a few steps apart
@@ -181,12 +180,10 @@ class SharedRates:
         if other is not None and self._apart > self.patience and rank == 0 and not self._has_warned:
             self._has_warned = True
             its, common = describe_difference(rows[other], rows[0])
-            warnings.warn(
+            warn_in_script(
                 f"rank {other} has the learning rate {its}, but rank 0 has {common}; all workers now follow rank 0,"
                 " though the others' scripts see their own rates. Give a scheduler the same metric, and load the same"
-                " checkpoint, on all processes",
-                QuorateWarning,
-                stacklevel=2,
+                " checkpoint, on all processes"
             )
 
     def compare_queued(self, gathered: Sequence[Tensor], rank: int) -> None:

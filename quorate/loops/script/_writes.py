@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
@@ -10,7 +9,7 @@ import torch
 from torch import Tensor
 
 from quorate.core._torch_internals import count_writes, sum_magnitudes_of_each
-from quorate.core.errors import QuorateWarning
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script.sharding import get_local, is_sharded
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
@@ -119,9 +118,7 @@ class Writes:
                 f"streaming takes for progress and scales to {1 / self._stretch:.0%};"
                 ' use "streaming_sgd" without `lookahead` and `adaptive_rate`'
             )
-        warnings.warn(
+        warn_in_script(
             f"`{name}` was changed outside the optimizer after step {step}, which {effect}, or, in a process group,"
-            " `load_state_dict` to continue from other weights",
-            QuorateWarning,
-            stacklevel=3,
+            " `load_state_dict` to continue from other weights"
         )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -12,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core._torch_internals import tree_leaves
-from quorate.core.errors import QuorateWarning
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._checksums import compute_checksum
 from quorate.loops.script._hooks import Hook as _Hook  # models that version 0.4 has pickled refer to this name
 from quorate.loops.script.sharding import get_local
@@ -68,9 +67,7 @@ class FirstBatch:
         found = everyone.gather_numbers([self._compute_checksum(parameters)])
         are_equal = len(found) > 1 and found[0] != [0] and all(each == found[0] for each in found)
         if are_equal and remedy and everyone.node.rank == 0:
-            warnings.warn(
+            warn_in_script(
                 f"all {len(found)} processes have computed the same first batch, so they duplicate each other's work;"
-                f" {remedy}",
-                QuorateWarning,
-                stacklevel=2,
+                f" {remedy}"
             )
