@@ -161,8 +161,9 @@ def restart_loading(iterator: Any) -> None:
         iterator.__init__(loader)
 
 
-def stop_loading(iterator: Any, loader: Any) -> None:
-    """End the processes of a `DataLoader`'s iterator, even persistent ones."""
+def redirect_loading(iterator: Any, loader: Any, load: Callable[[], Any]) -> None:
+    """Let a `DataLoader`'s iterator yield the results of a function, and end its processes, even persistent ones."""
+    iterator._next_data = load
     if iterator._num_workers:
         iterator._shutdown_workers()
         loader._iterator = None

@@ -6,7 +6,6 @@ dealt out in turn, and so is seen whole.
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import random
 from collections import deque
@@ -163,7 +162,7 @@ class Items:
         self._marks: Marks = deque()
         self._stream: Stream | None = None
         self._iterator: Iterator[Any]
-        self.shares_first = inspect.isgenerator(iterable)
+        self.shares_first = source.is_new_generator
         """Whether all processes get the first item; a generator may fail if it goes on before the body has run."""
         if has_indices(iterable):
             self._iterator = _load_own_batches(iterable, place, number, self._marks)

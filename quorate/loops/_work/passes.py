@@ -11,6 +11,7 @@ from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
 from quorate.loops._work.own_bars import OwnBars
 from quorate.loops._work.own_counts import WEIGHT
+from quorate.loops._work.progress import Rest
 from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.report import TimeReport
 from quorate.loops._work.running_statistics import RunningStatistics
@@ -210,7 +211,7 @@ class Passes:
         is_ordinary &= self._meets_no_condition(position, start, source, _RARE)
         if not self._sitting_out.is_due(is_ordinary):
             return 0
-        if isinstance(items, Items):
+        if isinstance(items, Items | Rest):
             for offset in range(stride.items):
                 items.pass_over(position + offset)
         self._sitting_out.sit_out()
@@ -267,7 +268,7 @@ class Passes:
             self.report.forecast(self._length - self._clock.time, REMAINING_TIME)
         elif items.length is None:
             self.report.forecast(None, "")
-        elif isinstance(items, Counts):
+        elif isinstance(items, Counts) or (isinstance(items, Rest) and items.are_counts):
             self.report.forecast((items.length - position) * stride.steps // stride.items, LOOP_TIME)
         else:
             self.report.forecast(items.length * stride.steps // stride.items, EPOCH_TIME)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import closing
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from functools import partial
 from itertools import chain
 from types import FrameType
@@ -17,16 +18,19 @@ import torch.distributed as dist
 from quorate.core.errors import QuorateError
 from quorate.core.library_files import is_library_file
 from quorate.core.torchrun import under_torchrun
+from quorate.loops._work.progress import ByIterator, Progress
 from quorate.loops._work.source import find_loop, has_source, is_in_for_loop
 from quorate.loops._work.stops import INDEX, LoopSource, Stop, passes_items_on, read_loop
 from quorate.loops._work.variables import list_consumers, read_names
 from quorate.loops._work.work import OPEN, UNSPLIT, Work
-from quorate.loops._work.wrappers import find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
+from quorate.loops._work.wrappers import Unwrapped, find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
 
 _Item = TypeVar("_Item")
 # The script may test its count where its source does not show that, counting from 0 or from 1.
 _USUAL_STOPS = (Stop(INDEX, 0, 50), Stop(INDEX, -1, 50))
 _PREFETCHED = 2  # items that a generator may load before it yields them
+_FOLLOWERS = ByIterator()
+_NOTHING = object()
 
 
 def split_work(iterable: Iterable[_Item]) -> Iterable[_Item]:
@@ -132,16 +136,11 @@ def _get_work() -> Work:
     return OPEN.get()[0]
 
 
-class _SplitWork:
-    """Has the length and the attributes of its iterable, which are those of one machine.
+class _StandIn:
+    """Has the length and the attributes of its iterable, which are those of one machine."""
 
-    Args:
-        outer_counts: The counts of an `enumerate` around the generator that reads this, as far as it has come.
-    """
-
-    def __init__(self, iterable: Any, outer_counts: _OuterCounts | None = None) -> None:
+    def __init__(self, iterable: Any) -> None:
         self._iterable = iterable
-        self._outer_counts = outer_counts
 
     def __getattr__(self, name: str) -> Any:
         if name == "_iterable":
@@ -151,71 +150,135 @@ class _SplitWork:
     def __len__(self) -> int:
         return _get_work().count_items(self._iterable) if OPEN.get() else len(self._iterable)
 
+
+class _SplitWork(_StandIn):
+    """The result of `split_work`."""
+
     def __iter__(self) -> Iterator[Any]:
         if not OPEN.get():
-            yield from self._iterable
+            yield from chain(self._iterable)  # without `chain`, a `break` would close the script's generator
             return
         work = _get_work()
         if work.is_validation():
             yield from (item for _, item in work.run_validation(self._iterable))
             return
-        iterable, counted_from, inner_bars, begun = unwrap(self._iterable)
-        outer_bars = [read_names(each).get("self") for each in list_consumers(sys._getframe()) if _is_generator(each)]
-        counts = _OuterCounts(counted_from)
-        if wrap_loader_within(iterable, partial(_SplitWork, outer_counts=counts)):
-            items = counts.follow(iterable, work)
-        else:
-            items = _run_pass(work, iterable, begun, counted_from, self._outer_counts)
-        clock = work.loop._script.clock
-        with (
-            closing(items),
-            closing(show_progress(items, inner_bars, list(filter(is_bar, outer_bars)), clock)) as shown,
-        ):
-            for position, item in shown:
-                yield item if counted_from is None else (counted_from + position, item)
+        found = unwrap(self._iterable)
+        follower = _find_follower(found.iterable)
+        items = _run_pass(work, found) if follower is None else follower.follow(found.iterable, work, found.start)
+        with closing(items), closing(_show_progress(work, items, found.bars)) as shown:
+            yield from found.follow(shown)
 
 
-def _run_pass(
-    work: Work, iterable: Any, begun: Iterator[Any] | None, counted_from: int | None, outer: _OuterCounts | None
-) -> Any:
-    start = find_first_count(iterable) if counted_from is None else counted_from
-    if outer is not None and outer.start is not None:
-        start = outer.start + outer.reached
-    items = work.run_pass(iterable, begun, start, partial(_read_source, work, start, outer is not None))
-    return items if outer is None else outer.count(items)
+def _show_progress(work: Work, items: Any, inner_bars: Sequence[Any]) -> Any:
+    owners = [read_names(each).get("self") for each in list_consumers(sys._getframe()) if _is_generator(each)]
+    return show_progress(items, inner_bars, list(filter(is_bar, owners)), work.loop._script.clock)
 
 
-class _OuterCounts:
-    """Gives the items of a generator the positions that they have in the passes over its loader."""
+def _run_pass(work: Work, found: Unwrapped) -> Any:
+    progress = found.progress or Progress(found.iterable)
+    start = found.start
+    if start is None and (first := find_first_count(found.iterable)) is not None:
+        start = first + progress.done
+    return work.run_pass(found.iterable, found.iterator, progress, start, partial(_read_source, work, start, False))
 
-    def __init__(self, start: int | None) -> None:
-        self.start = start
-        self.reached = 0
-        """The items of the loader that one machine would have had."""
-        self._loaded = 0
 
-    def count(self, items: Any) -> Any:
-        """Yield the items of a pass over the loader."""
-        before = self.reached
-        with closing(items):
-            for position, item in items:
-                self._loaded += 1
-                self.reached = before + position + 1
-                yield position, item
+def _find_follower(generator: Any) -> _Follower | None:
+    """Return the follower of a generator that has got a loader as an argument; None for anything else."""
+    if not inspect.isgenerator(generator):
+        return None
+    follower = _FOLLOWERS.get(generator)
+    if follower is None:
+        follower = _Follower()
+        if not wrap_loader_within(generator, partial(_LoaderWithin, follower=follower)):
+            return None
+        _FOLLOWERS.set(generator, follower)
+    return follower if follower.reads_loader else None
 
-    def follow(self, generator: Any, work: Work) -> Any:
-        """Yield the generator's items, each after its position."""
-        with closing(generator):
-            for number, item in enumerate(generator):
-                is_one_to_one = 0 < self._loaded - number <= 1 + _PREFETCHED
-                if self.start is not None and self._loaded and not is_one_to_one:
+
+class _LoaderWithin(_StandIn):
+    """Replaces the loader of a generator. Its batches make passes only while a loop over `split_work` reads those."""
+
+    def __init__(self, iterable: Any, follower: _Follower) -> None:
+        super().__init__(iterable)
+        self._follower = follower
+
+    def __iter__(self) -> Iterator[Any]:
+        progress = Progress(self._iterable)
+        while True:
+            if self._follower.is_active:
+                has_ended = yield from self._follower.run_pass(progress)
+                if has_ended:
+                    return
+            elif (item := next(progress, _NOTHING)) is _NOTHING:
+                return
+            else:
+                yield item
+
+
+class _Follower:
+    """Gives the items of a generator the positions that they have in the passes over its loader.
+
+    The generator stays the script's. If the script leaves its loop, only the pass ends, and a later loop goes on.
+    """
+
+    def __init__(self) -> None:
+        self.reads_loader = True
+        """False once the generator has proved to read something else, such as the loader's data set."""
+        self._work: Work | None = None
+        self._start: int | None = None  # the script's count for the generator's very first item
+        self._reached = 0  # the items of the loader that one machine would have had
+        self._waiting: deque[int] = deque(maxlen=2 + _PREFETCHED)  # the positions of batches that it has loaded ahead
+        self._next_position = 0
+        self._pass = ExitStack()
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a loop over `split_work` is reading the generator."""
+        return self._work is not None
+
+    def run_pass(self, progress: Progress) -> Generator[Any, None, bool]:
+        """Yield this process's batches of the loader; return False if the script has left its loop meanwhile."""
+        work = self._work
+        assert work is not None
+        before = self._reached
+        start = None if self._start is None else self._start + before
+        items = work.run_pass(progress.data, None, progress, start, partial(_read_source, work, start, True))
+        with ExitStack() as stack:
+            self._pass = stack
+            stack.enter_context(closing(items))
+            for position, item in stack.enter_context(closing(_show_progress(work, items, ()))):
+                self._waiting.append(before + position)
+                self._reached = before + position + 1
+                yield item
+            return self._pass is stack
+
+    def follow(self, generator: Any, work: Work, start: int | None) -> Any:
+        """Yield the generator's further items, each after its position.
+
+        Args:
+            start: The count that an `enumerate` around the generator gives to the first of them.
+        """
+        first = self._next_position
+        self._start = None if start is None else start - first
+        self._work = work
+        try:
+            for item in generator:
+                if not self._reached:
+                    self.reads_loader = False
+                    self._work = None
+                    yield from _run_pass(work, Unwrapped(chain([item], generator), start))
+                    return
+                if start is not None and not 0 < len(self._waiting) <= 1 + _PREFETCHED:
                     raise QuorateError(
                         f"`{generator.__name__}` does not yield one item for each batch of its loader, so"
                         " `quorate.split_work` can't count them",
                         f"put it around the loader, as in `{generator.__name__}(quorate.split_work(loader))`",
                     )
-                if not self._loaded:  # it reads the loader's data set, or something else
-                    yield from _run_pass(work, chain([item], generator), None, self.start, None)
-                    return
-                yield number + self.reached - self._loaded, item
+                position = self._waiting.popleft() if self._waiting else self._next_position
+                self._next_position = position + 1
+                yield position - first, item
+        finally:
+            self._work = None
+            open_pass, self._pass = self._pass, ExitStack()
+            open_pass.close()
         work.end_late_steps()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -39,6 +40,10 @@ class Begun:
         self.iterable = iterable
         self._iterator = iterator
         self._items: list[Any] = []
+        self.is_new_generator = (
+            inspect.isgenerator(iterable) and inspect.getgeneratorstate(iterable) == inspect.GEN_CREATED
+        )
+        """Whether the iterable is a generator that had not run before the pass."""
 
     def peek(self, count: int, seed: int) -> list[Any]:
         """Return the first items, as any process reads them with a seed; they stay in the pass."""
@@ -100,7 +105,6 @@ class Stream:
         turn, taken = start or (place.number + self._number, 0)
         is_known = place.is_known or (start is not None and place.size > 1)
         size = place.size if is_known else max(place.size, _ASSUMED_WORKERS)
-        kept = None
         with draw_in_common() as reseed:
             if self.count < self._shared:
                 return self._read(reseed)
@@ -108,10 +112,12 @@ class Stream:
             while self.count - self._shared < taken * size or (self.count - self._shared) % size:
                 self._read(reseed)
             own = (turn + self._shift) % size
-            for each in range(size):
-                item = self._read(reseed)
-                if each == own:
-                    kept = item
+            kept = self._read(reseed)
+            with suppress(StopIteration):  # if an iterator ends early, the remaining processes share its last item
+                for each in range(1, size):
+                    item = self._read(reseed)
+                    if each <= own:
+                        kept = item
         if place.share is not None:
             self._marks.append(Cursor(place.share.cursor.share, self._number, (self.count - self._shared) // size))
         return kept

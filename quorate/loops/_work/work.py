@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from os.path import basename
 from traceback import walk_stack
 from types import CodeType
@@ -22,13 +23,14 @@ from quorate.loops._work.loaders import find_length, has_indices, keeps_position
 from quorate.loops._work.own_data import OwnPasses, count_epochs
 from quorate.loops._work.own_schedules import Stretched, follow_own_loaders
 from quorate.loops._work.passes import Passes
+from quorate.loops._work.progress import Progress
 from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
 from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
 from quorate.loops._work.variables import list_consumers, list_variables, read_names
 from quorate.loops._work.weights import CURRENT, Weight
-from quorate.loops._work.wrappers import find_first_count, is_bar, shuffle_again
+from quorate.loops._work.wrappers import find_first_count, forget_unused_iterators, is_bar, shuffle_again
 from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
 from quorate.loops.script._schedulers import Schedulers, ends_after
@@ -73,6 +75,10 @@ _OWN_STEPS = (
 _TRAINED_IN_EVAL_MODE = (
     "this pass began in evaluation mode, so `split_work` took it for a validation, and every worker has trained on all"
     " its batches. Later passes are divided again; to avoid this, call `model.train()` before each epoch"
+)
+_USED_UP = (
+    "a pass of `quorate.split_work` has got no item from its iterator. The workers need more items than one machine, so"
+    " an earlier pass may have used it up; give `quorate.split_work` a loader or a list, which can begin again"
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
@@ -124,6 +130,7 @@ class Work:
         self._body_sets_mode = False
         self._begun = 0  # passes, also those over split data
         self._is_open = False
+        self._has_read_iterator = False  # in the last pass, and so faster than one machine would
         self._own: OwnPasses | None = None
         self._party = loop._transport.party
         if self._party.own is not None and not self._party.keeps_steps:
@@ -144,6 +151,7 @@ class Work:
     def open(self) -> Iterator[None]:
         """Serve the calls of `split_work` within this context."""
         with self._stack:
+            self._stack.callback(forget_unused_iterators)
             self._stack.callback(OPEN.set, OPEN.get())
             self._stack.callback(CURRENT.set, CURRENT.get())
             self._stack.callback(setattr, self, "_is_open", False)
@@ -288,12 +296,18 @@ class Work:
             self.end_late_steps()
 
     def run_pass(
-        self, iterable: Any, begun: Iterator[Any] | None, start: int | None, read_source: Callable[[], LoopSource]
-    ) -> Iterator[tuple[int, Any]]:
+        self,
+        iterable: Any,
+        begun: Iterator[Any] | None,
+        progress: Progress,
+        start: int | None,
+        read_source: Callable[[], LoopSource],
+    ) -> Generator[tuple[int, Any], None, None]:
         """Yield this process's items of a pass, each after its position; afterwards, the workers are one script.
 
         Args:
             begun: An iterator of the iterable that the pass must continue.
+            progress: How far earlier passes have come in the same iteration over the iterable.
             start: See `Passes.run`.
         """
         if self._trains_in_eval_mode is None:
@@ -317,13 +331,13 @@ class Work:
         seed = None
         if passes is None or (self._own is None and is_split(iterable, self.loop._transport.shards)):
             schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
-            items = self._run_as_it_is(data, Schedulers(schedulers))
+            items = self._run_as_it_is(data, progress, Schedulers(schedulers))
         else:
             if is_first:
                 self._begin_script(passes, is_counting)
             # A loop over steps may draw its batches between the passes, too, and these must differ.
             seed = None if is_counting else Rand(passes.place.seed).fold("between", number).seed % (1 << 32)
-            items = self._run_by_clock(passes, data, start, source)
+            items = self._run_by_clock(passes, data, progress, start, source)
         try:
             is_regular = yield from items
         except GeneratorExit:
@@ -355,14 +369,15 @@ class Work:
         if self._knows_torchrun and self.loop._transport.shards == 1:
             self.loop._transport.log(_OWN_GROUP)
 
-    def _run_as_it_is(self, data: Any, watched: Schedulers) -> Any:
+    def _run_as_it_is(self, data: Any, progress: Progress, watched: Schedulers) -> Any:
         """Yield all items, and return whether each step has taken equally many."""
         clock = self._script.clock
         made = clock.made
         strides: set[int] = set()
         pending = 0
         positions = watched.get_positions()
-        for pair in enumerate(data.resume() if isinstance(data, Begun) else data):
+        begin = data.resume if isinstance(data, Begun) else partial(iter, data)
+        for pair in enumerate(progress.resume_undivided(begin)):
             yield pair
             pending += 1
             if clock.made > made:
@@ -383,29 +398,37 @@ class Work:
         if self._processes > 1 and self._processes * steps in calls:
             self.loop._transport.warn(_MERGED_STEPS.format(processes=self._processes))
 
-    def _run_by_clock(self, passes: Passes, data: Any, start: int | None, source: LoopSource) -> Any:
+    def _run_by_clock(
+        self, passes: Passes, data: Any, progress: Progress, start: int | None, source: LoopSource
+    ) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
-        clock = self._script.clock
         watch = self._look_at_script(passes, has_counts=start is not None)
-        first = find_first_count(data)
+        items = progress.resume(partial(self._deal, passes, data))
+        follows_iterator = self._has_read_iterator
+        self._has_read_iterator = isinstance(data, Begun) and isinstance(data.iterable, Iterator)
+        yield from passes.run(items, start, source, watch=watch)
+        if follows_iterator and self._has_read_iterator and items.length == 0:
+            passes.warn(_USED_UP)
+        self._script.clock.cursor = []
+        return passes.is_regular
+
+    def _deal(self, passes: Passes, data: Any) -> PassItems:
+        """Return this process's items of a new iteration over some data."""
+        clock = self._script.clock
         cursor, clock.cursor = clock.cursor, []
-        items: PassItems
         if self._own is not None and not self._own.counts_steps(data):
-            items = self._own.begin(data)
-        elif first is not None:
-            items = Counts(first, find_length(data))
-        elif isinstance(data, Begun) and keeps_position(data.iterable):
+            return self._own.begin(data)
+        if (first := find_first_count(data)) is not None:
+            return Counts(first, find_length(data))
+        if isinstance(data, Begun) and keeps_position(data.iterable):
             if cursor:
                 clock.passes -= 1
                 self.loop._transport.log(f"the loader is taken to continue after item {cursor[0]}, as it was saved")
-            items = Items(data, passes.place, clock.passes, cursor, on_take=self._save_cursor)
-        else:
-            items = Items(data, passes.place, clock.passes)
-            if items.shares_first:
-                self._script.same_batch_remedy = ""
-        yield from passes.run(items, start, source, watch=watch)
-        clock.cursor = []
-        return passes.is_regular
+            return Items(data, passes.place, clock.passes, cursor, on_take=self._save_cursor)
+        items = Items(data, passes.place, clock.passes)
+        if items.shares_first:
+            self._script.same_batch_remedy = ""
+        return items
 
     def _save_cursor(self, cursor: list[int]) -> None:
         self._script.clock.cursor = cursor

@@ -142,15 +142,13 @@ def test_enumerate_gives_the_counts_of_one_machine_with_the_items_of_this_worker
     assert items[:4] == (100, 104, 108, 112)  # the last one is of a second lap
 
 
-@pytest.mark.parametrize(
-    ("make", "items"), [(list, [1, 5]), (tqdm, [1, 2, 6]), (lambda rows: DataLoader(rows, None), [1, 5])]
-)
-def test_an_iterator_that_has_begun_does_not_begin_again(make, items):
+@pytest.mark.parametrize("make", [tqdm, lambda rows: DataLoader(rows, None)])
+def test_an_iterator_that_has_begun_does_not_begin_again(make):
     worker = Worker(gain=1)
     iterator = iter(make(range(10)))
     next(iterator)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(iterator))) == list(enumerate(items))
+        assert train(worker, quorate.split_work(enumerate(iterator))) == [(0, 1), (1, 5), (2, 9)]
 
 
 def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
@@ -325,7 +323,7 @@ def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items
 
     worker = Worker(gain=1)
     with worker.open():
-        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "b")]
+        assert train(worker, quorate.split_work(enumerate(Data().read()))) == [(0, "a"), (1, "b"), (2, "f")]
         assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == [(0, (8, "b"))]
 
 
