@@ -167,7 +167,7 @@ def serve(
         if seed is not None:
             raise RecipeError("--seed needs a recipe", "set it in the workers' scripts")
         where = out or run_folder.unused_folder_path("loops")
-        _serve_loops(identity, where, address, control, as_json, steps, page, metrics, hosts)
+        _serve_loops(identity, where, address, control, as_json, steps, page, metrics, hosts, is_named=out is not None)
         return
     if page is not None or metrics is not None:
         raise RecipeError(
@@ -191,6 +191,7 @@ def _serve_loops(
     page: str | None = None,
     metrics: str | None = None,
     hosts: Sequence[str] = (),
+    is_named: bool = True,
 ) -> None:
     """Serve workers that run their own loops, and print the result."""
     require_installed()
@@ -200,7 +201,8 @@ def _serve_loops(
 
     show = partial(_loops.show_run, where, page, metrics, hosts, _log)
     with stoppable():
-        result = server.serve(ServerIdentity.load(identity), where, Ports(address, control), _log, steps, show)
+        ports = Ports(address, control)
+        result = server.serve(ServerIdentity.load(identity), where, ports, _log, steps, show, is_named)
         if as_json:
             print(to_json(result))
         else:

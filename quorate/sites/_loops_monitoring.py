@@ -10,9 +10,9 @@ from quorate.engines.grpc.control_plane import ClientStatus, Status
 from quorate.runs.federation.live_table import _BUSY, _explain_halt, _is_hanging
 from quorate.sites.monitoring import Metric, Watched
 
-# A probe that restarts an unhealthy server must leave it time to get workers. Kubernetes delays the restarts of a
-# container that lasts less long, which would make the workers give up.
-_HALT_SECONDS = 600.0
+# Scripts start the workers of a new server once it is healthy, and probes restart one that is not. Kubernetes delays
+# the restarts of a container that lasts less long than this, which would make the workers give up.
+_START_SECONDS = 600.0
 _MEASURES = {
     "steps": ("training.step", "The steps that are done"),
     "loss": ("training.loss", "The latest loss that a script has logged"),
@@ -25,16 +25,16 @@ _MEASURES = {
 
 
 def watch_loops(query: Callable[[], Status]) -> Watched:
-    """Return the metrics of a running server. It is unhealthy if all its workers hang, or after a long halt."""
+    """Return the metrics of a running server. It is unhealthy while its run halts, once it has had time to start."""
     started = time.monotonic()
 
     def find_problem() -> str:
         status = query()
         assert status.training is not None
-        halted = time.monotonic() - started
-        if status.training.age is not None:
-            halted = min(halted, status.training.age)
-        return _explain_halt(status) if halted >= _HALT_SECONDS or _is_hanging(status) else ""
+        uptime = time.monotonic() - started
+        has_had_round = status.training.age is not None and status.training.age < uptime
+        is_starting = uptime < _START_SECONDS and not has_had_round and not _is_hanging(status)
+        return "" if is_starting else _explain_halt(status)
 
     def list_metrics() -> Iterator[Metric]:
         status = query()

@@ -27,14 +27,15 @@ def test_a_halted_run_reports_its_last_measurements():
     ("state", "uptime", "age", "problem"),
     [
         ("away", 5, 9000, ""),  # a restarted server
-        ("away", 9000, 599, ""),
-        ("away", 9000, 600, "no worker is connected"),
+        ("away", 599, None, ""),
+        ("asked", 5, 9000, ""),
+        ("away", 20, 10, "no worker is connected"),
         ("away", 600, None, "no worker is connected"),
-        ("asked", 9000, 600, "no round ends: the workers are too few, or they pause"),
+        ("asked", 20, 10, "no round ends: the workers are too few, or they pause"),
         ("stalled", 5, 5, "no connected worker makes steps"),
     ],
 )
-def test_a_server_is_unhealthy_if_all_workers_hang_or_after_a_long_halt(monkeypatch, state, uptime, age, problem):
+def test_a_server_is_unhealthy_while_its_run_halts_unless_it_has_just_started(monkeypatch, state, uptime, age, problem):
     clock = Clock(monkeypatch, _loops_monitoring)
     workers = (ClientStatus(0, "anna", state, 1.0, 2, 3, 4, 0),)
     training = TrainingStatus(40, 90, 0.0, age=age)

@@ -9,16 +9,23 @@ from quorate.core.locks import lock_file
 from quorate.loops._federation.server import run_identity
 from quorate.loops._federation.server.run_identity import RunIdentity
 from quorate.loops._federation.wire import RunClaim
+from tests.loops.federation.server.stand_ins import Clock
 
 
 @pytest.fixture
-def serve(tmp_path):
-    def start(out, folder_id, identity="net", training=0):
+def clock(monkeypatch):
+    return Clock(monkeypatch, run_identity)
+
+
+@pytest.fixture
+def serve(tmp_path, clock):
+    def start(out, folder_id, identity="net", training=0, uptime=30):
         for each in (out, identity):
             (tmp_path / each).mkdir(exist_ok=True, parents=True)
         (tmp_path / out / "run.json").touch()
         run = RunIdentity(tmp_path / identity, tmp_path / out, folder_id, print)
         run.note_training(training)
+        clock.now += uptime
         return run
 
     return start
@@ -46,6 +53,38 @@ def test_only_a_folder_in_the_place_of_the_lost_one_gives_up_a_model_of_its_own(
     refusal = serve("other", "third", training=9).judge(claim, 7)
     assert ("`--out run`" in refusal.why, refusal.is_final) == (True, True)
     assert serve("c/run", "fourth", training=10).judge(claim, 7) is None
+
+
+@pytest.mark.parametrize(("timeout", "seconds"), [(0, 30), (300, 30), (20, 5)])
+def test_another_folder_continues_a_lost_run_once_no_new_worker_has_come(serve, clock, timeout, seconds):
+    claim = serve("first", "a", training=7).claim
+    run = serve("second", "b", uptime=seconds - 1)
+    assert not run.judge(claim, 7, timeout).is_final
+    clock.now += 1
+    assert run.judge(claim, 7, timeout) is None
+
+
+def test_another_folder_begins_a_new_run_with_new_workers_although_old_ones_came_first(serve, clock):
+    claim = serve("first", "a", training=7).claim
+    run = serve("second", "b", uptime=1)
+    assert run.judge(claim, 7) is not None
+    assert run.judge(None, 0) is None
+    clock.now += 100  # the new run waits for its further workers
+    assert not run.judge(claim, 7, has_successor=True).is_final
+    run.note_training(8)
+    assert run.judge(claim, 7).is_final
+
+
+def test_a_repeated_command_without_a_folder_takes_the_workers_of_the_lost_run_at_once(serve):
+    claim = serve("loops", "a", training=7).claim
+    run = serve("loops-2", "b", uptime=0)
+    run.is_named = False
+    assert run.judge(claim, 7) is None
+
+
+def test_a_folder_in_the_place_of_the_lost_one_takes_its_workers_at_once(serve):
+    claim = serve("run", "a", training=7).claim
+    assert serve("run", "b", uptime=0).judge(claim, 7) is None
 
 
 def test_a_script_that_names_its_run_continues_under_that_name_only(serve):

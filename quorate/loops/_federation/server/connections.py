@@ -299,7 +299,9 @@ class Connections:
                 self._note_refusal(peer, _NO_RECIPES)
                 return protocol.Refusal(why=_NO_RECIPES, final=True)
             joining = await _read_first(context, Joining)
-            if (rejected := self._run.judge(joining.run, joining.hello.training)) is not None:
+            hello = joining.hello
+            rejected = self._run.judge(joining.run, hello.training, hello.patience, _has_successor(peer, joining))
+            if rejected is not None:
                 self._note_refusal(peer, rejected.why)
                 return rejected
             if joining.number not in (None, number):  # it has missed the news of its place
@@ -334,7 +336,7 @@ class Connections:
             return Rejected(why=f"it has sent {error.problem}"[:500], is_final=True)
         if joining.number is None:
             return Rejected(why=why[:500], is_final=True)
-        rejected = self._run.judge(joining.run, joining.hello.training)
+        rejected = self._run.judge(joining.run, joining.hello.training, joining.hello.patience)
         if rejected is None:
             return await self._enroller.restore(pem)
         self._enroller.log_refusal(f"a running worker was refused: {rejected.why}")
@@ -501,6 +503,11 @@ class _Writer:
     def _count(self, size: int) -> None:
         self._connection.peer.bytes_down += size
         self._traffic.down += size
+
+
+def _has_successor(peer: Peer, joining: Joining) -> bool:
+    """Return whether another process uses a worker's own invitation; the places of a shared secret say nothing."""
+    return joining.number is None and peer.connection is not None and peer.connection.process != joining.hello.process
 
 
 def _is_contested(peer: Peer, hello: Hello) -> bool:

@@ -5,12 +5,14 @@ continues only a run that is lost: nobody has ended it, and its server is gone. 
 that; a machine whose copy is older learns of a stop from the workers that were connected.
 
 A folder that replaces a deleted one of the same name always takes such workers. Any other folder may be meant for the
-next run. It takes them only until it has a model of its own, and never those whose scripts name another run.
+next run. It takes them only until it has a model of its own, and never those whose scripts name another run. If the
+operator has named it, new workers first get a moment to begin that next run.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -24,6 +26,8 @@ from quorate.core.terminal import escape_line
 from quorate.loops._federation.wire import Rejected, RunClaim
 
 _REMEMBERED = 1000  # folders
+_NEW_RUN_SECONDS = 30.0  # from a server's start, in which new workers may begin another run
+_SHARE_OF_TIMEOUT = 0.25  # of a lost run's worker that this may take; the outage has used up some of it
 _NEW_PROCESS = "a new process can join the server's present run"
 _FOR_NEW_RUN = "For a new run instead, end this one by `quorate federation stop`, and serve with another --out"
 # Ends the id in the claim of a script that has given `run`. A worker repeats the id, so every later server sees that.
@@ -55,6 +59,9 @@ class RunIdentity:
         self.claim = RunClaim(name=_to_text(os.path.basename(os.path.abspath(where))), folder=folder_id)
         """That of the workers which this server admits."""
         self._training = 0
+        self._started = time.monotonic()
+        self.is_named = True
+        """Whether the operator has chosen the folder. A command without one may just have been repeated."""
         self._own = {folder_id}  # with the lost folders whose workers it has admitted
         self._served = self._read()
         earlier = self._served.folders.pop(folder_id, None)
@@ -80,8 +87,15 @@ class RunIdentity:
             return self.claim.model_copy(update={"folder": self.claim.folder + _NAMED})
         return self.claim
 
-    def judge(self, claim: RunClaim | None, training: int) -> Rejected | None:
-        """Return the refusal of a worker of another run, given the random number of its model; None admits it."""
+    def judge(
+        self, claim: RunClaim | None, training: int, timeout: float = 0.0, has_successor: bool = False
+    ) -> Rejected | None:
+        """Return the refusal of a worker of another run, given the random number of its model; None admits it.
+
+        Args:
+            timeout: The seconds for which the worker waits for a server; 0 if they are unknown.
+            has_successor: Whether a new process is connected with its invitation.
+        """
         if training and training == self._training:
             return None
         if claim is None and not training:
@@ -103,9 +117,11 @@ class RunIdentity:
         wants_other_name = _is_named(claim) and claim.name != self.claim.name
         if known is not None and has_folder and _is_served(Path(known.path)):
             remedy = "its own server, which is still running"
-        elif has_same_place or folder_id in self._own or not (self._training or wants_other_name):
-            self._adopt(folder_id, name, has_same_place)
+        elif has_same_place or folder_id in self._own:
+            self._own.add(folder_id or self.claim.folder)
             return None
+        elif not (self._training or wants_other_name or has_successor):
+            return self._adopt_unless_early(folder_id, name, timeout)
         elif has_folder:
             remedy = "`quorate resume` with its folder, which still exists"
         else:
@@ -123,13 +139,18 @@ class RunIdentity:
             folders.setdefault(key, _Folder(path=self._path, trainings=[])).has_ended = True
         self._write()
 
-    def _adopt(self, folder_id: str, name: str, has_same_place: bool) -> None:
-        """Count a lost folder as one of this run."""
-        if not folder_id or folder_id in self._own:
-            return
+    def _adopt_unless_early(self, folder_id: str, name: str, timeout: float) -> Rejected | None:
+        """Count a lost folder as one of this run, unless new workers may still come."""
+        seconds = min(_NEW_RUN_SECONDS, _SHARE_OF_TIMEOUT * timeout) if timeout else _NEW_RUN_SECONDS
+        if self.is_named and time.monotonic() < self._started + seconds:
+            why = (
+                f"it belongs to the lost run `{name}`, which continues here unless new workers begin another run within"
+                f" {seconds:.0f} seconds of the server's start"
+            )
+            return Rejected(why=why, is_final=False)
         self._own.add(folder_id)
-        if not has_same_place:
-            self._log(Problem(f"workers of the run `{name}` have lost their server, and continue here. {_FOR_NEW_RUN}"))
+        self._log(Problem(f"workers of the run `{name}` have lost their server, and continue here. {_FOR_NEW_RUN}"))
+        return None
 
     def _find_folder(self, training: int) -> str | None:
         """Return the id of the last folder that has had a model."""

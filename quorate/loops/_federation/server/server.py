@@ -47,12 +47,19 @@ Show = Callable[[Callable[[], Status]], AbstractContextManager[object]]
 
 
 def serve(
-    identity: ServerIdentity, where: Path, ports: Ports, log: Log, steps: int | None = None, show: Show = nullcontext
+    identity: ServerIdentity,
+    where: Path,
+    ports: Ports,
+    log: Log,
+    steps: int | None = None,
+    show: Show = nullcontext,
+    is_named: bool = True,
 ) -> dict[str, Any]:
     """Serve workers until their training ends, and return the result; a run in the folder is continued.
 
     Args:
         steps: A new length for the run in the folder.
+        is_named: See `RunIdentity`.
 
     Raises:
         Stopped: If an operator has stopped the server.
@@ -68,7 +75,7 @@ def serve(
             change_length(store, where, steps, log)
         run_folder.update(where, {"id": store.run, "status": "running", "error": None})
         with track_run(where):
-            _serve_and_record(partial(_serve, store, identity, where, ports, log, show), where)
+            _serve_and_record(partial(_serve, store, identity, where, ports, log, show, is_named), where)
     return run_folder.recorded_result(where)
 
 
@@ -108,7 +115,9 @@ def _create_folder(where: Path) -> None:
     write_json(where / "run.json", facts | dict.fromkeys(("recipe", "recipe_folder", "data", "result")))
 
 
-async def _serve(store: ServerStore, identity: ServerIdentity, where: Path, ports: Ports, log: Log, show: Show) -> None:
+async def _serve(
+    store: ServerStore, identity: ServerIdentity, where: Path, ports: Ports, log: Log, show: Show, is_named: bool = True
+) -> None:
     def stop() -> None:
         rounds.stopped = Stopped("an operator has stopped the server", f"quorate resume {quote_path(where)}")
 
@@ -120,6 +129,7 @@ async def _serve(store: ServerStore, identity: ServerIdentity, where: Path, port
 
     loop = asyncio.get_running_loop()
     rounds = Rounds(where, store, identity, log)
+    rounds.run.is_named = is_named
     connections = rounds.connections
     address, _ = ports.resolve_addresses(identity)
     size = len(identity.registry.clients) + _LATER_WORKERS
