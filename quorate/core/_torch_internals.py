@@ -40,6 +40,12 @@ require_attributes(
     "utils._foreach_utils._foreach_supported_types",
     "_subclasses.fake_tensor.FakeTensorMode",
     "autograd.Variable._execution_engine.queue_callback",
+    "autograd._engine_run_backward",
+    "_C._functions.NllLossBackward0._saved_total_weight",
+    "_C._functions.NllLossBackward0._saved_reduction",
+    "_C._functions.NllLossBackward0._input_metadata",
+    "_C._functions.NllLoss2DBackward0._saved_total_weight",
+    "_C._functions.DivBackward0._saved_other",
     "Tensor._values",
     "Tensor._version",
     "UntypedStorage._cdata",
@@ -120,6 +126,34 @@ def get_backward_pass_id() -> int:
 def call_after_backward(function: Callable[[], None]) -> None:
     """Call a function when the running backward pass has computed all gradients."""
     torch.autograd.Variable._execution_engine.queue_callback(function)
+
+
+RUN_BACKWARD = "_engine_run_backward"
+"""The function of `torch.autograd` that runs each backward pass; it takes the outputs, their gradients, and
+`retain_graph`, and has the keyword `accumulate_grad`.
+"""
+
+
+def get_output_shape(node: Any, output: int) -> tuple[int, ...]:
+    """Return the shape of a tensor that a node of an autograd graph has computed; () for a nested one."""
+    metadata = node._input_metadata[output]
+    return () if metadata.is_nested_tensor else tuple(metadata.shape)
+
+
+def has_saved(node: Any, name: str) -> bool:
+    """Return whether a node of an autograd graph keeps a value, such as "total_weight", for its backward pass."""
+    return hasattr(type(node), f"_saved_{name}")
+
+
+def read_saved_number(node: Any, name: str) -> float | None:
+    """Return such a value; None if it is freed, or if a hook keeps it, which may give it back only once."""
+    if getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", None) is not None:
+        return None
+    try:
+        value = getattr(node, f"_saved_{name}", None)
+        return None if value is None else float(value.detach() if isinstance(value, Tensor) else value)
+    except RuntimeError:
+        return None
 
 
 LoaderIterator: Any = torch.utils.data.dataloader._BaseDataLoaderIter
