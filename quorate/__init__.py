@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
     from quorate.loops._log import log as log
+    from quorate.loops._losses.watch import set_denominator as set_denominator
     from quorate.loops._parties.metrics import pool_metrics as pool_metrics
     from quorate.loops._start import finish as finish
     from quorate.loops._start import start as start
@@ -70,6 +71,7 @@ _PUBLIC = {
     "pool_metrics": "loops._parties.metrics",
     "resume": "api",
     "run": "runs",  # a module that can be called, since scripts for 0.1 use `quorate.run` as a module
+    "set_denominator": "loops._losses.watch",
     "simulate": "api",
     "split_batches": "loops.group.split_batches",
     "split_work": "loops._work.split_work",

@@ -170,6 +170,11 @@ def get_index_sampler(iterator: Any) -> Any:
     return iterator._index_sampler
 
 
+def get_dataset(iterator: Any) -> Any:
+    """Return the data set of a `DataLoader`'s iterator."""
+    return iterator._dataset
+
+
 def rebuild_loader(iterator: Any) -> torch.utils.data.DataLoader[Any]:
     """Return a `DataLoader` that loads as the one did from which an iterator comes."""
     sampler = iterator._index_sampler

@@ -87,6 +87,24 @@ def test_each_backward_pass_has_an_id_and_calls_back_at_its_end():
     assert internals.get_backward_pass_id() == -1
 
 
+def test_a_cross_entropy_keeps_its_denominator_and_the_shape_of_its_logits():
+    logits = torch.zeros(3, 2, requires_grad=True)
+    node = nn.functional.cross_entropy(logits, torch.tensor([0, 1, -100]), torch.tensor([0.5, 4.0])).grad_fn
+    assert internals.has_saved(node, "reduction")
+    assert internals.read_saved_number(node, "total_weight") == 4.5
+    assert internals.get_output_shape(*node.next_functions[0]) == (3, 2)
+
+
+def test_one_function_runs_all_backward_passes(monkeypatch):
+    calls = []
+    monkeypatch.setattr(torch.autograd, internals.RUN_BACKWARD, lambda *args, **kwargs: calls.append((args, kwargs)))
+    loss = torch.ones((), requires_grad=True).sin()
+    loss.backward(retain_graph=True)
+    ((arguments, keywords),) = calls
+    assert arguments[:3] == ((loss,), (1,), True)
+    assert keywords["accumulate_grad"]
+
+
 @pytest.mark.integration
 def test_default_group_shares_its_store_and_can_be_aborted():
     store = dist.HashStore()

@@ -88,10 +88,15 @@ def find_scalers() -> list[GradScaler]:
     return _find(GradScaler, lambda each: each.is_enabled(), "pass it as `scaler=`")
 
 
+def find_iterators() -> list[Any]:
+    """Return the iterators of all loaders that have begun a pass."""
+    return [each for each in _list_instances(LoaderIterator) if vars(each).get("_num_yielded")]
+
+
 def find_loaders(iterators: Sequence[Any] | None = None) -> list[DataLoader[Any]]:
     """Return the loaders of some iterators; None stands for all that have begun a pass."""
     if iterators is None:
-        iterators = [each for each in _list_instances(LoaderIterator) if vars(each).get("_num_yielded")]
+        iterators = find_iterators()
     samplers = {id(each._index_sampler) for each in iterators}
     if not samplers:
         return []
