@@ -22,6 +22,7 @@ from quorate.engines.processes._machine_node import MachineNode
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
 from quorate.loops._parties.party import SHARDED, OwnData, Party
+from quorate.loops._parties.same_model import compare_ranks
 from quorate.loops.group._attendance import Attendance, Meeting
 from quorate.loops.group._catching_up import CatchingUp, describe_passed_steps
 from quorate.loops.group._equal_optimizers import equalize_optimizer
@@ -113,6 +114,7 @@ class GroupTransport:
         program, undoes_merges = _choose_program(script, program, self.model.everyone)
         self.shards = node.size // self.workers
         self.party = Party(own, GroupSums(replicas), max_gain, self.warn, self.log)
+        compare_ranks(script.model, script.optimizers, self.party, self.gather)
         if own is not None:
             weights = self._count_parties(program, weights)
         self._machine = None if own is not None else _join_machines(program, self.model)  # each process is a party

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
+from quorate.loops._parties.same_model import tell_of_outside_parameters
 from quorate.loops.script import _distributed_checkpoints, _search
 from quorate.loops.script._added_momentum import drop_waiting_steps
 from quorate.loops.script._between_passes import BetweenPasses
@@ -118,6 +119,7 @@ class WatchedScript:
         stack.callback(self.first_batch.close)
         self._keep_clock(stack)
         transport.start(stack)
+        tell_of_outside_parameters(self.model, self.optimizers, transport.party)
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
             self.uses.watch(self.model, self.optimizers, stack)
@@ -219,7 +221,8 @@ class WatchedScript:
         for name in _list_unoptimized(self.model, self.optimizers)[:1]:
             self._transport.warn(
                 f"no optimizer of the loop has the parameter `{name}`, so its gradient is not exchanged; pass a"
-                " list of all optimizers, or freeze it by `requires_grad_(False)`"
+                " list of all optimizers, or freeze it by `requires_grad_(False)`; if its layer is meant to be personal,"
+                " pass only the shared part as `model`"
             )
 
     def accept_weights(self, optimizer: int, loaded: Iterable[str] | None = None) -> None:
