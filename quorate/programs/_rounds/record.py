@@ -29,6 +29,7 @@ class Record(BaseModel):
         suspects: Those that have evaded an audit, and `excluded` those that have failed one.
         warms_up: Whether newcomers shorten their first steps; a run of an earlier release keeps its results.
         passes: See `State`.
+        early_end: If the run is over long before its length, how far it has come, and the remedy.
     """
 
     training: int
@@ -45,6 +46,7 @@ class Record(BaseModel):
     warms_up: bool = False
     counts: Counts = {}
     passes: float = 0.0
+    early_end: str = ""
 
     def forecast_steps(self, length: int | None) -> int | None:
         """Return the steps after which a run of a length ends; with `split_work`, that is a length of its clock."""

@@ -24,6 +24,11 @@ _TIMED = 9  # steps whose median time is reported
 _MEMORY = 8  # cycles over which the share of the steps that a worker makes is averaged
 
 
+def is_near_end(done: int, total: int, pace: Pace) -> bool:
+    """Return whether a loop that ends after some steps counts as having made all."""
+    return total - done <= max(pace.cycle, _LAST_SHARE * total)
+
+
 class PacedWorker:
     """Trains with a server: `begin`, then `after_step` until `is_over`, or `finish` if the worker's loop ends before.
 
@@ -114,7 +119,7 @@ class PacedWorker:
         total = self._method.steps
         began = self._link.now()
         while True:
-            is_done = total is None or total - max(self.step, clock) <= max(self._pace.cycle, _LAST_SHARE * total)
+            is_done = total is None or is_near_end(max(self.step, clock), total, self._pace)
             self._ending = "usual" if is_done else "own"
             await self._end(is_done)
             if not self._follow_replacement():
