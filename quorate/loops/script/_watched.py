@@ -221,8 +221,8 @@ class WatchedScript:
         for name in _list_unoptimized(self.model, self.optimizers)[:1]:
             self._transport.warn(
                 f"no optimizer of the loop has the parameter `{name}`, so its gradient is not exchanged; pass a"
-                " list of all optimizers, or freeze it by `requires_grad_(False)`; if its layer is meant to be personal,"
-                " pass only the shared part as `model`"
+                " list of all optimizers, or freeze it by `requires_grad_(False)`; if its layer is meant to be"
+                " personal, pass only the shared part as `model`"
             )
 
     def accept_weights(self, optimizer: int, loaded: Iterable[str] | None = None) -> None:
