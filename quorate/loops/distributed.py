@@ -205,7 +205,7 @@ def distributed(
             )
             stack.enter_context(loop)
         loop._script.may_repeat_data = loop._transport.party.own is None
-        stack.enter_context(pool_within(loop._transport.party))
+        stack.enter_context(pool_within(loop._transport.party, loop._script.has_own_model))
         stack.enter_context(Work(loop, objects, chosen.steps, knows_torchrun).open())
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))

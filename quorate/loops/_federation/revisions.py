@@ -92,6 +92,16 @@ _ADDED = {
         messages=(Term, Total),
         tensors=(),
     ),
+    5: _Added(
+        fields={
+            Hello: {"withholds_metrics": None},
+            Term: dict.fromkeys(("position", "fingerprint", "ticket", "is_repeated", "best")),
+            Total: dict.fromkeys(("is_skipped", "version", "is_past", "names", "wants_old_form"))
+            | dict.fromkeys(("rows", "means", "absent", "problem", "best")),
+        },
+        messages=(),
+        tensors=(),
+    ),
 }
 
 
@@ -126,6 +136,11 @@ class Revision(NamedTuple):
     def notices_skew(self) -> bool:
         """Whether a server notices different data."""
         return "skew" not in self.list_unknown_fields(Pace)
+
+    @property
+    def reads_tallies(self) -> bool:
+        """Whether a server pools each metric by itself."""
+        return "means" not in self.list_unknown_fields(Total)
 
     def _list_later(self) -> list[_Added]:
         return [each for number, each in _ADDED.items() if number > self.number]
@@ -183,7 +198,7 @@ class Revision(NamedTuple):
         return arrival._replace(packet=Packet(header, arrival.packet.tensors))
 
 
-REVISIONS = (Revision(4, "0.8"), Revision(3, "0.7"), Revision(2, "0.6"))
+REVISIONS = (Revision(5, "0.9"), Revision(4, "0.8"), Revision(3, "0.7"), Revision(2, "0.6"))
 """Those that servers and workers speak, the newest first."""
 NEWEST = REVISIONS[0]
 

@@ -2,36 +2,54 @@
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from math import isfinite, nan
+from math import nan
 from numbers import Integral
 from typing import Any
 
 import torch.distributed as dist
 
-from quorate.core.errors import QuorateError, QuorateWarning, suggestion
+from quorate.core.errors import QuorateError, suggestion
 from quorate.core.torchrun import under_torchrun
 from quorate.loops._log import is_name, is_number
 from quorate.loops._parties.party import Party
-from quorate.programs._rounds.messages import LONGEST_NAME, MOST_VALUES
+from quorate.loops._parties.sums import OwnMetrics, Pooled
+from quorate.loops._parties.tallies import MOST_ROWS
+from quorate.loops._script_warnings import warn_in_script
+from quorate.programs._rounds.messages import LONGEST_NAME, MOST_VALUES, Mean
 
-_CURRENT: ContextVar[Party | None] = ContextVar("party", default=None)
+_CURRENT: ContextVar[tuple[Party, Callable[[], bool]] | None] = ContextVar("party", default=None)
 _HAS_LEFT: ContextVar[bool] = ContextVar("has_left", default=False)
-_LARGEST = 1e12  # of a metric times its rows, which masks can add up
+OWN_MODELS = (
+    "a party has validated a model of its own, which the others don't have; validate after a loop over"
+    " `quorate.split_work(loader)`, or within `with loop.common():`"
+)
+NO_ROWS = "no party has held-out rows"
 _FEWER_ROWS = (
     "a validation has the held-out rows of only {present} of the {parties} parties, so `pool_metrics` returns values"
     " that can't be compared with those of all; early stopping and plateau rules may be misled"
 )
+_PARTLY_POOLED = (
+    "`{name}` is NaN or missing at {lacking} of {parties} parties, so `pool_metrics` returns its mean over the rows of"
+    " the others"
+)
+_HIDDEN = (
+    "it is NaN or missing at {lacking} of {parties} parties, and with masks, the sum of the others would show their"
+    " numbers of rows; for a ratio such as a recall, pool its numerator and its denominator"
+)
 
 
 @contextmanager
-def pool_within(party: Party) -> Iterator[None]:
-    """Let a party serve the calls of `pool_metrics` within this context."""
+def pool_within(party: Party, has_own_model: Callable[[], bool]) -> Iterator[None]:
+    """Let a party serve the calls of `pool_metrics` within this context.
+
+    Args:
+        has_own_model: Returns whether the script's model differs from the parties' common one.
+    """
     before = _CURRENT.get()
-    _CURRENT.set(party)
+    _CURRENT.set((party, has_own_model))
     try:
         yield
     finally:
@@ -54,6 +72,9 @@ def pool_metrics(
     same for all parties, so early stopping and plateau rules decide alike. The call waits for the other parties'
     validations, and prints this party's result beside the pooled one. With masks, the server reads only the sums.
 
+    A party that lacks a metric passes NaN, or leaves it out. That metric is then the mean over the other parties' rows.
+    With masks, a metric needs all parties. Whatever can't be pooled is returned as NaN, and a warning says why.
+
     A federation's server records the result with the round whose model was validated, and keeps that model for
     `quorate export --step`. It writes the best one to `best.safetensors`.
 
@@ -66,7 +87,8 @@ def pool_metrics(
         maximize: In its place, the metric that is highest.
 
     Returns:
-        The pooled metrics. Outside a federation or a process group, these are the given ones.
+        The pooled metrics of the weights that the model holds. Outside a federation or a process group, and with
+        Opacus, these are the given ones.
 
     Raises:
         QuorateError: If a value is no single number, or the loop has no `samples=`.
@@ -77,20 +99,25 @@ def pool_metrics(
     """
     own = _read_values({**(values or {}), **named})
     goal = _read_goal(own, minimize, maximize)
-    if isinstance(samples, bool) or not isinstance(samples, Integral) or samples < 0:
+    if isinstance(samples, bool) or not isinstance(samples, Integral) or not 0 <= int(samples) < MOST_ROWS:
         raise QuorateError(f"`samples` is the number of held-out rows, got {samples!r:.60}", "samples=len(held_out)")
-    party = _CURRENT.get()
-    if party is None:
+    current = _CURRENT.get()
+    if current is None:
         if _HAS_LEFT.get() or dist.is_initialized() or under_torchrun():
             text = "`quorate.pool_metrics` returns this party's own metrics outside `with quorate.distributed(...)`"
-            warnings.warn(text, QuorateWarning, stacklevel=2)
+            warn_in_script(text)
         return own
+    party, has_own_model = current
     if party.own is None:
         raise QuorateError(
             "`quorate.pool_metrics` needs parties with their own data",
             "give `samples=len(dataset)` to `quorate.distributed`; to record a number, use `quorate.log`",
         )
-    return _pool(party, own, int(samples), goal)
+    if party.keeps_steps:
+        party.log(f"on this party's {samples:,} held-out rows, {_describe(own)}")
+        party.warn("with Opacus, no metric leaves a party, so `pool_metrics` returns this party's own metrics")
+        return own
+    return _pool(party, OwnMetrics(int(samples), own, goal, has_own_model()))
 
 
 def _read_values(given: Mapping[str, Any]) -> dict[str, float]:
@@ -122,30 +149,50 @@ def _read_goal(own: Mapping[str, float], minimize: str | None, maximize: str | N
     return name, maximize is not None
 
 
-def _pool(party: Party, own: dict[str, float], rows: int, goal: tuple[str, bool] | None) -> dict[str, float]:
-    counted = rows
-    for name, value in own.items():
-        if counted and not (isfinite(value) and abs(value) * rows < _LARGEST):
-            party.warn(f"this party's `{name}` is not finite, or huge, so the pooled metrics lack its held-out rows")
-            counted = 0
-    pooled = party.sums.pool(counted, own if counted else dict.fromkeys(own, 0.0), goal)
-    if not pooled.parties:
-        party.log(f"{pooled.note}; on this party's {rows:,} held-out rows, {_describe(own)}")
-        return own
-    total, *sums = pooled.numbers
-    means = {name: each / total if total > 0.5 else nan for name, each in zip(own, sums, strict=True)}
-    party.log(
-        f"{pooled.note}: {_describe(means)} on {describe_rows(round(total), pooled.parties)};"
-        f" {_describe(own)} on this party's {rows:,}"
-    )
-    if pooled.parties < party.parties:
-        party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=party.parties))
+def _pool(party: Party, own: OwnMetrics) -> dict[str, float]:
+    pooled = party.sums.pool(own)
+    here = f"{_describe(own.values)} on this party's {own.rows:,}"
+    if pooled.problem:
+        party.log(f"this validation has no pooled result; {here} held-out rows")
+        party.warn(f"`pool_metrics` returns NaN, since {pooled.problem}")
+        return dict.fromkeys(own.values, nan)
+    party.log(f"{pooled.note}: {describe_means(pooled.means, pooled.rows, pooled.parties)}; {here}")
+    if pooled.absent:
+        party.warn(_FEWER_ROWS.format(present=pooled.parties, parties=pooled.parties + pooled.absent))
+    means = dict.fromkeys(own.values, nan)
+    for name, mean in pooled.means.items():
+        means[name] = nan if mean.value is None else mean.value
+        if text := _describe_gap(name, mean, pooled):
+            party.warn(text)
     return means
 
 
-def describe_rows(rows: int, parties: int) -> str:
-    """Return the words for the held-out rows of a validation."""
-    return f"the {rows:,} held-out rows of " + ("1 party" if parties == 1 else f"{parties} parties")
+def _describe_gap(name: str, mean: Mean, pooled: Pooled) -> str:
+    """Return the warning for a metric that lacks some of its validation's rows; "" if it has all."""
+    counts = {"lacking": max(1, pooled.parties - mean.parties), "parties": pooled.parties}
+    if mean.value is not None:
+        return "" if mean.rows == pooled.rows else _PARTLY_POOLED.format(name=name, **counts)
+    why = _HIDDEN.format(**counts)
+    if mean.is_infinite:
+        why = "it is infinite at a party"
+    elif not mean.parties:
+        why = "no party has a value for it"
+    return f"`pool_metrics` returns NaN for `{name}`, since {why}"
+
+
+def describe_means(means: Mapping[str, Mean], rows: int, parties: int) -> str:
+    """Return the words for the metrics of a validation, with the rows of each that lacks some."""
+    texts = []
+    for name, mean in means.items():
+        text = f"{name} not pooled" if mean.value is None else f"{name} {mean.value:.4g}"
+        if mean.value is not None and mean.rows != rows:
+            text += f" (only {mean.rows:,} rows of {_count_parties(mean.parties)})"
+        texts.append(text)
+    return f"{', '.join(texts)} on the {rows:,} held-out rows of {_count_parties(parties)}"
+
+
+def _count_parties(parties: int) -> str:
+    return "1 party" if parties == 1 else f"{parties} parties"
 
 
 def _describe(values: Mapping[str, float]) -> str:

@@ -7,6 +7,8 @@ from typing import NamedTuple, Protocol
 
 from torch import Tensor
 
+from quorate.programs._rounds.messages import Mean
+
 
 class Summed(NamedTuple):
     """The sum of the parties' terms.
@@ -24,17 +26,36 @@ class Summed(NamedTuple):
     has_overflow: bool = False
 
 
-class Pooled(NamedTuple):
-    """The sums of a validation.
+class OwnMetrics(NamedTuple):
+    """A process's part of a validation.
 
     Args:
-        numbers: The parties' held-out rows, followed by each metric times these rows.
-        note: The model that was validated, and what has become of it, in words.
+        values: The means over its held-out rows.
+        goal: The metric of the best model, and whether it should be high.
+        is_of_own_model: Whether it has validated a model that the other parties don't have.
     """
 
-    parties: int
-    numbers: Sequence[float]
-    note: str
+    rows: int
+    values: Mapping[str, float]
+    goal: tuple[str, bool] | None
+    is_of_own_model: bool
+
+
+class Pooled(NamedTuple):
+    """The result of a validation.
+
+    Args:
+        parties: The number of those whose held-out rows it has; `absent` is the number of those that it lacks.
+        note: The model that was validated, and what has become of it, in words.
+        problem: Why there is no result; "" if there is one.
+    """
+
+    parties: int = 0
+    rows: int = 0
+    means: Mapping[str, Mean] = {}
+    absent: int = 0
+    note: str = ""
+    problem: str = ""
 
 
 class Sums(Protocol):
@@ -60,5 +81,5 @@ class Sums(Protocol):
             is_scaled: Whether a `GradScaler` expects such faults, and skips the step.
         """
 
-    def pool(self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None) -> Pooled:
-        """Add up a validation; `goal` has the metric of the best model, and whether it should be high."""
+    def pool(self, own: OwnMetrics) -> Pooled:
+        """Return the result of a validation for the weights that the script holds, which is the same at all parties."""

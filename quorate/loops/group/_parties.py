@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from functools import partial
 
@@ -12,9 +12,11 @@ from torch import Tensor, nn
 from quorate.core.messages import Message
 from quorate.loops._parties import codes
 from quorate.loops._parties.batch_norm import CommonBatchNorm
+from quorate.loops._parties.metrics import NO_ROWS, OWN_MODELS
 from quorate.loops._parties.party import ALIKE, SHARING, Party, describe_traffic, describe_uncorrected_norm
 from quorate.loops._parties.shared_gradients import SharedGradients
-from quorate.loops._parties.sums import Pooled, Summed
+from quorate.loops._parties.sums import OwnMetrics, Pooled, Summed
+from quorate.loops._parties.tallies import add_tallies
 from quorate.loops.group._gradients_view import GradientsView, Marks
 from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.group.replicas import Replicas
@@ -37,10 +39,17 @@ class GroupSums:
         rows = self._replicas.gather_json(list(numbers))
         return [len(rows), *map(sum, zip(*rows, strict=True))]
 
-    def pool(self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None) -> Pooled:
+    def pool(self, own: OwnMetrics) -> Pooled:
         """Add up a validation; the script keeps its best model itself."""
-        parties, *sums = self.count("", [rows, *(rows * each for each in values.values())])
-        return Pooled(round(parties), sums, "validation")
+        gathered = self._replicas.gather_json([own.rows, dict(own.values), own.is_of_own_model])
+        if any(is_of_own_model for _, _, is_of_own_model in gathered):
+            return Pooled(problem=OWN_MODELS)
+        parts = [(rows, values) for rows, values, _ in gathered]
+        sizes = [rows for rows, _ in parts if rows]
+        if not sizes:
+            return Pooled(problem=NO_ROWS)
+        means = {name: each.compute_mean() for name, each in add_tallies(parts).items()}
+        return Pooled(len(sizes), sum(sizes), means, note="validation")
 
     def _exchange(self, messages: Sequence[Message], likes: Sequence[Message]) -> list[Message]:
         """Send each process its message, and return the one that each has sent; its first tensor has any length."""

@@ -64,6 +64,22 @@ class ShownModel:
                 self._kept.clear()
 
     @contextmanager
+    def suspend(self) -> Iterator[None]:
+        """Give the model the worker's own values within this context, and keep what changes them meanwhile."""
+        self._swap_values()
+        try:
+            yield
+        finally:
+            self._swap_values()
+
+    @torch.no_grad()
+    def _swap_values(self) -> None:
+        for key, tensor in {_memory_key(each): each for each in self._shown_tensors}.items():
+            present = tensor.to("cpu", copy=True)
+            tensor.copy_(self._own_values[key])
+            self._own_values[key].copy_(present)
+
+    @contextmanager
     def keep_writes(self) -> Iterator[None]:
         """Keep the end of an enclosing `show` from undoing the script's changes of tensors within this context."""
         keys = [_memory_key(each) for each in self._shown_tensors]

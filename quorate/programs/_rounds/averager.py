@@ -179,20 +179,6 @@ class ServerAverager:
         """Return whether no result has taken the last change of a fragment."""
         return fragment in self._in_transit
 
-    async def set_next_aside(self) -> None:
-        """Wait for the next packet, and keep it for later if it would change the model."""
-        arrival = await self._link.receive(None)
-        assert arrival is not None
-        if isinstance(arrival.packet.header, Call | Total):
-            self._handle(arrival)
-        else:
-            self._arrivals.append(arrival)
-
-    @property
-    def must_reconnect(self) -> bool:
-        """Whether a packet has been set aside without which the server takes nothing from this worker."""
-        return any(isinstance(each.packet.header, Welcome | WantsModel) for each in self._arrivals)
-
     def answer(self, step: int) -> None:
         """Send all fragments once for each result, as a follower does."""
         if self._last_update is None or self._last_update.version < self.state.version:

@@ -49,7 +49,7 @@ Counts = Annotated[
     dict[Name, Annotated[tuple[float, ...], Field(min_length=2, max_length=MOST_COUNTS)]], Field(max_length=MOST_COUNTS)
 ]
 """What parties have counted together, by name: their number, followed by the sums."""
-Topic = Literal["count", "roll", "step", "pause", "pool", "recall"]
+Topic = Literal["count", "roll", "step", "pause", "tally", "pool", "recall"]
 Ending = Literal["usual", "own", "run"]
 """What the end of a worker's loop means: what its step says, only that it has no steps left, or the end of the run."""
 
@@ -162,6 +162,21 @@ class Cursor(NamedTuple):
     is_done: bool = False
 
 
+class Mean(NamedTuple):
+    """A pooled metric.
+
+    Args:
+        value: None if it can't be pooled.
+        parties: The number of those that have this metric.
+        is_infinite: Whether a party's value is.
+    """
+
+    value: float | None
+    rows: Count
+    parties: Count
+    is_infinite: bool = False
+
+
 class Progress(NamedTuple):
     """How far a model has come; of two models, that with the greater tuple is the newer one."""
 
@@ -191,6 +206,7 @@ class Hello(_Header):
         auditor: Its public key, if it is an auditor, who only answers questions.
         can_share: Whether it can share its gradients.
         patience: The seconds for which a party waits for another one.
+        withholds_metrics: Whether it never takes part in a validation.
     """
 
     kind: Literal["hello"] = "hello"
@@ -210,6 +226,7 @@ class Hello(_Header):
     can_share: bool = False
     patience: Seconds = 0.0
     counts: Counts = {}
+    withholds_metrics: bool = False
 
     def advance(self, state: State) -> Hello:
         """Return the state with which to connect again after a result or a welcome has arrived."""
@@ -406,7 +423,7 @@ class Term(_Header):
     Args:
         sequence: Its number among this process's terms.
         topic: Something to count once in a run, a wish to join the roll, a step's vector, a wish for the model to stay
-            as it is, a validation, or a latecomer's wish for the result of a validation that it has missed.
+            as it is, or a validation. In 0.8, a validation is "pool", and a latecomer's wish for its result "recall".
         name: That of the count or of the step's vector; for a validation, the metric that chooses the best model.
         part: Its place among the `parts` of a step's vector, which are sent without waiting for their totals.
         clock: The script's, with its credit.
@@ -418,6 +435,11 @@ class Term(_Header):
         gain: That of the last step.
         names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
         place: A validation's step on the script's clock, and its number among those of that step; None without a clock.
+        position: The place that a validation would have now.
+        fingerprint: That of the validated weights; none if they are the party's own.
+        ticket: A random number of a validation, which stays when the party sends it again.
+        is_repeated: Whether an earlier server may have answered it to the other parties.
+        best: The best value of the metric `name` that the party has got so far.
     """
 
     kind: Literal["term"] = "term"
@@ -441,6 +463,11 @@ class Term(_Header):
     maximizes: bool = False
     version: Version = -1
     place: tuple[Count, Count] | None = None
+    position: tuple[Count, Count] | None = None
+    fingerprint: Annotated[tuple[float, ...], Field(max_length=16)] = ()
+    ticket: Count = 0
+    is_repeated: bool = False
+    best: float | None = None
 
 
 class Total(_Header):
@@ -455,6 +482,15 @@ class Total(_Header):
         calls_round: Whether the parties send their changes after this step.
         has_overflow: Whether all parties must let their `GradScaler` skip the step.
         note: A text for the party's user.
+        is_skipped: Whether the step has no update, since the other parties wait in a later validation.
+        version: That of the model with which it comes, and which the party is to validate; otherwise -1.
+        is_past: Whether the other parties have made that validation already.
+        names: The metrics of all parties, for which a validation has to be sent again.
+        wants_old_form: Whether it has to be sent again as the parties of 0.8 send theirs.
+        rows: The held-out rows of a validation, and `means` its metrics.
+        absent: The number of parties that it lacks.
+        problem: Why it has no result.
+        best: The best value of the run for the metric that chooses the best model.
     """
 
     kind: Literal["total"] = "total"
@@ -469,6 +505,16 @@ class Total(_Header):
     calls_round: bool = False
     has_overflow: bool = False
     note: Annotated[str, Field(max_length=LONGEST_NOTICE)] = ""
+    is_skipped: bool = False
+    version: Version = -1
+    is_past: bool = False
+    names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()
+    wants_old_form: bool = False
+    rows: Count = 0
+    means: Annotated[dict[Name, Mean], Field(max_length=MOST_VALUES)] = {}
+    absent: Count = 0
+    problem: Annotated[str, Field(max_length=LONGEST_NOTICE)] = ""
+    best: float | None = None
 
 
 Header = Hello | Update | Upload | WantsModel | Farewell | Welcome | Result | Call | Question | Reply | Term | Total

@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from quorate.core.errors import RunError
 from quorate.core.trees import map_tree
 from quorate.loops._federation.parties.server import make_server
+from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.setup import to_worker
 from quorate.loops._federation.worker import draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
@@ -34,6 +35,8 @@ class Killed(BaseException):
 
 class Machine:
     """A worker's process, and its `Link`."""
+
+    revision = NEWEST
 
     def __init__(self, world, number, function, kwargs, rate, latency):
         self.world = world
@@ -343,8 +346,14 @@ class World:
         self.validations.append((validation, kept))
         return f"round {validation.version}"
 
-    def find_validation(self, place):
-        return next((each for each, _ in reversed(self.validations) if each.place == place), None)
+    def list_validations(self):
+        return [each for each, _ in self.validations]
+
+    def keeps_model(self, validation):
+        return self.load_model(validation) is not None
+
+    def load_model(self, validation):
+        return next((kept[1] for each, kept in self.validations if each is validation and kept), None)
 
     def note_recovery(self, worker):
         self.problems.append((worker - 1, "recovered", ""))

@@ -31,5 +31,5 @@ def test_wrong_arguments_are_refused(arguments, text):
 
 
 def test_a_loop_without_samples_is_refused():
-    with pool_within(Party(None, None, None, print, print)), pytest.raises(QuorateError, match="their own data"):
+    with pool_within(Party(None, None, None, print, print), bool), pytest.raises(QuorateError, match="their own data"):
         quorate.pool_metrics(loss=1, samples=3)

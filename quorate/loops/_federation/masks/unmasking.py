@@ -94,11 +94,14 @@ class Unmasking:
         """Return whether all holders but one are present."""
         return len(committee.keys.items() - self.keys.items()) <= 1
 
-    def open_sum(self, uploads: Mapping[int, Message], subject: bytes, committee: Committee) -> Waiting[Opened | str]:
-        """Return the sum of masked words with their envelopes, or why there is none."""
+    def open_sum(
+        self, uploads: Mapping[int, Message], subject: bytes, committee: Committee, fewest: int = 0
+    ) -> Waiting[Opened | str]:
+        """Return the sum of at least `fewest` masked uploads with their envelopes, or why there is none."""
+        fewest = max(fewest, FEWEST_SUMMED)
         self._careful = max(0, self._careful - 1)
         uploads = dict(uploads)
-        while len(uploads) >= FEWEST_SUMMED:
+        while len(uploads) >= fewest:
             if not self.can_open(committee):
                 return "two of its key holders have left"
             try:
@@ -110,7 +113,7 @@ class Unmasking:
                 for worker, why in error.why.items():
                     del uploads[worker]
                     self._observer.note_problem(worker, "fault", f"is left out of a sum: {why}")
-        return f"it has only {len(uploads)} of {FEWEST_SUMMED} workers"
+        return f"it has only {len(uploads)} of {fewest} workers"
 
     def _recover(self, uploads: Mapping[int, Message], subject: bytes, committee: Committee) -> Waiting[Message]:
         words = next(iter(uploads.values()))[:-1]

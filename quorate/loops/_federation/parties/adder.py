@@ -71,7 +71,7 @@ class Adder:
             return {}
         if self._unmasking is not None:
             return self._read_masked(worker, term, tensors)
-        dtype = torch.float32 if term.topic == "step" else torch.float64
+        dtype = {"step": torch.float32, "tally": torch.int32}.get(term.topic, torch.float64)
         like = {terms.NUMBERS: (torch.empty(term.numbers, dtype=dtype, device="meta"),)}
         found = {name: read_message(tensors, name, each) for name, each in like.items()}
         if term.entries:
@@ -83,6 +83,8 @@ class Adder:
         if committee is None:
             return {}
         words: Message = (describe_numbers(term.numbers),)
+        if term.topic == "tally":  # whose numbers are words already
+            words = (torch.empty(term.numbers, dtype=torch.int32, device="meta"),)
         if term.entries:
             words += (torch.empty(term.entries, dtype=terms.choose_word_type(term.parties), device="meta"),)
         message = read_message(tensors, terms.MASKED, committee.describe_upload(words)[1:])
@@ -90,8 +92,12 @@ class Adder:
             raise InvalidMessage("an envelope of another worker")
         return {terms.MASKED: message}
 
-    def add(self, received: Mapping[int, Received]) -> Waiting[Sum | None]:
-        """Return the sum of some terms that belong together; None if there is none."""
+    def add(self, received: Mapping[int, Received], needs_all: bool = False) -> Waiting[Sum | None]:
+        """Return the sum of some terms that belong together; None if there is none.
+
+        Args:
+            needs_all: Whether a masked sum must stay masked if it lacks one of them.
+        """
         usable = {worker: each for worker, each in sorted(received.items()) if each.tensors}
         if not usable:
             return None
@@ -102,18 +108,20 @@ class Adder:
         uploads = {w: each.tensors[terms.MASKED] for w, each in usable.items() if each.term.committee == term.committee}
         if committee is None:
             return None
-        opened = yield from self._unmasking.open_sum(uploads, terms.compute_subject(term), committee)
+        fewest = len(received) if needs_all else 0
+        opened = yield from self._unmasking.open_sum(uploads, terms.compute_subject(term), committee, fewest)
         if isinstance(opened, str):
             if len(uploads) == len(received) and term.topic == "step":  # otherwise a fault has been reported
                 self._observer.log(Problem(f"step {term.step}: a sum stays masked, since {opened}; that step is lost"))
             return None
         values = opened.words[1].float().mul_(terms.WORD_SPACING) if term.entries else None
-        return Sum(opened.workers, decode_numbers(opened.words[0]), values)
+        numbers = opened.words[0] if term.topic == "tally" else decode_numbers(opened.words[0])
+        return Sum(opened.workers, numbers, values)
 
     def _add_plain(self, received: Mapping[int, Received]) -> Sum | None:
         total = None
         for worker, (term, tensors, _) in received.items():
-            numbers = tensors[terms.NUMBERS][0].double()
+            numbers = tensors[terms.NUMBERS][0].to(torch.int64 if term.topic == "tally" else torch.float64)
             try:
                 values = self._decode(term, tensors)
                 if not numbers.abs().max() < _LARGEST:

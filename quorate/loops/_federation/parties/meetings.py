@@ -6,20 +6,22 @@ import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
 from math import inf
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
 from quorate.core.messages import Message
+from quorate.core.trees import Tree
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder, Received, Sum
+from quorate.loops._federation.parties.pooling import Archive, Attendance, Pooling, describe_unknown
 from quorate.loops._federation.questions import Tensors, Waiting
-from quorate.loops._parties import codes
+from quorate.loops._parties import codes, tallies
+from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.member import Member
-from quorate.programs._rounds.messages import MOST_COUNTS, MOST_PARTS, InvalidMessage, Packet, Term, Total
+from quorate.programs._rounds.messages import MOST_COUNTS, MOST_PARTS, MOST_VALUES, InvalidMessage, Packet, Term, Total
 from quorate.programs._rounds.method import Method
-from quorate.programs._rounds.record import Record
 
 _RETURN_SECONDS = 30.0  # for which the others wait for a party whose connection has ended, before they lack its data
 _LONGEST_GAP = 64  # steps without a round; a run that loses its quorum loses these
@@ -27,34 +29,14 @@ _SHORTEST_GAP = 8
 _STEPS_PER_ROUND = 50  # times the seconds of a round's upload; with the download, rounds then take 4 % of the time
 _MOST_OPTIMIZERS = 64
 _OF_STEPS = ("roll", "step")
-_MISSED = "the model that the others have validated here, before this party came"
-_UNKNOWN = "this party has joined late, and the server does not have the others' result of this validation"
+_OF_VALIDATIONS = ("tally", "pool")
 _OTHER_STEPS = "its steps differ from those of the other parties, in their optimizers or parameter groups"
 
 Group = dict[int, Received]
 
 
-class Validation(NamedTuple):
-    """A pooled validation.
-
-    Args:
-        version: That of its model; -1 if the parties have validated their own.
-        goal: The metric of the best model, and whether it should be high.
-        place: See `Term`.
-    """
-
-    version: int
-    parties: int
-    rows: int
-    values: Mapping[str, float]
-    goal: tuple[str, bool] | None
-    place: tuple[int, int] | None = None
-
-
-class Host(Protocol):
+class Host(Archive, Protocol):
     """What the meetings need of their server."""
-
-    record: Record
 
     @property
     def has_open_round(self) -> bool:
@@ -64,14 +46,14 @@ class Host(Protocol):
     def lacks_updates(self) -> bool:
         """Whether a round is due that too few workers have reached."""
 
-    def keep_model(self) -> None:
-        """Keep the present model, which parties may validate."""
+    def list_known(self) -> Collection[int]:
+        """Return the workers that have taken part in the run."""
 
-    def note_validation(self, validation: Validation) -> str:
-        """Record a validation, and return what the parties are told of its model."""
+    def list_finished(self) -> Collection[int]:
+        """Return those of them whose loops have ended."""
 
-    def find_validation(self, place: tuple[int, int]) -> Validation | None:
-        """Return the last validation that was recorded at a place, also by an earlier server."""
+    def choose_model(self, worker: int, time: int | None) -> tuple[int, Tree] | None:
+        """Keep the model that all parties validate at a time; return it with its version, unless a worker has it."""
 
 
 class Meetings:
@@ -89,6 +71,7 @@ class Meetings:
         adder: Adder,
         present: Mapping[int, Member],
         send: Callable[[int, Packet], None],
+        now: float,
     ) -> None:
         self._host = host
         self._method = method
@@ -103,7 +86,8 @@ class Meetings:
         self._roll_number = 0
         self._left: dict[int, float] = {}  # when the connections of the roll's workers have ended
         self._residuals: dict[tuple[str, int], Tensor] = {}
-        self._validated: set[tuple[int, int]] = set()  # places, since the run has had its present model
+        self._pooling = Pooling(host, adder, method.summed)
+        self._last_loss = now  # when a connection has last ended, also with an earlier server
         self._needs_round = False
         self._round = (-inf, 0.0)  # the end of the last one, and its seconds
         self._round_called: float | None = None
@@ -120,10 +104,17 @@ class Meetings:
         """The workers that wait for a total."""
         return self.waiting.keys() | self._summed.keys()
 
+    @property
+    def has_validation(self) -> bool:
+        """Whether a party waits for a pooled result."""
+        return bool(self._select(*_OF_VALIDATIONS))
+
     def receive(self, worker: int, term: Term, tensors: Tensors, time: float) -> None:
         """Take a term, or raise `InvalidMessage`."""
         if term.topic == "pool" and term.numbers != 1 + len(term.names):
             raise InvalidMessage("a validation whose numbers don't match its names")
+        if term.topic == "tally" and term.numbers not in (0, tallies.count_words(len(term.names))):
+            raise InvalidMessage("a validation whose words don't match its names")
         if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)
@@ -149,6 +140,7 @@ class Meetings:
     def leave(self, worker: int, now: float) -> None:
         """Drop the terms of a worker whose connection has ended."""
         self._drop_terms(worker)
+        self._last_loss = now
         if worker in self.roll:
             self._left.setdefault(worker, now)
 
@@ -161,10 +153,6 @@ class Meetings:
         self.roll = set()
         self._roll_number = 0
         self.are_alike = False
-
-    def forget_validations(self) -> None:
-        """Let the parties validate at all places again, since the model is replaced."""
-        self._validated.clear()
 
     def note_round(self, now: float) -> None:
         """Learn that a round has ended; one that was called here also shows how long the changes take to arrive."""
@@ -208,19 +196,99 @@ class Meetings:
         if not self.waiting:
             return None
         self._answer_at_once()
-        for topic, answer in (("count", self._count), ("pause", self._pause), ("pool", self._pool)):
-            group = self._select(topic)
-            if not group or (topic == "pause" and self._awaits_round(group)):
-                continue
-            oldest = min(group.values(), key=lambda each: each.time)
-            if topic != "pause":
-                kind = terms.describe_sum(oldest.term)
-                group = {worker: each for worker, each in group.items() if terms.describe_sum(each.term) == kind}
-            awaited = self._list_awaited(oldest.term, len(group))
-            if not awaited or now > oldest.time + self.patience:
-                return answer(self._take(group))
-            self.awaited += awaited
-        return self._choose_step_task(now)
+        for choose in (self._choose_count, self._choose_pause, self._choose_validation, self._choose_step_task):
+            if (task := choose(now)) is not None:
+                return task
+        return None
+
+    def _waits(self, group: Group, awaited: list[int], now: float, needs_absent: bool = False) -> bool:
+        """Return whether a group has to wait for some present workers, or for the parties that are absent."""
+        if now > min(each.time for each in group.values()) + self.patience:
+            return False
+        self.awaited += awaited
+        if needs_absent:
+            self.awaited += [each for each in self._host.list_known() if each not in self._list_active()]
+        return bool(awaited) or needs_absent
+
+    def _count_absent(self, present: Collection[int]) -> int:
+        """Return how many of the run's parties some workers lack."""
+        counted = self._host.record.counts.get("rows")
+        return max(0, (self._method.workers if counted is None else round(counted[0])) - len(present))
+
+    def _choose_count(self, now: float) -> Waiting[None] | None:
+        group = _select_like_oldest(self._select("count"))
+        if not group:
+            return None
+        awaited = self._list_awaited(next(iter(group.values())).term, len(group))
+        # Counts of different parties would show the size of the one by which they differ.
+        lacks_party = self._method.summed and self._count_absent({*group, *self._list_active()}) > 0
+        if self._waits(group, awaited, now, lacks_party and not self._host.record.is_over):
+            return None
+        if lacks_party or (self._method.summed and awaited):
+            return self._reply(self._take(group))
+        return self._count(self._take(group))
+
+    def _choose_pause(self, now: float) -> Waiting[None] | None:
+        group = self._select("pause")
+        if not group or self._awaits_round(group):
+            return None
+        oldest = min(group.values(), key=lambda each: each.time)
+        if self._waits(group, self._list_awaited(oldest.term, len(group)), now):
+            return None
+        return self._pause(self._take(group))
+
+    def _choose_validation(self, now: float) -> Waiting[None] | None:
+        waiting = self._select(*_OF_VALIDATIONS)
+        if not waiting:
+            return None
+        term = min((each.term for each in waiting.values()), key=lambda each: each.place or (-1, 0))
+        group = {worker: each for worker, each in waiting.items() if each.term.place == term.place}
+        if (task := self._skip_steps(group) or self._agree_on_form(group)) is not None:
+            return task
+        if term.topic == "pool":
+            group = _select_like_oldest(group)
+        outside = [each for each in self._list_active() if each not in group]
+        silent = [each for each in outside if self._is_silent(each, term.place)]
+        coming = self._list_awaited(term, len(group)) + list(self._select("count", "pause"))
+        awaited = [each for each in outside if each in coming and each not in silent]
+        gone = self._count_absent({*group, *outside, *self._host.list_finished()})
+        # With masks, there is no result without an absent party, so it is worth a longer wait.
+        may_return = now < self._last_loss + (self.patience if self._method.summed else _RETURN_SECONDS)
+        if self._waits(group, awaited, now, gone > 0 and may_return and not self._host.record.is_over):
+            return None
+        are_elsewhere = any(each not in (*silent, *awaited) for each in outside)
+        absent = self._count_absent({*group, *outside} - set(awaited))
+        if not self._method.summed:  # the parties are told of all rows that are missing
+            absent += len(outside) - len(awaited)
+        return self._pool(self._take(group), Attendance(absent, are_elsewhere))
+
+    def _is_silent(self, worker: int, place: tuple[int, int] | None) -> bool:
+        """Return whether a worker has no part in a validation, since it has Opacus or does not call `pool_metrics`."""
+        own = self.waiting.get(worker)
+        is_at_next_step = own is not None and own.term.topic in _OF_STEPS and own.term.position == place
+        return self._present[worker].hello.withholds_metrics or (place is not None and is_at_next_step)
+
+    def _skip_steps(self, validating: Group) -> Waiting[None] | None:
+        """Let the parties that have not reached a validation get there without updates, since the others wait."""
+        place = next(iter(validating.values())).term.place
+        behind = {}
+        for worker, each in self._select(*_OF_STEPS).items():
+            if place is not None and each.term.position is not None and each.term.position[0] < place[0]:
+                behind[worker] = each
+        if place is None or not behind:
+            return None
+        return self._reply(self._take(behind), is_skipped=True, clock=place[0] - 1)
+
+    def _agree_on_form(self, group: Group) -> Waiting[None] | None:
+        """Ask for terms again until those of a validation have the same metrics in the same form."""
+        new = {worker: each for worker, each in group.items() if each.term.topic == "tally"}
+        if new and len(new) < len(group):
+            return self._reply(self._take(new), repeats=True, wants_old_form=True)
+        names = tuple(sorted({name for each in new.values() for name in each.term.names}))
+        if len(names) > MOST_VALUES:
+            return self._reply(self._take(group), problem=f"the parties have more than {MOST_VALUES} different metrics")
+        lacking = {worker: each for worker, each in new.items() if each.term.names != names}
+        return self._reply(self._take(lacking), repeats=True, names=names) if lacking else None
 
     def _awaits_round(self, paused: Group) -> bool:
         """Return whether a pause begins only after the open round.
@@ -238,8 +306,7 @@ class Meetings:
                 if not self._shares_gradients:  # which the worker learns from a result
                     self._drop_terms(worker)
                 continue
-            if term.topic == "recall" or (term.topic == "pool" and term.place in self._validated):
-                self._recall(self._take({worker: self.waiting[worker]}), term)
+            if self._answer_from_record(worker, term):
                 continue
             committee = self._adder.find_committee() if term.numbers else None
             if term.topic == "count" and term.name in counts:
@@ -248,6 +315,23 @@ class Meetings:
                 self._answer(self._take({worker: self.waiting[worker]}), {terms.NUMBERS: (sums,)}, parties=int(parties))
             elif committee is not None and (term.committee != committee.number or not tensors):
                 self._answer(self._take({worker: self.waiting[worker]}), {}, repeats=True)
+
+    def _answer_from_record(self, worker: int, term: Term) -> bool:
+        """Answer a term for a validation that has been decided; return whether it was one."""
+        if term.topic == "pause":
+            found = None if term.place is None else self._pooling.find_at(term.place[0])
+            if found is None:
+                return False
+            model = as_messages(self._host.load_model(found)) if self._host.keeps_model(found) else {}
+            version = found.version if model else -1
+            self._answer(self._take({worker: self.waiting[worker]}), model, version=version, is_past=True)
+            return True
+        found = None if term.topic == "count" else self._pooling.find(term)
+        if found is None and term.topic != "recall":
+            return False
+        answer = describe_unknown(term) if found is None else self._pooling.repeat(term, found)
+        self._answer(self._take({worker: self.waiting[worker]}), answer.tensors, **answer.fields)
+        return True
 
     def _list_active(self) -> list[int]:
         """Return the workers whose scripts may send another term."""
@@ -266,9 +350,12 @@ class Meetings:
             absent = [each for each in self._host.record.workers if each not in self._present]
             return others + absent[: max(0, lacking)]
         if self._host.record.is_over:
-            return others if term.topic == "pool" else []
+            return others if term.topic in _OF_VALIDATIONS else []
         if self._shares_gradients:  # nobody can take a step meanwhile, so the model stays as it is
-            return [] if term.topic == "pause" else [each for each in others if each in self.roll or not self.roll]
+            if term.topic == "pause":
+                return []
+            is_for_all = term.topic == "tally" or self._method.summed or not self.roll
+            return [each for each in others if is_for_all or each in self.roll]
         pace = self._host.record.pace
         slack = pace.cycle * max(1.0, pace.boost)
         return [each for each in others if self._present[each].position <= max(term.step, term.clock) + slack]
@@ -308,8 +395,13 @@ class Meetings:
             total = Total(sequence=each.term.sequence, committee=0 if committee is None else committee.number, **fields)
             self._send(worker, Packet(total, own))
 
+    def _reply(self, group: Group, **fields: Any) -> Waiting[None]:
+        """Answer without a sum."""
+        self._answer(group, {}, **fields)
+        yield from ()
+
     def _count(self, group: Group) -> Waiting[None]:
-        found = yield from self._adder.add(group)
+        found = yield from self._adder.add(group, needs_all=True)
         if found is None:
             self._answer(group, {})
             return
@@ -318,37 +410,16 @@ class Meetings:
             counts[next(iter(group.values())).term.name] = (len(found.workers), *found.numbers.tolist())
         self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers))
 
-    def _recall(self, group: Group, term: Term) -> None:
-        """Give a latecomer the result that the others have got, so that its early stopping decides as theirs."""
-        found = None if term.place is None else self._host.find_validation(term.place)
-        if found is None or found.values.keys() != set(term.names):
-            self._answer(group, {}, note=_UNKNOWN)
-            return
-        numbers = [found.rows, *(found.rows * found.values[name] for name in term.names)]
-        sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
-        self._answer(group, {terms.NUMBERS: (sums,)}, parties=found.parties, note=_MISSED)
-
     def _pause(self, group: Group) -> Waiting[None]:
-        self._host.keep_model()
-        self._answer(group, {})
+        for worker, each in group.items():
+            found = self._host.choose_model(worker, None if each.term.place is None else each.term.place[0])
+            version, model = found or (-1, {})
+            self._answer({worker: each}, as_messages(model), version=version)
         yield from ()
 
-    def _pool(self, group: Group) -> Waiting[None]:
-        found = yield from self._adder.add(group)
-        if found is None:
-            note = f"only {len(group)} of the parties have validated this model, which is too few for a masked sum"
-            self._answer(group, {}, note=note)
-            return
-        term = next(iter(group.values())).term
-        rows, *sums = found.numbers.tolist()
-        values = {name: each / rows for name, each in zip(term.names, sums, strict=True)} if rows > 0.5 else {}
-        goal = (term.name, term.maximizes) if term.name in values else None
-        validation = Validation(term.version, len(found.workers), round(rows), values, goal, term.place)
-        note = self._host.note_validation(validation)
-        # A minority that is ahead of the others must not take their validation's place.
-        if term.place is not None and 2 * len(group) >= len(self._list_active()):
-            self._validated.add(term.place)
-        self._answer(group, {terms.NUMBERS: (found.numbers,)}, parties=len(found.workers), note=note)
+    def _pool(self, group: Group, attendance: Attendance) -> Waiting[None]:
+        answer = yield from self._pooling.pool(group, attendance)
+        self._answer(group, answer.tensors, **answer.fields)
 
     def _describe_place(self, group: Group) -> dict[str, Any]:
         """Return the step and the clock of the parties that are furthest."""
@@ -416,3 +487,11 @@ class Meetings:
         if name in self._residuals or len(self._residuals) < _MOST_OPTIMIZERS * MOST_PARTS:
             self._residuals[name] = values
         return tensors
+
+
+def _select_like_oldest(group: Group) -> Group:
+    """Return the terms that can be in one sum with the one that has waited longest."""
+    if not group:
+        return {}
+    kind = terms.describe_sum(min(group.values(), key=lambda each: each.time).term)
+    return {worker: each for worker, each in group.items() if terms.describe_sum(each.term) == kind}

@@ -13,12 +13,13 @@ import torch
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.loops._federation.parties.reads import GradientReads
 from quorate.loops._federation.parties.sums import Run, ServerSums
+from quorate.loops._federation.parties.validator import Validator
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._parties.batch_norm import CommonBatchNorm
 from quorate.loops._parties.party import OwnData, Party, describe_uncorrected_norm
 from quorate.loops._parties.shared_gradients import SharedGradients
-from quorate.loops._parties.sums import Pooled
+from quorate.loops._parties.sums import OwnMetrics, Pooled
 from quorate.loops.group._gradients_view import GradientsView, Placeholders
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._script_objects import ScriptObjects
@@ -28,7 +29,6 @@ from quorate.programs._scaling.constants import LARGEST_BOOST
 
 _BEHIND = 8  # steps of the run, from which on a party counts as a latecomer
 _KEPT_UP = 0.9  # the share of the run's steps that a script without a clock must have made for its rates to count
-_WITHHELD = "with Opacus, no metric leaves this party, so it is not pooled"
 
 
 class _Exchange:
@@ -81,11 +81,8 @@ class FederatedParty(ServerSums):
         self._exchanges: list[_Exchange] = []
         self._scalers: list[Any] = []
         self._has_begun_step = False
-        self._paused_at = -1  # the script's steps at its last pause
-        self._pooled_at = -1
-        self._place: tuple[int, int] | None = None  # of the last validation
-        self.lacks_result = False
-        """Whether the script has got its own metrics in place of pooled ones, and may decide otherwise than others."""
+        self.validator = Validator(self, script, parts, team, transport.warn)
+        self.get_position = lambda: self.validator.position
         self._gain = 1.0
 
     def follow_pace(self, shares_gradients: bool) -> None:
@@ -186,45 +183,13 @@ class FederatedParty(ServerSums):
         are_alike = all(each.shared.are_alike for each in self._exchanges)
         return {"are_alike": are_alike, "gain": round(min(LARGEST_BOOST, self._gain), 2)}
 
-    @property
-    def has_just_pooled(self) -> bool:
-        """Whether the script has made no step since a pooled validation."""
-        return self._pooled_at == self._script.clock.made
-
     def prepare_validation(self) -> bool:
         """Bring the server's model up to date, once after a step; return whether it is."""
-        clock = self._script.clock
-        if self.party.own is None or clock.is_behind:
+        if self.party.own is None:
             return False
-        if self._paused_at != clock.made:
-            self._paused_at = clock.made
-            for each in range(len(self._script.optimizers)):
-                self._script.check_writes(each)
-            self.pause()
+        self.validator.pause()
         return True
 
-    def pool(self, rows: int, values: Mapping[str, float], goal: tuple[str, bool] | None) -> Pooled:
+    def pool(self, own: OwnMetrics) -> Pooled:
         """See `Sums`."""
-        if self.party.keeps_steps:
-            return Pooled(0, (), _WITHHELD)
-        place = self._count_place()
-        if place is not None and self._script.clock.is_behind:
-            pooled = self.recall_validation(list(values), place)
-            self.lacks_result |= not pooled.parties
-            return pooled
-        is_common = not self._team.gather(self._script.has_own_model())[0]
-        if is_common and not self._script.shown.is_active:
-            self.prepare_validation()
-        self._pooled_at = self._script.clock.made
-        return self.add_validation(rows, values, goal, is_common, place)
-
-    def _count_place(self) -> tuple[int, int] | None:
-        """Return the place of a new validation, by which a latecomer finds it; see `Term`."""
-        clock = self._script.clock
-        if not clock.is_used:
-            return None
-        number = 0
-        if self._place is not None and self._place[0] == clock.time:
-            number = self._place[1] + 1
-        self._place = (clock.time, number)
-        return self._place
+        return self.validator.pool(own, self.is_sharing)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from quorate.core.log import Problem
 from quorate.core.trees import Tree, map_tree
 from quorate.loops._federation.parties.adder import Adder
-from quorate.loops._federation.parties.meetings import Meetings, Validation
+from quorate.loops._federation.parties.meetings import Meetings
+from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.parties.quorum import LostQuorum
 from quorate.loops._federation.parties.terms import describe_sharing
 from quorate.loops._federation.server.guarded import GuardedServer
@@ -31,8 +33,12 @@ class PartiesObserver(Observer, Protocol):
     def note_validation(self, validation: Validation, kept: tuple[Record, Tree] | None) -> str:
         """Record a validation with its model, if that is known; return what has become of it, in words."""
 
-    def find_validation(self, place: tuple[int, int]) -> Validation | None:
-        """Return the last validation that was recorded at a place."""
+    def list_validations(self) -> Sequence[Validation]:
+        """See `Archive`, also for the following methods."""
+
+    def keeps_model(self, validation: Validation) -> bool: ...
+
+    def load_model(self, validation: Validation) -> Tree: ...
 
 
 def make_server(
@@ -54,13 +60,14 @@ class PartiesServer(GuardedServer):
         self._validations = observer
         self._now = now
         self._kept: dict[int, tuple[Record, Tree]] = {}  # by version
+        self._paused: dict[int, int] = {}  # these versions, by the time on the script's clock at which they were kept
         self._meetings: Meetings | None = None
         self._is_ended_by_party = False
         self._sharing = describe_sharing(setup)
         super().__init__(setup, observer, now, training, saved)
         method = self._method
         adder = Adder(method.layout.numel, self._unmasking if method.summed else None, observer)
-        self._meetings = Meetings(self, method, adder, self._present, self._send)
+        self._meetings = Meetings(self, method, adder, self._present, self._send, now)
         self._lost_quorum = LostQuorum(method, self._members, self._present)
 
     @property
@@ -71,9 +78,9 @@ class PartiesServer(GuardedServer):
     def _begin(self, record: Record, state: Tree) -> None:
         super()._begin(record, state)
         self._kept.clear()
+        self._paused.clear()
         if self._meetings is not None:
             self._meetings.end_roll()
-            self._meetings.forget_validations()
 
     def join(self, worker: int, hello: Hello) -> None:
         """Also take the time for which the parties wait for each other."""
@@ -87,8 +94,10 @@ class PartiesServer(GuardedServer):
 
     def leave(self, worker: int) -> None:
         """Also drop its term."""
+        was_present = worker in self._present
         super().leave(worker)
-        self._parties.leave(worker, self._now)
+        if was_present:
+            self._parties.leave(worker, self._now)
 
     def receive(self, worker: int, arrival: Arrival) -> None:
         """Take a term, or any other packet."""
@@ -139,7 +148,29 @@ class PartiesServer(GuardedServer):
         """Whether a round is due that too few workers have reached."""
         return self._settling is None and self._rule.lacks_quorum
 
-    def keep_model(self) -> None:
+    def list_known(self) -> Collection[int]:
+        """Return the workers that have taken part in the run."""
+        return sorted({*self.record.workers, *self._members})
+
+    def list_finished(self) -> Collection[int]:
+        """Return those of them whose loops have ended."""
+        return [worker for worker, each in self._members.items() if each.has_finished]
+
+    def choose_model(self, worker: int, time: int | None) -> tuple[int, Tree] | None:
+        """See `Host`. The first party that pauses at a time decides, since rounds may end before the others do."""
+        version = self.record.version
+        if time is not None:
+            self._paused = {its: each for its, each in self._paused.items() if each in self._kept}
+            version = self._paused.setdefault(time, version)
+        if version == self.record.version:
+            self._keep_model()
+        has_it = version == self.record.version and worker not in self._trails
+        # A whole model is not worth its download unless the script pools its metrics.
+        if has_it or time is None or not (self.list_validations() or self._parties.has_validation):
+            return None
+        return version, self._kept[version][1]
+
+    def _keep_model(self) -> None:
         """Keep a copy of the present model, since other workers may train on while some validate it."""
         if self.record.version not in self._kept:
             model = map_tree(lambda each: each.clone(), dict(self.model.tensors))
@@ -150,12 +181,20 @@ class PartiesServer(GuardedServer):
     def note_validation(self, validation: Validation) -> str:
         """Pass a validation on, with its model."""
         if validation.version == self.record.version:
-            self.keep_model()
+            self._keep_model()
         return self._validations.note_validation(validation, self._kept.get(validation.version))[:LONGEST_NOTICE]
 
-    def find_validation(self, place: tuple[int, int]) -> Validation | None:
-        """Return the last validation that was recorded at a place."""
-        return self._validations.find_validation(place)
+    def list_validations(self) -> Sequence[Validation]:
+        """See `Archive`."""
+        return self._validations.list_validations()
+
+    def keeps_model(self, validation: Validation) -> bool:
+        """See `Archive`."""
+        return self._validations.keeps_model(validation)
+
+    def load_model(self, validation: Validation) -> Tree:
+        """See `Archive`."""
+        return self._validations.load_model(validation)
 
     def _describe_wait(self, now: float) -> str:
         meetings = self._parties

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
 from typing import Any
 
 import torch
@@ -18,14 +17,16 @@ from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.worker import PartyWorker
 from quorate.loops._federation.worker.team import Team
 from quorate.loops._parties import codes
-from quorate.loops._parties.sums import Pooled, Summed
+from quorate.loops._parties.sums import Summed
 from quorate.loops.script._clock import Clock
 from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import InvalidMessage, Packet, Term, Topic, Total
 
-_LARGEST_NUMBER = 1e12  # of a term; masks encode no larger one
 _MOST_OBJECTIONS = 3
-_INTERRUPTED = "the connection was interrupted, so this validation is not pooled"
+_NOT_COUNTED = (
+    "a party is missing, so the parties can't count their rows and batches; with masks, that needs all of them",
+    "start the missing party, and then this one again",
+)
 
 Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
 """Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
@@ -49,9 +50,10 @@ class ServerSums:
     def __init__(
         self, run: Run, team: Team, clock: Clock, has_masks: bool, counts: dict[str, tuple[float, ...]]
     ) -> None:
-        self._run = run
+        self.run = run
         self._team = team
         self._clock = clock
+        self.has_masks = has_masks
         self.hides_weights = has_masks
         self._counts = counts
         self.holder: Holder | None = None
@@ -67,15 +69,20 @@ class ServerSums:
         """The clock of the furthest parties before the present step, if a total has told it."""
         self.report: Callable[[], Mapping[str, Any]] = dict
         """Returns the fields of a step's term that tell the server how the parties train."""
+        self.get_position: Callable[[], tuple[int, int] | None] = lambda: None
+        """Returns the field `position` of a term."""
 
-    def _make_term(self, worker: PartyWorker, topic: Topic, **fields: Any) -> Term:
+    def make_term(self, worker: PartyWorker, topic: Topic, **fields: Any) -> Term:
+        """Return the next term."""
         self._sequence += 1
         clock = self._clock.time + self._clock.credit if self._clock.is_used else 0.0
-        return Term(
-            sequence=self._sequence, topic=topic, step=worker.step, clock=clock, committee=self._committee, **fields
-        )
+        fields |= {"step": worker.step, "clock": clock, "position": self.get_position()}
+        return Term(sequence=self._sequence, topic=topic, committee=self._committee, **fields)
 
-    def _pack(self, term: Term, numbers: Tensor, values: Tensor | None, spacing: float) -> dict[str, Message]:
+    def pack(
+        self, term: Term, numbers: Tensor, values: Tensor | None = None, spacing: float = 0.0
+    ) -> dict[str, Message]:
+        """Return the tensors of a term, with masks if the run has them."""
         if self.holder is None:
             tensors: dict[str, Message] = {terms.NUMBERS: (numbers.float() if term.topic == "step" else numbers,)}
             if values is not None:
@@ -83,15 +90,14 @@ class ServerSums:
             return tensors
         if self._holders is None:  # the server answers with their keys
             return {}
-        words: Message = (encode_numbers(numbers),)
+        words: Message = (numbers.clone() if term.topic == "tally" else encode_numbers(numbers),)
         if values is not None:
             words += (terms.take_words(values, term.parties),)
         return {terms.MASKED: add_masks(words, terms.compute_subject(term), self._holders, self.holder.begin_upload())}
 
-    async def _ask(
-        self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message], is_passive: bool = False
-    ) -> tuple[Total, Packet] | None:
-        packets = await worker.ask([Packet(term, tensors)], is_passive)
+    async def ask(self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message]) -> tuple[Total, Packet] | None:
+        """Send a term, and return its total; see `PartyWorker.ask`."""
+        packets = await worker.ask([Packet(term, tensors)])
         return None if packets is None else (self._read_total(packets[0]), packets[0])
 
     def _read_total(self, packet: Packet) -> Total:
@@ -105,81 +111,31 @@ class ServerSums:
             self._committee = total.committee
         return total
 
-    async def _add_numbers(
-        self, worker: PartyWorker, topic: Topic, numbers: Sequence[float], is_passive: bool = False, **fields: Any
-    ) -> tuple[Total, list[float]] | None:
-        """Return a total with its numbers; None if a passive wait was interrupted."""
+    async def add_numbers(
+        self, worker: PartyWorker, topic: Topic, numbers: Sequence[float], **fields: Any
+    ) -> tuple[Total, list[float]]:
+        """Send some numbers until a server has answered, and return the total with its sums."""
         own = torch.tensor(numbers, dtype=torch.float64, device="cpu")
         while True:
-            term = self._make_term(worker, topic, numbers=len(own), **fields)
-            answer = await self._ask(worker, term, self._pack(term, own, None, 0.0), is_passive)
-            if answer is None and is_passive:
-                return None
+            term = self.make_term(worker, topic, numbers=len(own), **fields)
+            answer = await self.ask(worker, term, self.pack(term, own))
             if answer is not None and not answer[0].repeats:
                 return answer[0], _read_numbers(*answer, own)
 
     def count(self, name: str, numbers: Sequence[float]) -> Sequence[float] | None:
         """See `Sums`."""
 
-        async def ask(worker: PartyWorker) -> list[float]:
-            answer = await self._add_numbers(worker, "count", numbers, name=name)
-            assert answer is not None
-            return [answer[0].parties, *answer[1]]
+        async def ask(worker: PartyWorker) -> tuple[list[float], bool]:
+            total, sums = await self.add_numbers(worker, "count", numbers, name=name)
+            return [total.parties, *sums], worker.is_over
 
-        found = self._run(ask)
-        if not found[0]:
-            return None
-        self._counts[name] = tuple(found)
-        return self._counts[name]
-
-    def pause(self) -> None:
-        """Wait until the server's model has all parties' steps, and stays as it is for a validation."""
-
-        async def ask(worker: PartyWorker) -> None:
-            await worker.hand_in()
-            while not worker.is_over and await self._ask(worker, self._make_term(worker, "pause"), {}) is None:
-                pass
-
-        self._run(ask)
-
-    def add_validation(
-        self,
-        rows: int,
-        values: Mapping[str, float],
-        goal: tuple[str, bool] | None,
-        is_common: bool,
-        place: tuple[int, int] | None,
-    ) -> Pooled:
-        """See `Sums.pool`; `is_common`: the validated model is the server's. `Term` describes `place`."""
-        own = [rows, *(rows * each for each in values.values())]
-        numbers = [sum(each) for each in zip(*self._team.gather(own), strict=True)]
-        name, maximizes = goal or ("", False)
-
-        async def ask(worker: PartyWorker) -> tuple[int, list[float], str]:
-            version = worker.averager.state.version if is_common else -1
-            fields = {"names": tuple(values), "name": name, "maximizes": maximizes, "version": version}
-            answer = None
-            # The server of a finished run may be gone.
-            with suppress(RunError) if worker.is_over else nullcontext():
-                answer = await self._add_numbers(worker, "pool", numbers, is_passive=True, place=place, **fields)
-            if answer is None:
-                return 0, [], _INTERRUPTED
-            return answer[0].parties, answer[1], escape_line(answer[0].note)
-
-        return Pooled(*self._run(ask))
-
-    def recall_validation(self, names: Sequence[str], place: tuple[int, int]) -> Pooled:
-        """Return the sums of a validation that the others have made before this party came."""
-        template = torch.zeros(1 + len(names), dtype=torch.float64, device="cpu")
-
-        async def ask(worker: PartyWorker) -> tuple[int, list[float], str]:
-            term = self._make_term(worker, "recall", names=tuple(names), place=place)
-            answer = await self._ask(worker, term, {}, is_passive=True)
-            if answer is None:
-                return 0, [], _INTERRUPTED
-            return answer[0].parties, _read_numbers(*answer, template), escape_line(answer[0].note)
-
-        return Pooled(*self._run(ask))
+        found, is_over = self.run(ask)
+        if found[0]:
+            self._counts[name] = tuple(found)
+            return self._counts[name]
+        if not is_over:
+            raise RunError(*_NOT_COUNTED)
+        return None
 
     def call_roll(self) -> bool:
         """Join the parties that share gradients, if that is due; return whether the roll is a new one."""
@@ -188,7 +144,10 @@ class ServerSums:
             if worker.is_in_roll and not self._calls_roll:
                 return None
             while worker.shares_gradients and not worker.averager.called.is_final:
-                answer = await self._ask(worker, self._make_term(worker, "roll"), {})
+                answer = await self.ask(worker, self.make_term(worker, "roll"), {})
+                if answer is not None and answer[0].is_skipped:
+                    worker.is_step_skipped = True
+                    return answer[0].clock
                 if answer is not None:
                     worker.join_roll(answer[0])
                     self._parties = answer[0].parties
@@ -196,14 +155,14 @@ class ServerSums:
                     return answer[0].clock
             return None
 
-        self.position = self._run(ask)
+        self.position = self.run(ask)
         return self.position is not None
 
     def add(
         self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
     ) -> Summed:
         """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
-        is_fault |= not numbers.abs().max() <= _LARGEST_NUMBER
+        is_fault |= not numbers.abs().max() <= terms.LARGEST_NUMBER
         # A key holder's reply would wait behind its further parts, so masked terms gain nothing from them.
         parts = [terms.Part(numbers, values)] if self.hides_weights else terms.split(numbers, values)
 
@@ -212,10 +171,12 @@ class ServerSums:
             common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
             for part, (exact, rounded) in enumerate(parts):
                 entries = 0 if rounded is None else len(rounded)
-                term = self._make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
-                yield Packet(term, {} if is_fault else self._pack(term, exact, rounded, spacing))
+                term = self.make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
+                yield Packet(term, {} if is_fault else self.pack(term, exact, rounded, spacing))
 
         async def ask(worker: PartyWorker) -> tuple[int, bool, float | None, list[float]]:
+            if worker.is_step_skipped:
+                return 0, False, self.position, []
             if not worker.is_in_roll or worker.averager.called.is_final:
                 return 0, False, None, []
             packets = await worker.ask(make_packets(worker))
@@ -230,7 +191,7 @@ class ServerSums:
             sums, self._values = terms.join(packets, parts)
             return first.parties, False, first.clock, sums.tolist()
 
-        parties, has_overflow, self.position, sums = self._run(ask)
+        parties, has_overflow, self.position, sums = self.run(ask)
         if not parties:
             return Summed(0, has_overflow=has_overflow)
         summed, self._values = self._values, None
@@ -244,6 +205,7 @@ class ServerSums:
         for total in totals:
             self._calls_roll |= total.calls_roll
             worker.is_round_due |= total.calls_round
+            worker.is_step_skipped |= total.is_skipped
             worker.step = max(worker.step, total.step)
         note = totals[0].note
         self._objections = self._objections + 1 if note else 0

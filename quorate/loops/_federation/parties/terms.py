@@ -14,11 +14,13 @@ from quorate.loops._federation.setup import Setup
 from quorate.loops._parties import codes
 from quorate.loops._parties.party import SHARING, describe_traffic
 from quorate.programs._rounds.coding import read_message
-from quorate.programs._rounds.messages import MOST_PARTS, Packet, Term
+from quorate.programs._rounds.messages import MOST_PARTS, Mean, Packet, Term
 
 NUMBERS, VALUES, MASKED, HOLDERS = "numbers", "values", "masked", "holders"
 WORD_SPACING = 1 / 16
 """That of masked gradients, in their unit. It adds under 0.1 % to the variance of the mean."""
+LARGEST_NUMBER = 1e12
+"""The limit of the exact numbers of a count or a step; masks encode no larger one."""
 _MOST_IN_SHORT_WORDS = 32  # parties, each of which may then send 64 units
 _PACKET_ENTRIES = 2000  # take as many bytes as the headers of a packet, down to those of TCP
 
@@ -79,6 +81,8 @@ def take_words(values: Tensor, parties: int) -> Tensor:
 
 def describe_sum(term: Term) -> tuple[object, ...]:
     """Return all in which the terms of one sum agree."""
+    if term.topic == "tally":
+        return term.topic, term.numbers, term.names
     model = term.version if term.topic == "pool" else None
     return term.topic, term.name, term.part, term.roll, term.parties, term.numbers, term.entries, term.names, model
 
@@ -86,3 +90,19 @@ def describe_sum(term: Term) -> tuple[object, ...]:
 def compute_subject(term: Term) -> bytes:
     """Return the digest on which the key holders insist for all masked terms of a sum."""
     return digest_of_json(list(describe_sum(term)))
+
+
+def write_old_sums(rows: int, means: Sequence[Mean]) -> list[float] | None:
+    """Return a party's validation as the parties of 0.8 send it; None if that form can't hold it."""
+    if not rows:
+        return [0.0] * (1 + len(means))
+    totals = [rows * each.value for each in means if each.value is not None and each.rows == rows]
+    if len(totals) < len(means) or max(map(abs, totals)) >= LARGEST_NUMBER:
+        return None
+    return [rows, *totals]
+
+
+def read_old_sums(sums: Sequence[float], parties: int) -> tuple[int, list[Mean]]:
+    """Return the rows and the means of a sum of several results of `write_old_sums`."""
+    rows = max(0, round(sums[0]))
+    return rows, [Mean(each / rows if rows else None, rows, parties) for each in sums[1:]]

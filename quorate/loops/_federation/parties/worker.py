@@ -20,6 +20,8 @@ class PartyWorker(PacedWorker):
         """Whether the server wants the changes after the present step."""
         self.awaits_rounds = False
         """Whether results must be merged between steps, and not between a backward pass and its update."""
+        self.is_step_skipped = False
+        """Whether the present step has no update, and only brings the script to where the other parties wait."""
         self._welcomes = 0  # that the averager had got when the roll was called
         self._sent = 0  # the step of its last change
         self._compared = 0  # the step of the last result that was checked for that change
@@ -36,12 +38,8 @@ class PartyWorker(PacedWorker):
         """Whether this worker has got all totals since the roll was called."""
         return bool(self.roll) and self._welcomes == self.averager.welcomes
 
-    async def ask(self, packets: Iterable[Packet], is_passive: bool = False) -> list[Packet] | None:
-        """Send some terms, and return their totals; None if the connection or the run has changed so that none come.
-
-        Args:
-            is_passive: Whether results wait meanwhile, since the model holds other values than the worker's own.
-        """
+    async def ask(self, packets: Iterable[Packet]) -> list[Packet] | None:
+        """Send some terms, and return their totals; None if the connection or the run has changed so that none come."""
         averager = self.averager
         welcomes = averager.welcomes
         began = self._link.now()
@@ -53,13 +51,10 @@ class PartyWorker(PacedWorker):
         is_of_step = terms[0].topic in ("roll", "step")
         while (totals := _find_totals(averager.totals, terms)) is None:
             is_dropped = is_of_step and (not self.shares_gradients or averager.called.is_final)
-            if averager.welcomes != welcomes or is_dropped or (is_passive and averager.must_reconnect):
+            if averager.welcomes != welcomes or is_dropped:
                 break
-            if is_passive:
-                await averager.set_next_aside()
-            else:
-                await averager.handle_next()
-                await self._pass_rounds()
+            await averager.handle_next()
+            await self._pass_rounds()
         averager.totals.clear()
         self._step_began += self._link.now() - began
         return totals
@@ -76,6 +71,9 @@ class PartyWorker(PacedWorker):
     async def after_step(self, *arguments: Any) -> None:
         """Count a step, and exchange what is due."""
         self._has_own_steps |= not self.shares_gradients
+        if self.is_step_skipped:
+            self.step -= 1
+        self.is_step_skipped = False
         await super().after_step(*arguments)
 
     async def hand_in(self) -> None:

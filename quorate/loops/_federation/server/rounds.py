@@ -18,7 +18,7 @@ from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.exchange.encoding import _cpu_kernels
-from quorate.loops._federation.parties.meetings import Validation
+from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
 from quorate.loops._federation.server.earlier_models import EarlierModels
@@ -30,7 +30,7 @@ from quorate.loops._federation.server.validations import Validations
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.wire import TIMEOUTS, Rejected, Released
-from quorate.loops._parties.metrics import describe_rows
+from quorate.loops._parties.metrics import describe_means
 from quorate.network.identity.credentials import ServerIdentity
 from quorate.programs._rounds.messages import Arrival, Header, Hello, InvalidMessage, Packet, Term, Update
 from quorate.programs._rounds.record import ProblemKind, Record, Summary
@@ -337,15 +337,25 @@ class Rounds:
         """Record a pooled validation, also among the run's curves, and keep its model."""
         assert self.saved is not None
         note = self._validations.add(validation, kept, self.saved.setup)
+        if validation.problem:
+            self.log(Problem(f"step {self.saved.record.step}: a validation has no result, since {validation.problem}"))
+            return note
         values = {f"pooled/{name}": each for name, each in validation.values.items()}
         self.progress.add_means(values, self.saved.record.step if kept is None else kept[0].step)
-        text = ", ".join(f"{escape_line(name)} {each:.4g}" for name, each in validation.values.items())
-        self.log(f"{note}: {text} on {describe_rows(validation.rows, validation.parties)}")
+        self.log(escape_line(f"{note}: {describe_means(validation.means, validation.rows, validation.parties)}"))
         return note
 
-    def find_validation(self, place: tuple[int, int]) -> Validation | None:
-        """Return the last validation that was recorded at a place."""
-        return self._validations.find(place)
+    def list_validations(self) -> Sequence[Validation]:
+        """See `Archive`."""
+        return self._validations.recorded
+
+    def keeps_model(self, validation: Validation) -> bool:
+        """See `Archive`."""
+        return self._validations.keeps_model(validation)
+
+    def load_model(self, validation: Validation) -> Tree:
+        """See `Archive`."""
+        return self._validations.load_model(validation)
 
     def note_model(self, record: Record, state: Tree, summary: Summary | None) -> None:
         """Store the state if that is due, and record the round."""

@@ -1,14 +1,19 @@
 """The pooled validations of a run, and their models.
 
-`validations.jsonl` has a line for each, with the keys `round`, `step`, `generation`, `parties`, `samples`, `values`,
-`place`, `is_best` and `written_at`; the first three are null if the model was not the server's. `place` has the time on
-the script's clock, and the number of the validation among those of that time. `best.safetensors` is the best model as a
-`state_dict`. The others are kept in `federation/validated/`, in the form of the earlier models.
+`validations.jsonl` has a line for each. `round`, `step` and `generation` name its model, and are null if that was not
+the server's. `parties` and `samples` count its parties and held-out rows, and `absent` the parties that it lacks.
+`values` has the pooled metrics, and `counts` the rows and the parties of each. `problem` says why it has no result.
+`place` has the time on the script's clock, and the number of the validation among those of that time. `is_best` and
+`written_at` follow. The other keys let a server give the same result to a party that comes later.
+
+`best.safetensors` is the best model as a `state_dict`. The others are kept in `federation/validated/`, in the form of
+the earlier models.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -17,21 +22,41 @@ from quorate.core.files import to_json
 from quorate.core.jsonl import append_line, read_lines
 from quorate.core.tensor_files import write_tensors
 from quorate.core.trees import Tree
-from quorate.loops._federation.parties.meetings import Validation
+from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.server.earlier_models import EarlierModels
 from quorate.loops._federation.server.storage import STORE
 from quorate.loops._federation.setup import Setup
+from quorate.programs._rounds.messages import Mean
 from quorate.programs._rounds.record import Record
 
 BEST = "best.safetensors"
 _LINES = "validations.jsonl"
 _MOST_BYTES = 10 << 30  # of the kept models; the best one and the two latest are kept in any case
 _FEWEST = 2
+_COPIED = ("place", "absent", "problem", "goal", "fingerprint", "tickets", "workers", "reached", "best")
 
 
 def open_validated_models(where: Path) -> EarlierModels:
     """Return the validated models of a run folder."""
     return EarlierModels(where / STORE, "validated")
+
+
+def _write_line(validation: Validation) -> dict[str, Any]:
+    line = {"parties": validation.parties, "samples": validation.rows, "values": validation.values}
+    line["counts"] = {name: list(each[1:]) for name, each in validation.means.items()}
+    return line | {name: getattr(validation, name) for name in _COPIED}
+
+
+def _read_line(line: Mapping[str, Any]) -> Validation:
+    """Invert `_write_line`; the lines of 0.8 lack the later keys."""
+    rows = line["samples"]
+    counts = line.get("counts", dict.fromkeys(line["values"], (rows, line["parties"])))
+    means = {name: Mean(line["values"].get(name), *each) for name, each in counts.items()}
+    copied = {"reached": (line["generation"] or 0, line["step"] or 0)}
+    for name in line.keys() & _COPIED:
+        copied[name] = tuple(line[name]) if isinstance(line[name], list) else line[name]
+    version = -1 if line["round"] is None else line["round"]
+    return Validation(version, line["parties"], rows, means, None, step=line["step"])._replace(**copied)
 
 
 class Validations:
@@ -41,37 +66,41 @@ class Validations:
         self._where = where
         self._models = open_validated_models(where)
         lines = list(read_lines(where / _LINES)) if (where / _LINES).exists() else []
-        self._best: dict[str, Any] | None = next((each for each in reversed(lines) if each["is_best"]), None)
-        self._by_place = {tuple(each["place"]): each for each in lines if each.get("place")}
+        self.recorded = list(map(_read_line, lines))
+        """All validations, in their order."""
+        self._best = next((_read_line(each) for each in reversed(lines) if each["is_best"]), None)
+        steps = set(self._models.list_steps())
+        # A later model of the same step replaces the earlier one.
+        self._versions = {each.step: each.version for each in self.recorded if each.step in steps}
 
-    def find(self, place: tuple[int, int]) -> Validation | None:
-        """Return the last validation at a place, without its goal."""
-        line = self._by_place.get(place)
-        if line is None:
-            return None
-        version = -1 if line["round"] is None else line["round"]
-        return Validation(version, line["parties"], line["samples"], line["values"], None, place)
+    def keeps_model(self, validation: Validation) -> bool:
+        """Return whether the model of a recorded validation is still there."""
+        return self._versions.get(validation.step) == validation.version
+
+    def load_model(self, validation: Validation) -> Tree:
+        """Return the flat parts of that model."""
+        assert validation.step is not None
+        return self._models.load(validation.step)[1]
 
     def add(self, validation: Validation, kept: tuple[Record, Tree] | None, setup: Setup) -> str:
         """Record a validation with its model; return which model that is, in words."""
         line: dict[str, Any] = dict.fromkeys(("round", "step", "generation"))
-        line |= {"parties": validation.parties, "samples": validation.rows, "values": validation.values}
-        line["place"] = validation.place
-        if validation.place is not None:
-            self._by_place[validation.place] = line
-        note = "the parties' own models, which the server does not have"
+        note = "a model that the server does not have"
         if validation.version >= 0:
             note = f"the model of round {validation.version}, which the server no longer has"
         is_best = False
         if kept is not None:
             record, model = kept
-            line |= {"round": record.version, "step": record.step, "generation": record.generation}
+            line = {"round": record.version, "step": record.step, "generation": record.generation}
             is_best, verdict = self._compare(validation)
             note = f"the model of round {record.version} and step {record.step}{verdict}"
             self._models.write(record, model)
+            self._versions[record.step] = record.version
+        line |= _write_line(validation)
         line |= {"is_best": is_best, "written_at": datetime.now(UTC).isoformat(timespec="milliseconds")}
+        self.recorded.append(_read_line(line))
         if kept is not None and is_best:
-            self._best = line
+            self._best = self.recorded[-1]
             partial = self._where / f"{BEST}.partial"
             write_tensors(partial, setup.make_state_dict(kept[1]))
             os.replace(partial, self._where / BEST)
@@ -81,20 +110,21 @@ class Validations:
 
     def _compare(self, validation: Validation) -> tuple[bool, str]:
         """Return whether a model is the best so far, and words for that."""
-        if validation.goal is None:
+        if validation.goal is None or validation.goal[0] not in validation.values:
             return False, ""
         name, maximizes = validation.goal
-        best = self._best
-        if best is not None and validation.rows < best["samples"]:
-            return False, f", which is not compared with the best one, since that had {best['samples']:,} rows"
-        if best is not None and validation.rows == best["samples"] and name in best["values"]:
-            change = validation.values[name] - best["values"][name]
-            if not (change > 0 if maximizes else change < 0) and validation.version != best["round"]:
+        if self._best is not None and name in self._best.values:
+            rows = self._best.means[name].rows
+            if validation.means[name].rows < rows:
+                return False, f", which is not compared with the best one, since that had {rows:,} rows"
+            change = validation.values[name] - self._best.values[name]
+            if validation.means[name].rows == rows and not (change > 0 if maximizes else change < 0):
                 return False, ""
         return True, ", the best so far"
 
     def _drop_old_models(self, model_bytes: int) -> None:
-        best = None if self._best is None else self._best["step"]
+        best = None if self._best is None else self._best.step
         steps = [each for each in self._models.list_steps() if each != best]
         for step in steps[: -max(_FEWEST, _MOST_BYTES // model_bytes)]:
             self._models.remove(step)
+            self._versions.pop(step, None)

@@ -21,7 +21,7 @@ from quorate.core.version import VERSION
 from quorate.engines.grpc import protocol
 from quorate.engines.grpc._reconnection import ReconnectingClient, RetryLimits
 from quorate.engines.grpc.connection import ServerUnreachable, read_message
-from quorate.loops._federation.revisions import NEWEST, REVISIONS, MissingFeature
+from quorate.loops._federation.revisions import NEWEST, REVISIONS, MissingFeature, Revision
 from quorate.loops._federation.session import Session
 from quorate.loops._federation.setup import Setup, to_worker
 from quorate.loops._federation.wire import (
@@ -132,6 +132,11 @@ class GrpcLink(ReconnectingClient[None]):
     def now(self) -> float:
         """Return the time in seconds."""
         return time.monotonic()
+
+    @property
+    def revision(self) -> Revision:
+        """That of the connection on which `send` sends."""
+        return self._revision if self._welcomed is None else self._welcomed.session.revision
 
     def wait_for_identity(self) -> ClientIdentity:
         """Return this worker's identity, for which a shared secret needs the server."""

@@ -136,6 +136,16 @@ class ModelParts:
         statistics, _ = self._find_buffers()
         return [each.data for each in (*self.trained.values(), *statistics.values()) if each.is_floating_point()]
 
+    def set_aside(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
+        """Add each tensor that `write` changes to a list, with a copy of its values; see `ShownModel.show`."""
+        tensors = self.list_tensors([slice(0, len(self.parameters))]) + self.list_shards()
+        # An expanded tensor is a constant, and can't be written.
+        own_values += [(each, each.to("cpu", copy=True)) for each in tensors if 0 not in each.stride()]
+
+    def sample(self) -> Tensor:
+        """Return evenly spaced entries of the trained parameters, which must not be sharded."""
+        return self.parameters.sample(len(self.parameters) // _SAMPLED | 1, len(self.parameters))
+
     def differs_from(self, common: Tensor) -> bool:
         """Compare a sample of this process's parameters with the common ones (d,), without communication."""
         if isinstance(self.parameters, ShardedParameters):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import warnings
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
@@ -14,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from quorate.core.errors import QuorateError, QuorateWarning, RunError
+from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import drive
@@ -64,7 +63,9 @@ _FIRST_STEPS = 16  # of a worker, after which its speed is known
 _EARLIER_RELEASE = "the server or a worker has a release before 0.8, or no `split_work`; update them"
 
 
-def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed], can_share: bool, patience: float) -> Hello:
+def _make_hello(
+    model: Mapping[str, Tensor], seeds: list[Seed], can_share: bool, patience: float, has_noise: bool
+) -> Hello:
     return Hello(
         process=secrets.randbits(52),
         checksum=messages.compute_checksum(model[PARAMETERS]),
@@ -74,6 +75,7 @@ def _make_hello(model: Mapping[str, Tensor], seeds: list[Seed], can_share: bool,
         inherits=True,
         can_share=can_share,
         patience=min(patience, 1e9),
+        withholds_metrics=has_noise,
     )
 
 
@@ -224,7 +226,7 @@ class ServerTransport:
             link = GrpcLink(
                 invitation,
                 self._parts.setup,
-                _make_hello(model, seeds, not self._team.is_sharded, self._timeout),
+                _make_hello(model, seeds, not self._team.is_sharded, self._timeout, self.party.keeps_steps),
                 self._timeout,
                 print_event,
                 self._keep_team_waiting,
@@ -263,6 +265,7 @@ class ServerTransport:
             print_event(line)
         self._print_choice()
         stack.callback(self._party.close)
+        stack.callback(self._party.validator.close)
         if self.party.own is not None and not self.is_over:
             self.party.count_rows()
             if self._settings.program != "auto":
@@ -291,6 +294,7 @@ class ServerTransport:
         )
         self._worker.awaits_rounds = len(self._optimizers) > 1  # whose graphs may need each other's weights
         self._link = link
+        self._party.validator.reads_tallies = lambda: link.revision.reads_tallies
         self._departure = Departure(self._worker, link, self._parts.setup, self._reports, self._preemption, self.warn)
         stack.callback(self._departure.close)
         self._run(self._worker.begin())
@@ -828,11 +832,9 @@ class ServerTransport:
         if not self._prepare_validation(may_wait=self._team.size == 1):
             return self._script.shown.show(lambda own_values: None)
         if self._worker is None:
-            warnings.warn(
+            warn_in_script(
                 "only the first process of a worker has the server's model, so `loop.common()` shows the worker's own"
-                " here; use `loop.averaged()` on all processes",
-                QuorateWarning,
-                stacklevel=2,
+                " here; use `loop.averaged()` on all processes"
             )
         return self._script.shown.show(self._set_own_model_aside)
 
@@ -846,10 +848,10 @@ class ServerTransport:
         self._follow_model()
 
     def _set_own_model_aside(self, own_values: list[tuple[Tensor, Tensor]]) -> None:
-        tensors = self._parts.list_tensors([slice(0, len(self._parts.parameters))]) + self._parts.list_shards()
-        # An expanded tensor is a constant, and can't be written.
-        own_values += [(each, each.to("cpu", copy=True)) for each in tensors if 0 not in each.stride()]
-        if self._worker is not None:
+        self._parts.set_aside(own_values)
+        if self._worker is not None and self.party.own is not None:
+            self._party.validator.load_model(self._worker)
+        elif self._worker is not None:
             self._parts.write(self._worker.averager.common)
 
     def _check_last_weights(self) -> None:
@@ -892,8 +894,8 @@ class ServerTransport:
             return "usual"
         # With a clock, all parties have the same loop, so one that ends has been told so by a validation.
         steps = self._settings.steps
-        is_common_end = steps is None or clock >= steps or self._party.has_just_pooled
-        knows_less = self._script.clock.is_behind or self._party.lacks_result
+        is_common_end = steps is None or clock >= steps or self._party.validator.has_just_pooled
+        knows_less = self._script.clock.is_behind or self._party.validator.lacks_result
         if self._by_clock is not None and is_common_end and not knows_less:
             return "run"
         self.log(f"step {self.step}: this party's loop has ended; it waits for the others', and gets their last model")

@@ -1,8 +1,14 @@
-"""Parties finish, fail and return in random orders, and no run hangs; QUORATE_ALL_CASES=1 runs 1,000 histories."""
+"""Parties validate, finish, fail and return in random orders; QUORATE_ALL_CASES=1 runs 1,000 histories.
+
+No run hangs, no pooled number is wrong, no best model is overwritten, and masks hide each party's metrics and sizes.
+"""
 
 from __future__ import annotations
 
 import random
+import shutil
+from collections import deque
+from contextlib import nullcontext
 from functools import partial
 
 import pytest
@@ -11,10 +17,10 @@ from torch import nn
 
 import quorate
 from quorate.core.errors import RunError
-from quorate.programs._rounds.messages import PARAMETERS
+from quorate.programs._rounds.messages import PARAMETERS, Term
 from tests.loops.federation.histories import ALL_CASES, PROGRAMS
 from tests.loops.federation.parties.scripts import INPUTS, make_rows
-from tests.loops.federation.virtual import World
+from tests.loops.federation.parties.validations import CuriousServer, FolderWorld, Validating
 
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 SECONDS, BATCH = 0.1, 8
@@ -42,6 +48,7 @@ class History:
         if not self.splits and draws.random() < 0.3:
             self.settings["steps"] = 3 * max(self.rows) // BATCH
         self.machines = {}
+        self._draw_validations(random.Random(f"validations {seed}"), count)
         self.pending = {}
         self.errors = []
         self.folders = []
@@ -51,11 +58,58 @@ class History:
         for kind in draws.choices(kinds, k=draws.randint(1, 4)):
             time = draws.uniform(0.05, draws.choice([1.5, 4, 15]))
             world.at(time, partial(self.cause, kind, draws.randrange(count), draws.choice([0.1, 1, 8, 50])))
-            world.at(time * draws.random(), lambda: self.folders.append(world.stored))
+            world.at(time * draws.random(), self.copy_folder)
+
+    def _draw_validations(self, draws, count):
+        if self.splits and draws.random() < 0.7:  # as the manual's script
+            self.epochs = [draws.choice([4, 7])] * count
+        self.validates_common = draws.random() < 0.5
+        self.validating = Validating(
+            self.world,
+            count,
+            self.spread,
+            lacking={epoch: draws.sample(range(count), draws.choice([0, 0, 1, 2, count])) for epoch in range(7)},
+            omits=draws.random() < 0.3,
+            scale=draws.choice([1.0, 2e9, 1e300, 1e-300]),
+            without_rows=draws.choice([None, None, None, None, 0]),
+        )
+        # Each kill comes before or after the arrival of a message; half of them count from a validation's first one.
+        self.messages = [0, 0]
+        self.kills = {}
+        for _ in range(draws.randint(0, 3)):
+            counter = draws.randrange(2)
+            number = draws.randrange(1, 60) if counter else draws.randrange(1, draws.choice([40, 400]))
+            kill = (draws.choice(["kill", "restart"]), draws.randrange(count), draws.choice([0.1, 1, 8, 35]))
+            self.kills[counter, number] = (partial(self.cause, *kill), draws.random() < 0.5)
+        self.validating_until = 0
+
+    def copy_folder(self):
+        copy = f"run{len(self.folders)}"
+        self.folders.append((self.world.stored, shutil.copytree(self.world.folder, copy)))
+
+    def _carry(self, machine, carry, way, packet, on_header, on_arrival):
+        def arrive(arrival):
+            self.messages[0] += 1
+            if isinstance(packet.header, Term) and packet.header.topic in ("pause", "tally"):
+                self.validating_until = self.messages[0] + 8
+            self.messages[1] += self.messages[0] < self.validating_until
+            due = [self.kills.pop(each) for each in enumerate(self.messages) if each in self.kills]
+            connection = machine.connection
+            for kill, is_before in due:
+                if is_before:
+                    kill()
+                else:
+                    self.world.after(0, kill)
+            if machine.connection is connection:
+                on_arrival(arrival)
+
+        carry(way, packet, on_header, arrive)
 
     def start(self, party, delay):
         link = {"latency": self.draws.choice([0.001, 0.04]), "rate": self.draws.choice([2e4, 1e6])}
-        self.machines[party] = self.world.start(self.run, party, at=self.world.now + delay, **link)
+        machine = self.world.start(self.run, party, at=self.world.now + delay, **link)
+        machine.carry = partial(self._carry, machine, machine.carry)
+        self.machines[party] = machine
 
     def run(self, machine, federation):
         try:
@@ -75,7 +129,7 @@ class History:
         with quorate.distributed(
             model, optimizer, federation=federation, scheduler=[], sampler=[], scaler=[], **settings
         ) as loop:
-            for _ in range(self.epochs[machine.number]):
+            for epoch in range(self.epochs[machine.number]):
                 for inputs, targets in quorate.split_work(batches) if self.splits else batches:
                     machine.sleep(SECONDS)
                     self.pending.pop(machine, lambda model: None)(model)
@@ -83,7 +137,8 @@ class History:
                     (model(inputs) - targets).square().mean().backward()
                     optimizer.step()
                 if self.has_samples:
-                    quorate.pool_metrics(loss=(model(x) - y).square().mean(), samples=len(x))
+                    with loop.common() if self.validates_common and not self.splits else nullcontext():
+                        self.validating.validate(machine, model, epoch)
         return model.weight.detach()[0] if loop.is_over else None
 
     def cause(self, kind, party, seconds):
@@ -92,7 +147,9 @@ class History:
         if kind in OF_SERVER:
             if world.stored is None or not world.stored[0].is_over:  # a finished run needs no server
                 if kind == "older folder":
-                    world.stored = self.folders[-1]
+                    world.stored, copy = self.folders[-1]
+                    shutil.rmtree(world.folder)
+                    shutil.copytree(copy, world.folder)
                 world.crash(min(seconds, 8), keeps_folder=kind != "lost folder")
         elif kind == "kill" and not machine.has_ended:
             machine.kill()
@@ -114,10 +171,18 @@ def list_seeds():
 
 
 @pytest.mark.parametrize("seed", list_seeds())
-def test_all_parties_end_with_one_model(seed, monkeypatch, tmp_path):
+def test_all_parties_end_with_one_model_and_right_metrics(seed, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    world = World(monkeypatch, store_every=[1, 7, 1000][seed % 3])
+    world = FolderWorld(monkeypatch, store_every=[1, 7, 1000][seed % 3])
+    world.heard = deque()
     history = History(world, seed)
+    server = CuriousServer(monkeypatch) if history.settings["secure_aggregation"] else None
     weights = [each for each in world.run(until=600) if each is not None]
     assert all("reloaded" in each or "holds an" in each for each in history.errors), history.errors
     assert all(each.isfinite().all() and each.equal(world.stored[1]["model"][PARAMETERS]) for each in weights)
+    history.validating.check_numbers()
+    history.validating.check_files()
+    if history.splits:  # otherwise a restarted script counts its epochs anew
+        history.validating.check_agreement()
+    if server is not None:
+        server.check(world, history.validating.list_secrets())

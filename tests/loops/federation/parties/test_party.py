@@ -204,7 +204,7 @@ def test_a_restarted_party_gets_the_same_results_of_all_validations_as_the_other
 
 def test_a_party_that_has_not_got_the_others_results_does_not_end_the_run(world):
     machines = start(world, after_epoch=validate, epochs=12)
-    world.find_validation = lambda place: None
+    world.list_validations = list
     world.at(6.0, machines[0].kill)
     stop = lambda run: validate(run) or len(run.results) == 8  # noqa: E731
     world.start(train, 0, at=7.0, rows=SIZES[0], workers=3, epochs=12, after_epoch=stop)

@@ -5,10 +5,10 @@ import json
 import torch
 from safetensors.torch import load_file
 
-from quorate.loops._federation.parties.meetings import Validation
+from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.server.validations import Validations, open_validated_models
 from quorate.loops._federation.setup import Settings, Setup
-from quorate.programs._rounds.messages import Pace
+from quorate.programs._rounds.messages import Mean, Pace
 from quorate.programs._rounds.record import Record
 
 SETUP = Setup(settings=Settings(), dtype="float32", parameters=(("w", (2,)),), statistics=(), buffer_bytes=0, frozen=0)
@@ -18,7 +18,7 @@ def add(folder, step, loss, rows=100):
     """Validate a model whose weights are its step, with a new server each time."""
     record = Record(training=1, version=step, step=step, pace=Pace(period=1, fragments=1))
     model = {name: each + step for name, each in SETUP.make_templates().items()}
-    validation = Validation(step, 3, rows, {"loss": loss}, ("loss", False), (10 * step, 0))
+    validation = Validation(step, 3, rows, {"loss": Mean(loss, rows, 3)}, ("loss", False), (10 * step, 0))
     return Validations(folder).add(validation, (record, model), SETUP)
 
 
@@ -36,5 +36,8 @@ def test_a_new_server_finds_the_validations_of_the_previous_one(tmp_path):
     (tmp_path / "federation").mkdir()
     for step, loss in ((1, 0.9), (2, 0.5)):
         add(tmp_path, step, loss)
-    assert Validations(tmp_path).find((10, 0)) == Validation(1, 3, 100, {"loss": 0.9}, None, (10, 0))
-    assert Validations(tmp_path).find((10, 1)) is None
+    store = Validations(tmp_path)
+    first, second = store.recorded
+    assert first == Validation(1, 3, 100, {"loss": Mean(0.9, 100, 3)}, ("loss", False), (10, 0), step=1)
+    assert store.keeps_model(first)
+    assert store.load_model(second)["parameters"].equal(torch.full((2,), 2.0))

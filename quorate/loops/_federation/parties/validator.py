@@ -1,0 +1,255 @@
+"""A party's validations through the server: it gets the model to validate, and then the pooled result."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from typing import Any
+
+from torch import Tensor
+
+from quorate.core.errors import RunError
+from quorate.core.terminal import escape_line
+from quorate.loops._federation.parties import terms
+from quorate.loops._federation.parties.fingerprints import compute_fingerprint
+from quorate.loops._federation.parties.sums import ServerSums
+from quorate.loops._federation.parties.worker import PartyWorker
+from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops._federation.worker.team import Team
+from quorate.loops._parties import tallies
+from quorate.loops._parties.sums import OwnMetrics, Pooled
+from quorate.loops.script._held_saves import HeldSaves
+from quorate.loops.script._watched import WatchedScript
+from quorate.programs._rounds.coding import read_model
+from quorate.programs._rounds.messages import Mean, Total
+
+_SERVER_GONE = "the run has ended, and its server does not answer"
+_OLD_FORM = "the server or a party has release 0.8, which can't pool {what}; upgrade it"
+_MISSED_BEST = (
+    "this party has missed a validation with a better `{name}`, {best:.4g}, so its script would take this model for the"
+    " best one. The other parties have got this result, and the server keeps the best model in `best.safetensors`"
+)
+_DROPPED_SAVES = (
+    "this party could not repeat the validation of the run's best model, so `{path}` keeps what an earlier process has"
+    " saved there"
+)
+_COMPRESSED = "; the server's copy of it is compressed, unless you validate within `with loop.common():`"
+
+Place = tuple[int, int]
+Part = tuple[int, Mapping[str, float]]
+
+
+class Validator:
+    """All processes of a party make the same calls.
+
+    Args:
+        warn: Shows a warning once.
+    """
+
+    def __init__(
+        self, sums: ServerSums, script: WatchedScript, parts: ModelParts, team: Team, warn: Callable[[str], None]
+    ) -> None:
+        self._sums = sums
+        self._script = script
+        self._parts = parts
+        self._team = team
+        self._warn = warn
+        self.reads_tallies: Callable[[], bool] = lambda: True
+        """Returns whether the present server has a release after 0.8."""
+        self._paused_at = -1  # the script's steps at its last pause
+        self._pooled_at = -1
+        self._last_place: Place | None = None
+        self._earlier: tuple[int, dict[str, Tensor]] | None = None  # the version and the model that a pause has brought
+        self._shown: tuple[int, tuple[float, ...]] = (-1, ())  # the version and the fingerprint of the server's model
+        self._best: dict[tuple[str, bool], float] = {}  # of the results that the script has got
+        self._knows_best = True
+        self._saves = HeldSaves()
+        self.lacks_result = False
+        """Whether the script has missed a result that the others have got, and may decide otherwise than they do."""
+
+    @property
+    def has_just_pooled(self) -> bool:
+        """Whether the script has made no step since a validation."""
+        return self._pooled_at == self._script.clock.made
+
+    @property
+    def position(self) -> Place | None:
+        """The place that a validation would have now; see `Term`."""
+        clock = self._script.clock
+        if not clock.is_used:
+            return None
+        if self._last_place is not None and self._last_place[0] == clock.time:
+            return clock.time, self._last_place[1] + 1
+        return clock.time, 0
+
+    # The model to validate.
+
+    def pause(self, takes_model: bool = True) -> None:
+        """Wait until the server's model has all parties' steps, once after a step.
+
+        Args:
+            takes_model: Whether `load_model` follows, which needs the model that the others validate at this place.
+        """
+        clock = self._script.clock
+        if self._paused_at == clock.made:
+            return
+        self._paused_at = clock.made
+        self._earlier = None
+        self._check_writes()
+
+        async def ask(worker: PartyWorker) -> bool:
+            if not clock.is_behind:
+                await worker.hand_in()
+            while not worker.is_over:
+                place = self.position if takes_model else None
+                answer = await self._sums.ask(worker, self._sums.make_term(worker, "pause", place=place), {})
+                if answer is None:
+                    continue
+                total, packet = answer
+                if total.version >= 0:
+                    self._earlier = (total.version, read_model(packet.tensors, self._parts.setup.make_templates()))
+                return total.is_past
+            return False
+
+        if self._sums.run(ask):
+            self._saves.begin()
+
+    def _check_writes(self) -> None:
+        """Compare the weights before a round may be merged, which is no write of the script."""
+        for each in range(len(self._script.optimizers)):
+            self._script.check_writes(each)
+
+    def load_model(self, worker: PartyWorker) -> None:
+        """Load the server's last model, or that which the other parties have validated at this place."""
+        version, model = worker.averager.state.version, worker.averager.common
+        if self._earlier is not None and self._paused_at == self._script.clock.made:
+            version, model = self._earlier
+        self._parts.write(model)
+        self._shown = (version, self._compute_fingerprint())
+
+    def _compute_fingerprint(self) -> tuple[float, ...]:
+        return compute_fingerprint(self._parts.sample())
+
+    # The result.
+
+    def pool(self, own: OwnMetrics, shares_gradients: bool) -> Pooled:
+        """See `Sums.pool`. The script holds the weights that it has validated until its next step."""
+        script = self._script
+        place = self.position
+        self._last_place = place
+        parts: list[Part] = self._team.gather([own.rows, dict(own.values)])
+        has_own_model = self._team.gather(own.is_of_own_model)[0]
+        fingerprint = self._compute_fingerprint() if self._team.is_first else ()
+        was_shown = script.shown.is_active
+        if not was_shown:
+            self._check_writes()
+            script.between_passes.show_model(lambda: script.shown.show(self._parts.set_aside))
+        # The server may send a round or a whole model meanwhile, which must reach the worker's own weights.
+        with script.shown.suspend():
+            if not was_shown and not has_own_model:
+                self.pause(takes_model=False)
+            self._pooled_at = script.clock.made
+
+            async def ask(worker: PartyWorker) -> dict[str, Any]:
+                version = self._find_version(worker, fingerprint, was_shown or has_own_model)
+                # Without shared gradients, the fingerprint of other weights would tell of this party's data.
+                is_public = version >= 0 or shares_gradients
+                fields = {"place": place, "version": version, "fingerprint": fingerprint if is_public else ()}
+                total = Total(sequence=0, problem=_SERVER_GONE)
+                with suppress(RunError) if worker.is_over else nullcontext():
+                    total = await self._send(worker, parts, own.goal, fields)
+                return total.model_dump(mode="json")
+
+            total = Total.model_validate(self._sums.run(ask))
+        pooled = self._accept(total, own.goal)
+        if shares_gradients and not was_shown:
+            return pooled._replace(note=pooled.note + _COMPRESSED)
+        return pooled
+
+    def _find_version(self, worker: PartyWorker, fingerprint: tuple[float, ...], is_apart: bool) -> int:
+        """Return the version of the server's model that the script has validated; -1 if it has validated another.
+
+        Args:
+            is_apart: Whether these are other weights than those which the worker has just handed in.
+        """
+        if not is_apart:
+            return worker.averager.state.version
+        version, expected = self._shown
+        return version if fingerprint == expected else -1
+
+    async def _send(
+        self, worker: PartyWorker, parts: Sequence[Part], goal: tuple[str, bool] | None, fields: dict[str, Any]
+    ) -> Total:
+        """Send a validation until a server has answered it."""
+        sums = self._sums
+        rows = sum(rows for rows, _ in parts)
+        own = tallies.add_tallies(parts)
+        name, maximizes = goal or ("", False)
+        fields = fields | {"name": name, "maximizes": maximizes, "ticket": secrets.randbits(52) + 1}
+        fields |= {"names": tuple(own), "best": None if goal is None else self._best.get(goal)}
+        wants_old_form = False
+        while True:
+            if wants_old_form or not self.reads_tallies():
+                return await self._send_in_old_form(worker, rows, own, fields)
+            words = tallies.encode(rows, [own.get(each, tallies.Tally()) for each in fields["names"]], sums.has_masks)
+            # A party without rows adds no words, so that the key holders count only those that hide each other.
+            term = sums.make_term(worker, "tally", numbers=len(words) if rows else 0, **fields)
+            answer = await sums.ask(worker, term, sums.pack(term, words) if rows else {})
+            if answer is None:
+                fields["is_repeated"] = True
+            elif not answer[0].repeats:
+                return answer[0]
+            else:
+                fields["names"] = answer[0].names or fields["names"]
+                wants_old_form = answer[0].wants_old_form
+
+    async def _send_in_old_form(
+        self, worker: PartyWorker, rows: int, own: Mapping[str, tallies.Tally], fields: Mapping[str, Any]
+    ) -> Total:
+        """Do the same as a party of 0.8 does, unless that would give a wrong result."""
+        numbers = terms.write_old_sums(rows, [each.compute_mean() for each in own.values()])
+        if numbers is None:
+            return Total(sequence=0, problem=_OLD_FORM.format(what="metrics that are huge or not finite"))
+        if not self.reads_tallies() and self._script.clock.is_behind:
+            return Total(sequence=0, problem=_OLD_FORM.format(what="validations that a party has missed"), is_past=True)
+        if not fields["fingerprint"]:
+            return Total(sequence=0, problem=_OLD_FORM.format(what="the metrics of a party's own model"))
+        total, sums = await self._sums.add_numbers(worker, "pool", numbers, **{**fields, "names": tuple(own)})
+        if not sums or sums[0] < 0.5:
+            return Total(sequence=0, problem=total.note or _SERVER_GONE)
+        rows, means = terms.read_old_sums(sums, total.parties)
+        return total.model_copy(update={"rows": rows, "means": dict(zip(own, means, strict=True))})
+
+    def _accept(self, total: Total, goal: tuple[str, bool] | None) -> Pooled:
+        """Return what the script may learn of a total, and follow whether it knows the run's best result."""
+        problem = escape_line(total.problem)
+        if goal is not None:
+            problem = self._follow_best(total, goal) or problem
+        self.lacks_result |= bool(problem) and (total.is_past or not total.problem)
+        if not total.is_past:
+            self.close()
+        if problem:
+            return Pooled(problem=problem)
+        return Pooled(total.parties, total.rows, total.means, total.absent, escape_line(total.note))
+
+    def _follow_best(self, total: Total, goal: tuple[str, bool]) -> str:
+        """Return why the script must not get a result, which it would wrongly take for the best; "" if it may."""
+        name, maximizes = goal
+        choose = max if maximizes else min
+        value = total.means.get(name, Mean(None, 0, 0)).value
+        known = [each for each in (self._best.get(goal), value) if each is not None]
+        best = choose(known, default=None)
+        clock = self._script.clock
+        has_resumed = clock.updates > clock.made  # its checkpoint has the script's own best result
+        self._knows_best = has_resumed or total.best is None or (best is not None and choose(best, total.best) == best)
+        if value is not None and not self._knows_best and not total.is_past:
+            return _MISSED_BEST.format(name=name, best=total.best)
+        if best is not None:
+            self._best[goal] = best
+        return ""
+
+    def close(self) -> None:
+        """Write what the script has saved while it repeated earlier validations, unless it has missed the best one."""
+        for path in self._saves.end(keeps=self._knows_best):
+            self._warn(_DROPPED_SAVES.format(path=path))
