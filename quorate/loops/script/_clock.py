@@ -137,7 +137,8 @@ class Clock(WorkClock):
         state = holder.pop(CLOCK_KEY, {})
         self.was_loaded |= bool(state)
         self.surplus = 0.0
-        self.cursor = list(state.get("cursor", ()))
+        if state:  # a loop loads the optimizer once more, without a clock, to give each process its own state
+            self.cursor = list(state.get("cursor", ()))
         # The optimizer's own count comes first, since its bias correction depends on that.
         counts = (each["step"] for each in optimizer.state.values() if isinstance(each, dict) and "step" in each)
         self.updates = int(next(counts, state.get("updates", 0)))
