@@ -148,7 +148,8 @@ def distributed(
             learning rate rises; a lower limit takes longer, and may give a better model.
             `samples` says that this worker's data are its own, and how many rows they have. An epoch of `split_work` is
             then one over all workers' data, and each row counts equally, unless `weighting` is "equal". With "auto",
-            the workers share their gradients until they have found their data alike.
+            the workers share their gradients until they have found their data alike; `codec="identity"` leaves these
+            unrounded. A batch then counts by its loss's denominator; see `quorate.set_denominator`.
             With `secure_aggregation=True`, the server of a federation reads only sums of at least three workers.
             With `run="NAME"`, a worker joins only a server whose --out has that name.
 
@@ -275,6 +276,7 @@ def _run_in_group(
         if chosen.own is not None:
             settings |= {"samples": chosen.own.rows, "weighting": "samples" if chosen.own.counts_rows else "equal"}
         loop = DistributedLoop(model, optimizer, chosen.program, node, max_gain=chosen.max_gain, **settings)
+        loop._group.party.wants_exact = chosen.wants_exact
         stack.enter_context(loop)
         stack.callback(ACTIVE.reset, ACTIVE.set((*ACTIVE.get(), (node, loop))))
         yield loop

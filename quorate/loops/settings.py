@@ -21,6 +21,7 @@ from quorate.core.settings import validate_settings
 from quorate.core.sites import Sites
 from quorate.exchange.codecs import Codec
 from quorate.exchange.codecs._default_feedback import with_error_feedback
+from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._script_warnings import warn_in_script
@@ -74,6 +75,7 @@ class LoopSettings:
         self.max_gain = _read_max_gain(settings.pop("max_gain", None))
         self.seed: int = registry.convert_value("`seed`", int, settings.pop("seed", 0), "seed=0")
         self.exchange = _build_exchange(codec, {name: settings.pop(name) for name in _OF_EXCHANGE if name in settings})
+        self.wants_exact = codec is not None and isinstance(self.exchange.codec, Identity)
         self._name = program if isinstance(program, str) else ""
         function = registry.find("program", program, Path.cwd()) if isinstance(program, str) else program
         traits = get_traits(function)

@@ -95,7 +95,7 @@ _ADDED = {
     5: _Added(
         fields={
             Hello: {"withholds_metrics": None},
-            Term: dict.fromkeys(("position", "fingerprint", "ticket", "is_repeated", "best")),
+            Term: dict.fromkeys(("position", "fingerprint", "ticket", "is_repeated", "best", "is_exact", "is_current")),
             Total: dict.fromkeys(("is_skipped", "version", "is_past", "names", "wants_old_form"))
             | dict.fromkeys(("rows", "means", "absent", "problem", "best")),
         },

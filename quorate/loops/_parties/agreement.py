@@ -49,6 +49,7 @@ class Agreement:
         self._signs = random.Random(0)
         self._window = torch.zeros(1, device="cpu")
         self._window_squares = 0.0
+        self._window_density = 0.0
         self._numbers = [0.0] * NUMBERS
         self._lasting: list[float] = []
         self.are_alike = False
@@ -78,13 +79,16 @@ class Agreement:
             self._lasting.append(lasting)
             self.are_alike |= sum(self._lasting) / len(self._lasting) < _ALIKE
 
-    def measure(self, own: Tensor, mean: Tensor, unit: Tensor, normalises: bool) -> None:
+    def measure(self, own: Tensor, mean: Tensor, unit: Tensor, normalises: bool, density: float) -> None:
         """Compare samples (k,) of this party's gradient and of the mean.
 
         Args:
             normalises: Whether the optimizer divides each entry by its usual size, for which `unit` stands.
+            density: The batch's denominator for each row, relative to the usual one.
         """
         own, mean, unit = torch.stack([own, mean, unit]).cpu().double()
+        own = mean.lerp(own, density)  # a batch moves a joined batch's gradient in proportion to its denominator
+        self._window_density += density / _WINDOW
         before, self._difference = self._difference, own - mean
         if before is not None:
             sign = self._signs.choice((-1, 1))  # or successive ones would cancel in the momentum
@@ -106,7 +110,9 @@ class Agreement:
         products = float(self._window.square().sum()) - squares
         self._window = torch.zeros_like(self._window)
         self._window_squares = 0.0
-        if not 1 / _SIMILAR_WEIGHT <= self._weight <= _SIMILAR_WEIGHT:
+        density = self._window_density
+        self._window_density = 0.0
+        if not all(1 / _SIMILAR_WEIGHT <= each <= _SIMILAR_WEIGHT for each in (self._weight, density)):
             return float(self.parties)
         return products / (_WINDOW - 1) / squares if squares else 0.0
 

@@ -4,10 +4,13 @@ A party with mostly one class would subtract that class's mean, and so remove wh
 then fails with the running statistics. `SyncBatchNorm` avoids that by two exchanges for each layer and step. Here, each
 party corrects the statistics of its batch by their recent difference from those of all parties. It corrects their
 gradients in the same way. The differences come with the shared gradients, so no layer waits.
+
+A batch's gradient counts by its loss's denominator, so the statistics' gradients are compared with that factor.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 
@@ -25,8 +28,9 @@ _MEAN, _VARIANCE, _MEAN_GRADIENT, _VARIANCE_GRADIENT = range(4)
 class _Layer:
     """One layer's statistics; each tensor is (4, channels), in the order of the constants above."""
 
-    def __init__(self, module: AnyBatchNorm) -> None:
+    def __init__(self, module: AnyBatchNorm, get_factor: Callable[[], float]) -> None:
         self._module = module
+        self._get_factor = get_factor
         self.size = 4 * module.num_features
         self._common = torch.zeros(4, module.num_features, device="cpu")
         self._offsets = torch.zeros_like(self._common)
@@ -74,9 +78,12 @@ class _Layer:
 
     def _correct_gradient(self, row: int, unit: Tensor, gradient: Tensor) -> Tensor:
         """Add an offset that is kept in units of the normalised values; any other would grow stale as weights grow."""
-        self._sums[row] += gradient.detach() * unit
+        factor = self._get_factor()
         self._backward_calls += row == _MEAN_GRADIENT
-        return gradient + self._offsets[row] / unit
+        if not factor:  # the batch has only padding
+            return gradient
+        self._sums[row] += gradient.detach() * unit * factor
+        return gradient + self._offsets[row] / unit / factor
 
     def _update_running_statistics(self, mean: Tensor, variance: Tensor, count: int) -> None:
         module = self._module
@@ -130,11 +137,13 @@ class CommonBatchNorm:
         self._layers: list[_Layer] = []
         self.uncorrected: list[str] = []
         """The names of the layers that have a `forward` of their own."""
+        self.get_factor: Callable[[], float] = lambda: 1.0
+        """Returns the factor with which the running backward pass will count, apart from the party's weight."""
         for name, module in list_batch_norms(model).items():
             # PyTorch's own `SyncBatchNorm` already has the batches of a process group.
             is_synchronised = isinstance(module, nn.SyncBatchNorm) and torch.distributed.is_initialized()
             if type(module).forward in (AnyBatchNorm.forward, nn.SyncBatchNorm.forward) and not is_synchronised:
-                self._layers.append(_Layer(module))
+                self._layers.append(_Layer(module, lambda: self.get_factor()))
                 stack.enter_context(replace_module_method(module, "forward", self._layers[-1].forward))
             elif not is_synchronised:
                 self.uncorrected.append(name)

@@ -108,6 +108,8 @@ class Party:
         self.weight = 1.0
         """That of this party's gradients, relative to the mean weight."""
         self.outlier_ratio = inf
+        self.wants_exact = False
+        """Whether `codec="identity"` asks for shared gradients that are not rounded."""
         self.keeps_steps = False
         """Whether its passes must stay as they are, since Opacus counts them."""
         self.responses: Sequence[StepResponse] = ()

@@ -13,8 +13,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core.layout import Layout
+from quorate.loops._losses.steps import StepLoss
+from quorate.loops._losses.watch import LossWatch
 from quorate.loops._parties import agreement, codes
 from quorate.loops._parties.batch_norm import CommonBatchNorm
+from quorate.loops._parties.batch_weights import BatchWeights
 from quorate.loops._parties.party import MORE_PASSES, Party
 from quorate.loops._parties.sums import Summed
 from quorate.loops.group._gradients_view import GradientsView, Marks
@@ -29,6 +32,7 @@ _REMEMBERED = 16  # lengths of this party's gradients
 _FAR = 0.25  # the relative difference of two rates from which on a script is told, if it lasts
 _FAR_STEPS = 32
 _SETTLED_STEPS = 40  # after which the parties know whether they go on sharing
+_ROUNDED = "the shared gradients are rounded in spite of `codec`, since the server or a party has quorate 0.8"
 
 
 def _read_momentum(group: dict[str, Any]) -> float:
@@ -50,6 +54,7 @@ class SharedGradients:
         number: That of the optimizer.
         layout: That of its trained parameters.
         norms: The model's, if their statistics travel with this optimizer's gradients.
+        watch: That of the script's losses; None if each batch counts by its party's weight alone.
     """
 
     def __init__(
@@ -60,6 +65,7 @@ class SharedGradients:
         gradients: GradientsView,
         layout: Layout,
         norms: CommonBatchNorm | None,
+        watch: LossWatch | None = None,
     ) -> None:
         self._party = party
         self._number = number
@@ -67,6 +73,11 @@ class SharedGradients:
         self._gradients = gradients
         self._layout = replace(layout, dtype=torch.promote_types(layout.dtype, torch.float32))
         self._norms = norms
+        self._watch = watch
+        self._weights = BatchWeights(party, number)
+        self._is_exact = False
+        if norms is not None and watch is not None:
+            norms.get_factor = self._find_running_factor
         self._sizes = [shape.numel() for _, shape, _ in layout.places]
         self._residual = gradients.template.new_zeros(layout.numel, dtype=self._layout.dtype)
         self._stride = layout.numel // _SAMPLED | 1
@@ -94,24 +105,36 @@ class SharedGradients:
         """Whether the parties have found that local steps would do, and gain more."""
         return self._agreement.are_alike and self._has_clocks
 
+    def _find_running_factor(self) -> float:
+        assert self._watch is not None
+        loss = self._watch.peek(self._number)
+        return self._weights.compare(loss.density) * loss.correction
+
     @torch.no_grad()
-    def exchange(self, step: int, is_scaled: bool, scale: float = 1.0) -> None:
+    def exchange(self, step: int, is_scaled: bool, scale: float = 1.0, loss: StepLoss | None = None) -> None:
         """Exchange the gradients of a step of the run.
 
         Args:
             is_scaled: Whether a `GradScaler` reads them; `scale` is its factor, if the parties' may differ.
+            loss: That of a party's processes together, which have averaged their gradients.
         """
+        if loss is None:
+            loss = StepLoss() if self._watch is None else self._watch.take(self._number)
         whole = slice(0, self._layout.numel)
         own = self._gradients.read(whole, torch.empty_like(self._residual))
-        if scale != 1:
-            own.div_(scale)
+        if loss.density == 0 and not self._party.keeps_steps:  # a mean over nothing may have a gradient of NaN
+            own.zero_()
+        if scale != loss.correction:
+            own.div_(scale / loss.correction)
         is_fault = self._is_fault(own)
         summed = Summed(1)
         if self._squares is None:
-            summed = self._agree_on_unit(own, is_fault, is_scaled)
+            summed = self._begin_roll(own, loss.density, is_fault, is_scaled)
+        if self._weights.obstacle and self._watch is not None and self._watch.has_varied:
+            self._party.warn(self._weights.obstacle)
         mean = None
         if summed.parties:
-            summed, mean = self._find_mean(own, step, is_fault, is_scaled)
+            summed, mean = self._find_mean(own, loss.density, step, is_fault, is_scaled)
         elif self._norms is not None:
             self._norms.follow(None)
         self.has_update = mean is not None
@@ -136,13 +159,22 @@ class SharedGradients:
         self._lengths.append(length)
         return 0 < self._party.outlier_ratio**2 * usual < length
 
-    def _agree_on_unit(self, own: Tensor, is_fault: bool, is_scaled: bool) -> Summed:
-        """Begin with the mean size of each tensor's gradients."""
+    def _begin_roll(self, own: Tensor, density: float | None, is_fault: bool, is_scaled: bool) -> Summed:
+        """Begin with the mean size of each tensor's gradients, and agree on the weights and on the rounding."""
         lengths = torch.stack([torch.linalg.vector_norm(each) for each in own.split(self._sizes)]).cpu().double()
         sizes = lengths / lengths.new_tensor(self._sizes).clamp(min=1).sqrt()
         summed = self._party.sums.add(f"sizes {self._number}", sizes, None, 0.0, is_fault, is_scaled)
         if summed.numbers is None:
             return summed
+        if summed.are_current and not summed.numbers.any():  # as if all batches have only padding; that gives no unit
+            return Summed(0)
+        if not self._weights.agree(density, summed.are_current):
+            return Summed(0)
+        if self._watch is not None:
+            self._watch.joins_micro_batches = self._weights.is_agreed
+        self._is_exact = self._party.wants_exact and summed.are_current
+        if self._party.wants_exact and not self._is_exact:
+            self._party.warn(_ROUNDED)
         self._squares = torch.empty_like(own)
         for part, size in zip(self._squares.split(self._sizes), summed.numbers.tolist(), strict=True):
             part.fill_((size / summed.parties) ** 2)
@@ -156,14 +188,17 @@ class SharedGradients:
         for part in self._unit.split(self._sizes):
             part += _FLOOR * part.mean() + least
 
-    def _find_mean(self, own: Tensor, step: int, is_fault: bool, is_scaled: bool) -> tuple[Summed, Tensor | None]:
+    def _find_mean(
+        self, own: Tensor, density: float | None, step: int, is_fault: bool, is_scaled: bool
+    ) -> tuple[Summed, Tensor | None]:
         party = self._party
+        relative = self._weights.compare(density)
         sample = own[:: self._stride].clone()
-        values = torch.add(self._residual, own, alpha=party.weight).div_(self._unit)
+        values = torch.add(self._residual, own, alpha=party.weight * relative).div_(self._unit)
         # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
         size = min(codes.measure(values), self._mean_size)
-        spacing = codes.choose_spacing(size, len(values))
-        parts = self._describe()
+        spacing = None if self._is_exact else codes.choose_spacing(size, len(values))
+        parts = self._describe(relative)
         summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), values, spacing, is_fault, is_scaled)
         if summed.numbers is None or summed.values is None:
             if self._norms is not None:
@@ -171,9 +206,10 @@ class SharedGradients:
             return summed, None
         if not is_fault:
             self._residual = values.mul_(self._unit)
-        (weights, clocks), measurements, rates, statistics, _ = summed.numbers.split([len(each) for each in parts])
+        (weights, clocks), excess, measurements, rates, statistics, _ = summed.numbers.split(list(map(len, parts)))
+        total_weight = self._weights.follow(float(weights), excess.tolist(), summed.parties)
         self._mean_size = codes.measure(summed.values) / sqrt(summed.parties)
-        mean = summed.values.to(own).mul_(self._unit).div_(float(weights))
+        mean = summed.values.to(own).mul_(self._unit).div_(total_weight or inf)
         self._steps += 1
         assert self._squares is not None
         self._squares.lerp_(mean.square(), max(_NEWEST_SHARE, 1 / (self._steps + 1)))
@@ -182,13 +218,14 @@ class SharedGradients:
         self._agreement.follow((measurements / summed.parties).tolist(), summed.parties, step)
         of_mean = mean[:: self._stride]
         normalises = party.normalises(self._number)
-        self._agreement.measure(of_mean if is_fault else sample, of_mean, self._unit[:: self._stride], normalises)
+        of_own = of_mean if is_fault else sample
+        self._agreement.measure(of_own, of_mean, self._unit[:: self._stride], normalises, relative)
         self._follow_rates(rates.tolist())
         if self._norms is not None:
             self._norms.follow(statistics / weights)
         return summed, mean
 
-    def _describe(self) -> list[Tensor]:
+    def _describe(self, relative: float) -> list[Tensor]:
         """Return the parts of the exact numbers of a term."""
         party = self._party
         rates = read_rates([self._optimizer])
@@ -196,6 +233,7 @@ class SharedGradients:
         schedule = [1.0, *rates, *map(_read_momentum, self._optimizer.param_groups)]
         parts = [
             [1.0 if party.sums.hides_weights else party.weight, float(party.bears_gain)],
+            self._weights.describe(relative),
             self._agreement.describe(),
             [0.0 if party.is_behind() else each for each in schedule],
         ]

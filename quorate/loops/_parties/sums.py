@@ -18,12 +18,14 @@ class Summed(NamedTuple):
         numbers: The exact part (k,), in float64 and in host memory.
         values: The rounded part (d,), if the terms have one.
         has_overflow: Whether there is no sum since a party's gradients were not finite, and all must see that.
+        are_current: For a sum without values, whether the server and all parties have a release after 0.8.
     """
 
     parties: int
     numbers: Tensor | None = None
     values: Tensor | None = None
     has_overflow: bool = False
+    are_current: bool = False
 
 
 class OwnMetrics(NamedTuple):
@@ -71,12 +73,12 @@ class Sums(Protocol):
         """
 
     def add(
-        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
+        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float | None, is_fault: bool, is_scaled: bool
     ) -> Summed:
         """Add up a term of the present step.
 
         Args:
-            values: A vector (d,) that is rounded to about `spacing`; it keeps what that leaves out.
+            values: A vector (d,) that is rounded to about `spacing`, unless that is None; it keeps what that leaves out.
             is_fault: Whether this party's term is not to be used.
             is_scaled: Whether a `GradScaler` expects such faults, and skips the step.
         """

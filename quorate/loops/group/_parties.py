@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.messages import Message
+from quorate.loops._losses.watch import LossWatch
 from quorate.loops._parties import codes
 from quorate.loops._parties.batch_norm import CommonBatchNorm
 from quorate.loops._parties.metrics import NO_ROWS, OWN_MODELS
@@ -64,7 +65,7 @@ class GroupSums:
         return received
 
     def add(
-        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
+        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float | None, is_fault: bool, is_scaled: bool
     ) -> Summed:
         """Scatter the terms, and gather the sums. One process's fault is that of all, as with DDP."""
         node = self._replicas.node
@@ -72,6 +73,8 @@ class GroupSums:
         if is_fault:
             vector.zero_()
             numbers = torch.zeros_like(numbers)
+        if spacing is None:
+            return self._add_exactly(numbers, vector, is_fault)
         parts = vector.tensor_split(node.size)
         fault = torch.tensor([float(is_fault)], device=_HOST)
         exact = [torch.cat([fault, each.float()]) for each in numbers.tensor_split(node.size)]
@@ -94,17 +97,29 @@ class GroupSums:
             return Summed(0, has_overflow=True)
         sums = torch.cat([each[2][1:] for each in received]).double()
         if values is None:
-            return Summed(node.size, sums)
+            return Summed(node.size, sums, are_current=True)
         pairs = zip(received, parts, strict=True)
         return Summed(
             node.size, sums, torch.cat([codes.decode(one[:2], len(part), part.device) for one, part in pairs])
         )
 
+    def _add_exactly(self, numbers: Tensor, values: Tensor, is_fault: bool) -> Summed:
+        node = self._replicas.node
+        sums = node._gather_numbers(torch.cat([numbers.new_tensor([is_fault]), numbers])).sum(0)
+        if sums[0] > 0:
+            return Summed(0, has_overflow=True)
+        total = node.all_reduce(values.clone()).wait()
+        values.zero_()
+        return Summed(node.size, sums[1:], total)
+
 
 class GroupSharing:
     """Gives "auto" the exchange of shared gradients, for each optimizer of a loop."""
 
-    def __init__(self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop]) -> None:
+    def __init__(
+        self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop], watch: LossWatch | None = None
+    ) -> None:
+        self._watch = watch
         self._party = party
         self._model = model
         self._loops = loops
@@ -133,10 +148,14 @@ class GroupSharing:
         view = loop._gradients
         if number not in self._shared or self._shared[number][0] is not view:  # the program has started again
             norms = None if number else self._correct_norms()
-            shared = SharedGradients(self._party, number, loop.optimizer, view, loop.layout.parameters, norms)
+            layout = loop.layout.parameters
+            shared = SharedGradients(self._party, number, loop.optimizer, view, layout, norms, self._watch)
             self._shared[number] = (view, shared)
             self._party.is_behind = self._is_absent
-            self._party.log(SHARING.format(size=describe_traffic(2 * loop.layout.parameters.numel)))
+            size = describe_traffic(2 * layout.numel)
+            if self._party.wants_exact:
+                size = describe_traffic(2 * layout.numel, bits=32)
+            self._party.log(SHARING.format(size=size))
         self._average_statistics(number)
         self._shared[number][1].exchange(loop.steps - 1, is_scaled)
         loop.training.are_data_alike = self._shared[number][1].are_alike

@@ -141,6 +141,7 @@ class OptimizerLoop:
         self._has_followers = False
         self._gain: float | None = None  # of the present step, if the program measures it
         self._comparison_due = 0
+        self._before_average: Callable[[], object] = lambda: None
         self._after_average: Callable[[], None] = lambda: None
         self._view_compensation: Callable[[Layout, Sequence[Tensor]], FlatView | None] = lambda *_: None
         self._skipped = 0
@@ -385,6 +386,7 @@ class OptimizerLoop:
         self._begun += 1
         self._was_scaled = is_scaled
         self._on_step()
+        self._before_average()
         self._before_exchange(self)
         # Later, a worker may wait for the update of another.
         if not self.training.rates.were_compared and not self.training.shares_gradients:
@@ -417,6 +419,15 @@ class OptimizerLoop:
             # The scaler skips `optimizer.step()`, maybe on this worker alone, while the others wait to synchronise.
             self.finish_step()
             self._exchanged = True
+
+    def scale_gradients(self, factor: float) -> None:
+        """Multiply this process's gradients just before their exchange; 0 also removes those that are not finite."""
+        self._sender.note_zeroing()  # buckets that have left early are outdated
+        for parameter in self._parameters:
+            if parameter.grad is not None and factor:
+                parameter.grad.mul_(factor)
+            elif parameter.grad is not None:
+                parameter.grad.zero_()
 
     def _compare_rates_if_due(self, follows_average: bool) -> None:
         """Compare the learning rates just after the workers have waited for each other anyway."""

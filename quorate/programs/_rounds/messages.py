@@ -432,6 +432,9 @@ class Term(_Header):
         numbers: The length of its exact part, and `entries` that of its rounded one.
         is_fault: Whether it has no tensors, since the gradients are wrong; `is_scaled`: a `GradScaler` expects that.
         are_alike: Whether the parties have found that they can take local steps.
+        is_exact: Whether that part is not rounded after all; the total then has it behind its exact part.
+        is_current: Whether the party has a release after 0.8. If all have, a step's total without a rounded part ends
+            with a further number.
         gain: That of the last step.
         names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
         place: A validation's step on the script's clock, and its number among those of that step; None without a clock.
@@ -457,6 +460,8 @@ class Term(_Header):
     entries: Count = 0
     is_fault: bool = False
     is_scaled: bool = False
+    is_exact: bool = False
+    is_current: bool = False
     are_alike: bool = False
     gain: Annotated[float, Field(ge=1, le=LARGEST_BOOST)] = 1.0
     names: Annotated[tuple[Name, ...], Field(max_length=MOST_VALUES)] = ()

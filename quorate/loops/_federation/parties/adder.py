@@ -75,7 +75,9 @@ class Adder:
         like = {terms.NUMBERS: (torch.empty(term.numbers, dtype=dtype, device="meta"),)}
         found = {name: read_message(tensors, name, each) for name, each in like.items()}
         if term.entries:
-            found[terms.VALUES] = read_message(tensors, terms.VALUES, codes.describe(term.entries))
+            floats = (torch.empty(term.entries, dtype=torch.float32, device="meta"),)
+            template = floats if term.is_exact else codes.describe(term.entries)
+            found[terms.VALUES] = read_message(tensors, terms.VALUES, template)
         return found
 
     def _read_masked(self, worker: int, term: Term, tensors: Tensors) -> Tensors:
@@ -86,7 +88,7 @@ class Adder:
         if term.topic == "tally":  # whose numbers are words already
             words = (torch.empty(term.numbers, dtype=torch.int32, device="meta"),)
         if term.entries:
-            words += (torch.empty(term.entries, dtype=terms.choose_word_type(term.parties), device="meta"),)
+            words += (terms.describe_words(term),)
         message = read_message(tensors, terms.MASKED, committee.describe_upload(words)[1:])
         if SENDER.unpack_from(message[-1].numpy().tobytes())[0] != worker:
             raise InvalidMessage("an envelope of another worker")
@@ -98,6 +100,16 @@ class Adder:
         Args:
             needs_all: Whether a masked sum must stay masked if it lacks one of them.
         """
+        found = yield from self._add(received, needs_all)
+        if found is None or received[found.workers[0]].term.topic != "step":
+            return found
+        if found.values is not None and received[found.workers[0]].term.is_exact:
+            return Sum(found.workers, torch.cat([found.numbers.float(), found.values]), None)
+        if found.values is None and all(each.term.is_current for each in received.values()):
+            return found._replace(numbers=torch.cat([found.numbers, found.numbers.new_ones(1)]))
+        return found
+
+    def _add(self, received: Mapping[int, Received], needs_all: bool) -> Waiting[Sum | None]:
         usable = {worker: each for worker, each in sorted(received.items()) if each.tensors}
         if not usable:
             return None
@@ -114,7 +126,7 @@ class Adder:
             if len(uploads) == len(received) and term.topic == "step":  # otherwise a fault has been reported
                 self._observer.log(Problem(f"step {term.step}: a sum stays masked, since {opened}; that step is lost"))
             return None
-        values = opened.words[1].float().mul_(terms.WORD_SPACING) if term.entries else None
+        values = terms.decode_words(opened.words[1], term) if term.entries else None
         numbers = opened.words[0] if term.topic == "tally" else decode_numbers(opened.words[0])
         return Sum(opened.workers, numbers, values)
 
@@ -141,6 +153,8 @@ class Adder:
     def _decode(self, term: Term, tensors: Tensors) -> Tensor | None:
         if not term.entries:
             return None
-        if not tensors[terms.VALUES][1].abs().sum() < _LARGEST:
+        if not tensors[terms.VALUES][-1].abs().sum() < _LARGEST:
             raise InvalidMessage("NaN or huge values")
+        if term.is_exact:
+            return tensors[terms.VALUES][0].clone()
         return codes.decode(tensors[terms.VALUES], term.entries, HOST)

@@ -13,15 +13,21 @@ import torch
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.loops._federation.parties.reads import GradientReads
 from quorate.loops._federation.parties.sums import Run, ServerSums
+from quorate.loops._federation.parties.terms import wants_exact
 from quorate.loops._federation.parties.validator import Validator
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops._federation.worker.team import Team
+from quorate.loops._losses.steps import StepLoss
+from quorate.loops._losses.watch import LossWatch
 from quorate.loops._parties.batch_norm import CommonBatchNorm
 from quorate.loops._parties.party import OwnData, Party, describe_uncorrected_norm
 from quorate.loops._parties.shared_gradients import SharedGradients
 from quorate.loops._parties.sums import OwnMetrics, Pooled
+from quorate.loops.group._batch_weights import weigh_gradients
 from quorate.loops.group._gradients_view import GradientsView, Placeholders
+from quorate.loops.group.optimizer_loop import OptimizerLoop
 from quorate.loops.script._boost import RateFactors
+from quorate.loops.script._hooks import replace_attributes
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._transport import Transport
 from quorate.loops.script._watched import WatchedScript
@@ -39,9 +45,14 @@ class _Exchange:
         self.view = view
         self.reads: GradientReads | None = None
         self.is_done = False
+        self.loss: StepLoss | None = None
+        """That of all processes of the party together; None if it has only one."""
 
     def expect_gradients(self) -> None:
         self.is_done = False
+
+    def weigh_processes(self, loop: OptimizerLoop, watch: LossWatch, number: int) -> None:
+        self.loss = StepLoss(weigh_gradients(loop, watch, number))
 
 
 class FederatedParty(ServerSums):
@@ -73,6 +84,7 @@ class FederatedParty(ServerSums):
         self.party = Party(own, self, settings.max_gain, transport.warn, transport.log)
         self.party.keeps_steps = any(script.noisy_optimizers)
         self.party.outlier_ratio = settings.outlier_ratio or inf
+        self.party.wants_exact = wants_exact(settings)
         self.party.is_behind = self._is_behind
         self.report = self._describe_step
         self.is_sharing = False
@@ -99,10 +111,15 @@ class FederatedParty(ServerSums):
         norms = CommonBatchNorm(script.model, self._hooks)
         for name in norms.uncorrected[:1]:
             self.party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
+        watch = None
+        own = self.party.own
+        if own is not None and own.counts_rows:
+            watch = LossWatch(script.model, script.optimizers, own.rows, lambda: True, self._hooks)
+            watch.joins_micro_batches = not self.party.keeps_steps  # Opacus clips the gradients that it sees
         for number in range(len(script.optimizers)):
-            self._exchanges.append(self._make_exchange(number, None if number else norms))
+            self._exchanges.append(self._make_exchange(number, None if number else norms, watch))
 
-    def _make_exchange(self, number: int, norms: CommonBatchNorm | None) -> _Exchange:
+    def _make_exchange(self, number: int, norms: CommonBatchNorm | None, watch: LossWatch | None) -> _Exchange:
         optimizer = self._script.optimizers[number]
         trained = self._transport.get_trained(number)
         shapes = [(name, each.shape) for name, each in trained.items()]
@@ -110,9 +127,13 @@ class FederatedParty(ServerSums):
         parameters = list(trained.values())
         placeholders = Placeholders(are_sparse=isinstance(optimizer, torch.optim.SparseAdam))
         view = GradientsView(layout, parameters, self._script.model.get_buffer, placeholders)
-        exchange = _Exchange(SharedGradients(self.party, number, optimizer, view, layout, norms), view)
+        exchange = _Exchange(SharedGradients(self.party, number, optimizer, view, layout, norms, watch), view)
         if self._team.loop is not None:  # whose processes first average their gradients
             self._hooks.enter_context(self._team.follow_average(number, partial(self._exchange, number)))
+            if watch is not None:
+                loop = self._team.loop._loops[number]
+                weigh = partial(exchange.weigh_processes, loop, watch, number)
+                self._hooks.enter_context(replace_attributes(loop, _before_average=weigh))
         elif not self.party.keeps_steps:  # Opacus adds its noise only in the step
             on_read = partial(self._exchange, number)
             exchange.reads = GradientReads(parameters, placeholders, exchange.expect_gradients, on_read, self._hooks)
@@ -140,7 +161,7 @@ class FederatedParty(ServerSums):
                     other.shared.restart()
         # The scale of a party that has joined late differs from the others'.
         scale = self._scalers[0].get_scale() if is_scaled and self._scalers else 1.0
-        exchange.shared.exchange(self._get_step(), is_scaled, scale)
+        exchange.shared.exchange(self._get_step(), is_scaled, scale, exchange.loss)
 
     def before_update(self, number: int) -> RateFactors:
         """Exchange the gradients unless the script has read them, and return the factors of the update."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,7 +16,6 @@ from quorate.loops._federation.masks.words import encode_numbers
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.worker import PartyWorker
 from quorate.loops._federation.worker.team import Team
-from quorate.loops._parties import codes
 from quorate.loops._parties.sums import Summed
 from quorate.loops.script._clock import Clock
 from quorate.programs._rounds.coding import read_message
@@ -30,6 +29,16 @@ _NOT_COUNTED = (
 
 Run = Callable[[Callable[[PartyWorker], Coroutine[Any, Any, Any]]], Any]
 """Runs a call of the worker on the first process, lets the others follow its news, and returns its JSON result."""
+
+
+class _Answer(NamedTuple):
+    """What all processes of a party learn of a step's sum; see `Summed`."""
+
+    position: float | None = None
+    parties: int = 0
+    numbers: Sequence[float] = ()
+    has_overflow: bool = False
+    are_current: bool = False
 
 
 def _read_numbers(total: Total, packet: Packet, template: Tensor) -> list[float]:
@@ -80,19 +89,19 @@ class ServerSums:
         return Term(sequence=self._sequence, topic=topic, committee=self._committee, **fields)
 
     def pack(
-        self, term: Term, numbers: Tensor, values: Tensor | None = None, spacing: float = 0.0
+        self, term: Term, numbers: Tensor, values: Tensor | None = None, spacing: float | None = None
     ) -> dict[str, Message]:
         """Return the tensors of a term, with masks if the run has them."""
         if self.holder is None:
             tensors: dict[str, Message] = {terms.NUMBERS: (numbers.float() if term.topic == "step" else numbers,)}
             if values is not None:
-                tensors[terms.VALUES] = codes.take(values, spacing)
+                tensors[terms.VALUES] = terms.take_values(values, spacing)
             return tensors
         if self._holders is None:  # the server answers with their keys
             return {}
         words: Message = (numbers.clone() if term.topic == "tally" else encode_numbers(numbers),)
         if values is not None:
-            words += (terms.take_words(values, term.parties),)
+            words += (terms.take_words(values, term),)
         return {terms.MASKED: add_masks(words, terms.compute_subject(term), self._holders, self.holder.begin_upload())}
 
     async def ask(self, worker: PartyWorker, term: Term, tensors: Mapping[str, Message]) -> tuple[Total, Packet] | None:
@@ -159,7 +168,7 @@ class ServerSums:
         return self.position is not None
 
     def add(
-        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float, is_fault: bool, is_scaled: bool
+        self, name: str, numbers: Tensor, values: Tensor | None, spacing: float | None, is_fault: bool, is_scaled: bool
     ) -> Summed:
         """See `Sums`. A term whose total is lost is not sent again, since two sums might then differ by it alone."""
         is_fault |= not numbers.abs().max() <= terms.LARGEST_NUMBER
@@ -169,37 +178,41 @@ class ServerSums:
         def make_packets(worker: PartyWorker) -> Iterator[Packet]:
             common = {"name": name, "roll": worker.roll, "parties": self._parties, "parts": len(parts)}
             common |= {"is_fault": is_fault, "is_scaled": is_scaled, **self.report()}
+            common |= {"is_exact": spacing is None, "is_current": values is None}
             for part, (exact, rounded) in enumerate(parts):
                 entries = 0 if rounded is None else len(rounded)
                 term = self.make_term(worker, "step", part=part, numbers=len(exact), entries=entries, **common)
                 yield Packet(term, {} if is_fault else self.pack(term, exact, rounded, spacing))
 
-        async def ask(worker: PartyWorker) -> tuple[int, bool, float | None, list[float]]:
+        async def ask(worker: PartyWorker) -> _Answer:
             if worker.is_step_skipped:
-                return 0, False, self.position, []
+                return _Answer(self.position)
             if not worker.is_in_roll or worker.averager.called.is_final:
-                return 0, False, None, []
+                return _Answer()
             packets = await worker.ask(make_packets(worker))
             if packets is None:
-                return 0, False, None, []
+                return _Answer()
             totals = [self._read_total(each) for each in packets]
             self._follow(worker, totals)
             first = totals[0]
             # If a party has left between two parts, its weight would be in the sum without all of its values.
             if not first.parties or any(each.parties != first.parties for each in totals):
-                return 0, any(each.has_overflow for each in totals), first.clock, []
-            sums, self._values = terms.join(packets, parts)
-            return first.parties, False, first.clock, sums.tolist()
+                return _Answer(first.clock, has_overflow=any(each.has_overflow for each in totals))
+            sums, self._values = terms.join(packets, parts, is_exact=spacing is None)
+            are_current = values is None and terms.are_current(packets[0], numbers)
+            return _Answer(first.clock, first.parties, sums.tolist(), are_current=are_current)
 
-        parties, has_overflow, self.position, sums = self.run(ask)
-        if not parties:
-            return Summed(0, has_overflow=has_overflow)
+        answer = _Answer(*self.run(ask))
+        self.position = answer.position
+        if not answer.parties:
+            return Summed(0, has_overflow=answer.has_overflow)
         summed, self._values = self._values, None
         if values is not None:
             if summed is None:  # the first process keeps the residual
                 summed = torch.zeros_like(values.zero_(), dtype=torch.float32)
             self._team.follow_tensors([summed])
-        return Summed(parties, torch.tensor(sums, dtype=torch.float64, device="cpu"), summed)
+        sums = torch.tensor(answer.numbers, dtype=torch.float64, device="cpu")
+        return Summed(answer.parties, sums, summed, are_current=answer.are_current)
 
     def _follow(self, worker: PartyWorker, totals: Sequence[Total]) -> None:
         for total in totals:

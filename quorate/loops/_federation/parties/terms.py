@@ -10,9 +10,10 @@ import torch
 from torch import Tensor
 
 from quorate.core.digests import digest_of_json
-from quorate.loops._federation.setup import Setup
+from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops._parties import codes
 from quorate.loops._parties.party import SHARING, describe_traffic
+from quorate.loops.settings import _to_tables
 from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import MOST_PARTS, Mean, Packet, Term
 
@@ -22,6 +23,7 @@ WORD_SPACING = 1 / 16
 LARGEST_NUMBER = 1e12
 """The limit of the exact numbers of a count or a step; masks encode no larger one."""
 _MOST_IN_SHORT_WORDS = 32  # parties, each of which may then send 64 units
+_EXACT_BASE = 1 << 21  # each of an exact value's two masked words has room for the sum of 1,000 parties'
 _PACKET_ENTRIES = 2000  # take as many bytes as the headers of a packet, down to those of TCP
 
 
@@ -43,15 +45,31 @@ def split(numbers: Tensor, values: Tensor | None) -> list[Part]:
     return list(map(Part, numbers.tensor_split(count), values.tensor_split(count)))
 
 
-def join(totals: Sequence[Packet], parts: Sequence[Part]) -> Part:
+def _read_floats(total: Packet, count: int) -> Tensor:
+    return read_message(total.tensors, NUMBERS, (torch.empty(count, dtype=torch.float32, device="meta"),))[0]
+
+
+def are_current(total: Packet, numbers: Tensor) -> bool:
+    """Return whether a total has the further number that answers `Term.is_current`, given a term's numbers."""
+    return [each.shape for each in total.tensors.get(NUMBERS, ())] == [(len(numbers) + 1,)]
+
+
+def join(totals: Sequence[Packet], parts: Sequence[Part], is_exact: bool) -> Part:
     """Return the whole sum from the totals of some parts, or raise `InvalidMessage`."""
     numbers = []
     values = []
     for total, part in zip(totals, parts, strict=True):
-        numbers.append(read_message(total.tensors, NUMBERS, (part.numbers.float(),))[0])
-        if part.values is not None:
+        count = len(part.numbers)
+        if part.values is None:
+            floats = _read_floats(total, count + are_current(total, part.numbers))
+        elif is_exact:
+            floats = _read_floats(total, count + len(part.values))
+            values.append(floats[count:].to(part.values.device))
+        else:
+            floats = _read_floats(total, count)
             message = read_message(total.tensors, VALUES, codes.describe(len(part.values)))
             values.append(codes.decode(message, len(part.values), part.values.device))
+        numbers.append(floats[:count])
     return Part(torch.cat(numbers), torch.cat(values) if values else None)
 
 
@@ -60,23 +78,62 @@ def choose_word_type(parties: int) -> torch.dtype:
     return torch.int16 if parties <= _MOST_IN_SHORT_WORDS else torch.int32
 
 
+def wants_exact(settings: Settings) -> bool:
+    """Return whether a run's shared gradients are not to be rounded."""
+    return all(each.get("name") == "identity" for each in _to_tables(settings.codec))
+
+
 def describe_sharing(setup: Setup) -> str:
     """Return the line that announces shared gradients, with the size of a party's message."""
     settings = setup.settings
     entries = sum(prod(shape) for _, shape in setup.parameters)
     size = describe_traffic(entries)
-    if settings.secure_aggregation:  # masked words can't be compressed
+    if wants_exact(settings):
+        size = describe_traffic(entries, 64 if settings.secure_aggregation else 32)
+    elif settings.secure_aggregation:  # masked words can't be compressed
         size = describe_traffic(entries, torch.iinfo(choose_word_type(settings.workers)).bits)
     return SHARING.format(size=size)
 
 
-def take_words(values: Tensor, parties: int) -> Tensor:
+def take_values(values: Tensor, spacing: float | None) -> Message:
+    """Return the message of a vector without masks, and leave in the vector what it lacks."""
+    if spacing is not None:
+        return codes.take(values, spacing)
+    message = (values.to("cpu", torch.float32, copy=True),)
+    values.zero_()
+    return message
+
+
+def _take_multiples(values: Tensor, spacing: float, most: int) -> Tensor:
+    multiples = values.div(spacing).round_().clamp_(-most, most)
+    values.sub_(multiples, alpha=spacing)
+    return multiples
+
+
+def take_words(values: Tensor, term: Term) -> Tensor:
     """Return the words of a vector in host memory, and leave in the vector what they lack."""
-    dtype = choose_word_type(parties)
-    most = min(1 << 22, torch.iinfo(dtype).max // parties)  # float32 holds these exactly
-    words = values.div(WORD_SPACING).round_().clamp_(-most, most)
-    values.sub_(words, alpha=WORD_SPACING)
-    return words.to(dtype).cpu()
+    if term.is_exact:
+        digits = [_take_multiples(values, each, _EXACT_BASE) for each in (WORD_SPACING, WORD_SPACING / _EXACT_BASE)]
+        return torch.cat(digits).to(torch.int32).cpu()
+    dtype = choose_word_type(term.parties)
+    most = min(1 << 22, torch.iinfo(dtype).max // term.parties)  # float32 holds these exactly
+    return _take_multiples(values, WORD_SPACING, most).to(dtype).cpu()
+
+
+def describe_words(term: Term) -> Tensor:
+    """Return a template of the result of `take_words`."""
+    if term.is_exact:
+        return torch.empty(2 * term.entries, dtype=torch.int32, device="meta")
+    return torch.empty(term.entries, dtype=choose_word_type(term.parties), device="meta")
+
+
+def decode_words(words: Tensor, term: Term) -> Tensor:
+    """Return the vector that a sum of the results of `take_words` stands for."""
+    values = words.float().mul_(WORD_SPACING)
+    if not term.is_exact:
+        return values
+    coarse, fine = values.view(2, -1)
+    return coarse.add(fine, alpha=1 / _EXACT_BASE)
 
 
 def describe_sum(term: Term) -> tuple[object, ...]:
@@ -84,7 +141,8 @@ def describe_sum(term: Term) -> tuple[object, ...]:
     if term.topic == "tally":
         return term.topic, term.numbers, term.names
     model = term.version if term.topic == "pool" else None
-    return term.topic, term.name, term.part, term.roll, term.parties, term.numbers, term.entries, term.names, model
+    name = (term.name, "exact") if term.is_exact else term.name
+    return term.topic, name, term.part, term.roll, term.parties, term.numbers, term.entries, term.names, model
 
 
 def compute_subject(term: Term) -> bytes:

@@ -1,0 +1,154 @@
+"""Parties with class weights or padding, on a virtual clock, against a plain loop on their joined batches."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional
+
+import quorate
+from quorate.core.errors import QuorateWarning
+from quorate.loops._federation.parties import terms
+from quorate.loops._federation.parties.adder import Adder
+from quorate.loops._federation.revisions import REVISIONS
+from quorate.programs._rounds.messages import Term
+from tests.loops.parties import joined
+from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_joined, train_party
+
+pytestmark = pytest.mark.filterwarnings("error::quorate.core.errors.QuorateWarning")
+MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
+ALLOWS_WARNINGS = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+
+
+def train(machine, federation, case, **settings):
+    settings.setdefault("before_step", lambda _: machine.sleep(0.1))
+    return train_party(case, machine.number, federation=federation, workers=len(case.batches), **settings)
+
+
+def start(world, case, **settings):
+    return [world.start(train, party, case=case, **settings) for party in range(len(case.batches))]
+
+
+def find_first_gradients(case):
+    """Return each party's own gradient (parties, d) in the first step."""
+    gradients = []
+    for party in range(len(case.batches)):
+        model = joined.make_model(case)
+        joined.compute_loss(case, model, *joined.draw_batch(case, party, 0)).backward()
+        gradients.append(joined.read_gradient(model))
+    return torch.stack(gradients)
+
+
+@MASKS
+@pytest.mark.parametrize(
+    "case",
+    [*CASES.values(), Case("classes", (16,) * 3, micro_batches=4), Case("texts", micro_batches=2, is_scaled=True)],
+    ids=[*CASES, "micro-batches", "scaled micro-batches"],
+)
+def test_the_parties_gradient_is_that_of_the_joined_batch(world, case, masks):
+    start(world, case, secure_aggregation=masks)
+    assert max(measure_error(each, train_joined(case)) for each in world.run()) < EXACT
+
+
+@MASKS
+@pytest.mark.parametrize("data", ["classes", "texts"])
+def test_rounded_gradients_follow_those_of_the_joined_batch(world, data, masks):
+    case = Case(data, steps=30)
+    start(world, case, secure_aggregation=masks, codec=None)
+    assert measure_error(world.run()[0], train_joined(case)) < 0.1
+
+
+def test_a_batch_stands_for_its_partys_rows_whatever_its_size(world):
+    case = Case("texts", steps=1)
+    start(world, case, samples=240)
+    tokens = torch.tensor([float((joined.draw_batch(case, party, 0)[1] >= 0).sum()) for party in range(3)])
+    weights = tokens / torch.tensor(case.batches)
+    assert measure_error(world.run()[0], (weights / weights.sum())[None] @ find_first_gradients(case)) < EXACT
+
+
+def test_equal_weighting_takes_the_mean_of_the_parties_own_losses(world):
+    case = Case("texts", steps=1)
+    start(world, case, weighting="equal")
+    assert measure_error(world.run()[0], find_first_gradients(case).mean(0)[None]) < EXACT
+
+
+@MASKS
+def test_a_step_with_only_padding_has_no_gradient(world, masks, monkeypatch):
+    draw_batch = joined.draw_batch
+
+    def draw_padding(case, party, step):
+        texts, targets = draw_batch(case, party, step)
+        return texts, targets.masked_fill(torch.tensor(step in (0, 3)), -100)
+
+    monkeypatch.setattr(joined, "draw_batch", draw_padding)
+    case = CASES["padded texts"]
+    start(world, case, secure_aggregation=masks)
+    torch.testing.assert_close(world.run()[0], train_joined(case))
+
+
+@MASKS
+def test_with_a_party_of_0_8_all_count_by_their_rows_and_are_told(world, masks):
+    case = Case("texts", steps=1)
+    machines = start(world, case, secure_aggregation=masks, codec=None)
+    machines[1].tamper = next(each for each in REVISIONS if each.release == "0.8").reduce
+    with pytest.warns(QuorateWarning, match="rows alone.*a party has quorate 0.8"):
+        gradients = world.run()[0]
+    rows = torch.tensor([case.batches]) / sum(case.batches)
+    assert measure_error(gradients, rows @ find_first_gradients(case)) < 0.05
+
+
+@ALLOWS_WARNINGS
+@MASKS
+def test_after_a_party_has_left_the_gradient_has_the_direction_of_the_others_joined_batch(world, masks, monkeypatch):
+    case = Case("texts", (24, 16, 8, 12))
+    monkeypatch.setattr(torch.optim.SGD, "step", torch.optim.Optimizer.profile_hook_step(lambda *_: None))
+    machines = start(world, case, secure_aggregation=masks)
+    world.at(0.35, machines[3].kill)
+    last = world.run()[0][-1]
+    expected = train_joined(case._replace(batches=case.batches[:3]))[-1]
+    assert measure_error(functional.normalize(last[None]), functional.normalize(expected[None])) < EXACT
+
+
+@ALLOWS_WARNINGS
+def test_masked_sums_do_not_show_the_size_or_the_denominator_of_a_party_that_leaves(world, monkeypatch):
+    """Each party's denominator is fixed, so a sum that follows it would give it away exactly."""
+    rows = (400, 100, 250, 730)
+    densities = (3, 40, 11, 170)
+
+    def train_with_fixed_density(machine, federation):
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        settings = {"samples": rows[machine.number], "workers": 4, "secure_aggregation": True}
+        with quorate.distributed(model, optimizer, "auto", federation=federation, **settings):
+            for _ in range(12):
+                machine.sleep(0.1)
+                optimizer.zero_grad()
+                model(torch.ones(2, densities[machine.number], 4)).square().mean().backward()
+                optimizer.step()
+
+    add = Adder.add
+    sums = []
+
+    def record(adder, received, *arguments, **keywords):
+        found = yield from add(adder, received, *arguments, **keywords)
+        if found is not None:
+            sums.append((next(iter(received.values())).term.name, len(found.workers), found.numbers.tolist()))
+        return found
+
+    monkeypatch.setattr(Adder, "add", record)
+    world.heard = deque()
+    machines = [world.start(train_with_fixed_density, party) for party in range(4)]
+    world.at(0.55, machines[3].kill)
+    world.at(30.8, lambda: machines[0].cut(0.2))  # the others then call a new roll
+    world.run()
+    assert all(each.tensors.keys() <= {terms.MASKED} for _, each in world.heard if isinstance(each.header, Term))
+    assert [parties for name, parties, _ in sums if name == "densities 0"] == [4]
+    assert [parties for name, parties, _ in sums if name == "weights 0"] == [4, 3]
+    weights = [numbers[:3] for name, parties, numbers in sums if name == "gradients 0" and parties == 3]
+    assert {count for count, *_ in weights} == {3}
+    offset, nothing = dict.fromkeys(round(excess, 6) for *_, excess in weights)
+    assert abs(offset) > 4  # which no sum of weights can exceed; 1 of 10,000 offsets is smaller
+    assert nothing == 0
