@@ -1,7 +1,7 @@
 """The command `quorate`: it imports the command that was typed, and turns errors into messages.
 
 The recipe says what a run computes; options say where it runs. Exit status 0: done; 1: a mistake that the message
-explains; 2: wrong usage of the command; 130: interrupted.
+explains; 2: wrong usage of the command; 3: a run of loops has ended long before its `steps`; 130: interrupted.
 """
 
 from __future__ import annotations

@@ -195,6 +195,7 @@ def _serve_loops(
 ) -> None:
     """Serve workers that run their own loops, and print the result."""
     require_installed()
+    from quorate.loops._federation import early_end
     from quorate.loops._federation.server import server
     from quorate.network.identity.credentials import ServerIdentity
     from quorate.runs.federation.operators import Ports
@@ -207,6 +208,8 @@ def _serve_loops(
             print(to_json(result))
         else:
             write_output(server.describe_end(where, result["steps"]))
+    if "early_end" in result:
+        raise typer.Exit(early_end.EXIT_STATUS)
 
 
 def _serve_metrics(address: str, queue: Path, hosts: Sequence[str]) -> AbstractContextManager[str]:

@@ -26,6 +26,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
+from quorate.loops._parties.architecture import PERSONAL, Architecture, compare_architectures, name_some
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
@@ -252,6 +253,7 @@ class Setup(BaseModel):
         naming: What else the model's `state_dict` has; it is not compared.
         optimizers: The result of `describe_optimizers`; a worker with other ones is named, but not refused.
         arithmetic: For audits, what the bits of a step depend on.
+        architecture: What the model computes; a worker of 0.8 does not describe that.
     """
 
     model_config = ConfigDict(extra="forbid", frozen=True)
@@ -270,6 +272,7 @@ class Setup(BaseModel):
     naming: Naming = Naming()
     optimizers: Annotated[dict[_Text, _Text], Field(max_length=MOST_SETTINGS)] = {}
     arithmetic: Annotated[str, Field(max_length=200)] = ""
+    architecture: Architecture = Architecture()
 
     def make_method(self) -> Method:
         """Return the rule for the rounds, with its components."""
@@ -333,10 +336,15 @@ class Setup(BaseModel):
             changes["naming"] = other.naming
         if other.optimizers and not self.optimizers:
             changes["optimizers"] = other.optimizers
+        if self.architecture == Architecture() != other.architecture:
+            changes["architecture"] = other.architecture
         return self.model_copy(update=changes) if changes else self
 
     def describe_difference(self, other: Setup) -> str | None:
         """Return how a worker's setup differs from this one, which is the run's; None if it does not."""
+        found = compare_architectures(self.architecture, other.architecture)
+        if found is not None and found.is_fatal:
+            return f"it has another model: {found.text}; {found.remedy}"
         for part in ("parameters", "statistics"):
             for ours, theirs in itertools.zip_longest(getattr(self, part), getattr(other, part)):
                 if ours != theirs:
@@ -346,7 +354,7 @@ class Setup(BaseModel):
         if other.buffer_bytes != self.buffer_bytes:
             return f"it has another model: its buffers have {other.buffer_bytes} bytes, not {self.buffer_bytes}"
         if other.frozen != self.frozen:
-            return "it has another model: its frozen parameters, which are never sent, have other values"
+            return _describe_frozen_values(other.architecture)
         for (name, ours), (_, theirs) in zip(self.settings, other.settings, strict=True):
             if ours != theirs and name == "own_data":
                 return "it gives `samples`, but the other workers don't" if theirs else "it lacks the others' `samples`"
@@ -362,6 +370,22 @@ class Setup(BaseModel):
         if other.rate_changes != self.rate_changes:
             return "the learning rates of its parameter groups have other ratios"
         return None
+
+    def describe_tolerated(self, other: Setup) -> str:
+        """Return how an admitted worker's optimizers and model differ, to follow its name; "" if they don't."""
+        parts = [compare_optimizers(self.optimizers, other.optimizers)]
+        found = compare_architectures(self.architecture, other.architecture)
+        if found is not None:
+            parts.append(f"has {found.text} (unless you mean that, {found.remedy})")
+        return ", and ".join(filter(None, parts))
+
+
+def _describe_frozen_values(architecture: Architecture) -> str:
+    text = "it has another model: its frozen parameters, which are never sent, have other values"
+    frozen = [name for name, is_trained in architecture.is_trained.items() if not is_trained]
+    if not frozen:
+        return text
+    return f"{text}. Load the same {name_some(frozen)} on all workers; {PERSONAL}"
 
 
 def _describe(tensor: tuple[str, tuple[int, ...]] | None) -> str:

@@ -262,6 +262,7 @@ class Update(_Header):
         warms_up: Whether it has shown some to grow by themselves.
         processes: Those of its processes whose own steps it averages, as it does with a clock.
         passes: If its loop ends a run of unknown length, its steps over the length of its loader; otherwise 0.
+        follows_validation: Whether its script has made no step since a pooled validation; None if that is unknown.
     """
 
     kind: Literal["update"] = "update"
@@ -294,6 +295,7 @@ class Update(_Header):
     warms_up: bool = False
     processes: Annotated[int, Field(ge=1, le=MOST_CALLS)] = 1
     ending: Ending = "usual"
+    follows_validation: bool | None = None
     passes: Annotated[float, Field(ge=0, le=1e9)] = 0.0
 
 

@@ -135,7 +135,7 @@ def case_nobody_waits_for_a_slow_frozen_or_refused_worker(folder):
         assert refusal in net.join(train, 2, width=9, **ENDLESS).wait()
         assert "its `period` is 6" in net.join(train, 2, **ENDLESS | {"period": 6}).wait()
         assert net.status()["clients"][2]["state"] == "refused"
-        assert "the run continues without it" in net.join(train, 2, **ENDLESS | {"count": 3}).wait()
+        assert "goes on only if other workers have steps left" in net.join(train, 2, **ENDLESS | {"count": 3}).wait()
         assert "finite" in net.join(train, 2, lr=float("nan"), **ENDLESS).wait()
         net.command("federation", "stop", net.run)
         assert "quorate resume" in net.server.wait()

@@ -69,10 +69,10 @@ def train_without_samples(number, federation):
     return model.weight.detach()
 
 
-def case_without_samples_a_longer_loop_goes_on_alone(where):
+def case_without_samples_a_longer_loop_ends_with_the_common_model(where):
     with Federation(where) as federation:
         machines = [federation.join(train_without_samples, number) for number in range(3)]
-        assert solve(SIZES[:1])(machines[0].result()) < 2
+        assert all(each.result().equal(machines[0].result()) for each in machines)
         assert "Give `samples=len(dataset)`" in machines[0].log
 
 

@@ -16,7 +16,7 @@ def make_rows(party):
 
 
 def train(party, activation=nn.ReLU, is_personal=True, prepare=lambda body: None, **settings):
-    """Run the manual's example; return the accuracy, and the parameters of the body."""
+    """Train a body with a head; return the accuracy, and the parameters of the body."""
     x, y = make_rows(party)
     loader = list(zip(x.split(16), y.split(16), strict=True))
     torch.manual_seed(0)

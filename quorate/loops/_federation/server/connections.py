@@ -21,7 +21,6 @@ from quorate.engines.grpc import protocol
 from quorate.engines.grpc.control_plane import ClientStatus
 from quorate.engines.grpc.questions import Answer, Question
 from quorate.engines.grpc.sessions import sleep_and_measure_stall
-from quorate.loops._federation.optimizers import compare_optimizers
 from quorate.loops._federation.revisions import MissingFeature, Revision, find_revision
 from quorate.loops._federation.server.enrolment import Enroller
 from quorate.loops._federation.server.guarded import find_role_problem
@@ -101,7 +100,7 @@ class Connection:
 
     Args:
         claim: That with which it is to connect again.
-        difference: How its optimizers differ from the run's.
+        difference: How its optimizers and its model differ from the run's.
         events: The number of its events that wait to be handled.
         closed: Gets the last message for the worker, or None, when the server ends the session.
         stream: Is cancelled to end the present stream, which holds `lock`.
@@ -400,7 +399,7 @@ class Connections:
         self.setup = (self.setup or own).complete(own)
         heartbeat = TIMEOUTS.keepalive if revision.has_sessions else None
         session = Session(secrets.randbits(52) + 1, self.setup.count_packet_bytes(), heartbeat, revision)
-        difference = compare_optimizers(self.setup.optimizers, own.optimizers)
+        difference = self.setup.describe_tolerated(own)
         connection = Connection(peer, self.setup, session, hello.process, self._run.make_claim(joining.run), difference)
         connection.closed.add_done_callback(lambda _: self._note_end(connection))
         peer.connection = connection

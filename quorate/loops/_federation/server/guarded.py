@@ -12,6 +12,7 @@ from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree
 from quorate.loops._federation.audits.draws import Audits
 from quorate.loops._federation.audits.periods import CLAIM, END
+from quorate.loops._federation.early_end import describe_cut_loops, describe_early_end
 from quorate.loops._federation.masks.means import LAST_VALUES_SECONDS, Means
 from quorate.loops._federation.masks.sums import Sums
 from quorate.loops._federation.masks.unmasking import Unmasking, find_key_problem
@@ -25,6 +26,7 @@ from quorate.loops._federation.setup import Setup
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import (
     Arrival,
+    Call,
     Header,
     Hello,
     Packet,
@@ -77,6 +79,7 @@ class GuardedServer(Server):
         self._has_dismissed_auditor = False
         self._last_means = self._open_last_means()
         self._has_last_means = False
+        self._validated: set[int] = set()  # workers whose loops have ended right after a pooled validation
         super().__init__(method, observer, now, training, saved)
 
     def _send(self, worker: int, packet: Packet) -> None:
@@ -123,6 +126,9 @@ class GuardedServer(Server):
         elif worker in self._present:
             if isinstance(header, Update):
                 self._unmasking.upload_seconds.append(arrival.seconds)
+                self._validated.discard(worker)
+                if header.has_ended and header.follows_validation is not False:  # a worker of 0.8 does not say
+                    self._validated.add(worker)
                 if self._has_ended_with_masks:
                     for name in sorted(each for each in tensors if each.startswith(LOGGED)):
                         self._means.add(worker, name, tensors)
@@ -260,6 +266,22 @@ class GuardedServer(Server):
                 values[name.removeprefix(LOGGED)] = float(mean)
         return values
 
+    def _tell_of_early_end(self, step: int) -> None:
+        """Record that the run ends long before its length, and tell the workers before they get the last model."""
+        self.record.early_end = ""
+        if self._rule.is_ending:
+            return
+        text = describe_early_end(self._settings, self.record, step, self._members, self._present, self._validated)
+        self.record.early_end = text
+        text = text or describe_cut_loops(self._settings, self._present.values())
+        if not text:
+            return
+        self._observer.log(Problem(text))
+        notice = Packet(Call(step=0, waiting=text))
+        self._outbox += [(worker, notice) for worker, each in self._present.items() if each.is_welcome]
+
     def _end_round(self, round: Round) -> None:
+        if round.is_last:
+            self._tell_of_early_end(round.step)
         super()._end_round(round)
         self._note_model()

@@ -18,6 +18,7 @@ from quorate.core.terminal import escape_line
 from quorate.core.trees import Tree
 from quorate.engines.grpc.server_storage import ServerStore
 from quorate.exchange.encoding import _cpu_kernels
+from quorate.loops._federation.early_end import describe_finished_worker
 from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.server.connections import Connection, Connections, Event, Peer
@@ -76,6 +77,7 @@ class Rounds:
         self._joined: dict[int, Connection] = {}
         self._auditor = 0  # its number among them, which no worker has before
         self._uncorrected: set[int] = set()  # processes that `_name_uncorrected_workers` has named
+        self._short_loops: set[int] = set()  # those that `_note_short_loop` has named
         self._left: dict[int, float] = {}
         self._names: dict[int, str] = {}
         self._actions: list[Callable[[], None]] = []  # that the thread leaves to the event loop
@@ -268,6 +270,7 @@ class Rounds:
             self._server.announce(worker, content)  # type: ignore[arg-type]
         else:
             self._note_report(connection.peer, content.packet.header)
+            self._note_short_loop(connection, content.packet.header)
             try:
                 self._server.receive(worker, content)
             except InvalidMessage as error:
@@ -279,6 +282,13 @@ class Rounds:
     def _note_report(self, peer: Peer, header: Header) -> None:
         if isinstance(header, Update) and header.report is not None:
             self.progress.add_report(peer.name, header.report, header.step, (peer.bytes_up, peer.bytes_down))
+
+    def _note_short_loop(self, connection: Connection, header: Header) -> None:
+        """Name the remedy for a worker that leaves long before the end, after which the run may wait for ever."""
+        has_left = isinstance(header, Update) and header.ending == "own" and not header.is_done
+        if isinstance(header, Update) and has_left and connection.process not in self._short_loops:
+            self._short_loops.add(connection.process)
+            self.log(Problem(describe_finished_worker(connection.setup.settings, connection.peer.name, header)))
 
     def _count_workers(self) -> None:
         peers = [each.peer for worker, each in self._joined.items() if worker != self._auditor]

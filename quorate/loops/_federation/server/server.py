@@ -83,6 +83,8 @@ def describe_end(where: Path, steps: int) -> str:
     """Return the last line about a run that has finished after some steps."""
     model = where / run_folder.parameters_name(0)
     saved = read_run(where / STORE)  # the result lacks the clock
+    if saved is not None and saved.record.early_end:
+        return f"{saved.record.early_end}. The model of that step is in {model}"
     if saved is None or not saved.record.scripts.clock:
         return f"the run is finished after {steps} steps: {model}"
     return f"finished: {describe_work(saved.record.scripts.clock)}, in {steps} steps; the model is in {model}"
@@ -226,4 +228,6 @@ def _write_result(saved: Saved, where: Path) -> None:
         "parameters_sha256": run_folder.sha256(leaf(model, "parameters")),
         "run": str(where),
     }
+    if saved.record.early_end:
+        result["early_end"] = saved.record.early_end
     run_folder.update(where, {"status": "finished", "result": result})

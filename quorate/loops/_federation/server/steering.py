@@ -83,6 +83,7 @@ def rewind(where: Path, step: int) -> None:
         record.excluded = present.excluded
         record.version = present.version + 1
         record.is_over = False
+        record.early_end = ""
         record.workers = []
         record.scripts.outdate_schedule()
         record.pace = record.pace.model_copy(update={"number": present.pace.number + 1})
@@ -93,12 +94,12 @@ def rewind(where: Path, step: int) -> None:
 
 
 def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[str], None]) -> None:
-    """Give a stored run another number of steps, unless it has that already."""
+    """Give a stored run another number of steps, unless it has that already, and has not ended long before."""
     saved = load_run(store)
     if saved is None:
         raise RecipeError("--steps continues a run, but this one has not begun", "give `steps` in the workers' script")
     record = saved.record
-    if steps == saved.setup.settings.steps:
+    if steps == saved.setup.settings.steps and not record.early_end:
         return
     done = record.scripts.clock or record.step
     if steps <= done:
@@ -108,6 +109,7 @@ def change_length(store: ServerStore, where: Path, steps: int, log: Callable[[st
         EarlierModels(where / STORE).add(record, branch(saved.state, "model"))
         record.workers = []
     record.is_over = False
+    record.early_end = ""
     record.scripts.outdate_schedule()
     settings = saved.setup.settings.model_copy(update={"steps": steps})
     commit(store, saved._replace(setup=saved.setup.model_copy(update={"settings": settings})))

@@ -2,7 +2,8 @@
 
 Without `steps`, a run ends with the first loop. A loop that goes on is usually one of a slow worker, or has no end of
 its own, and its further steps must change nothing. But if its loader is longer than that of the worker that has ended,
-it has only had a part of its epochs, and the run's model is far from trained. It then trains on alone.
+it has only had a part of its epochs, and the run's model may be far from trained. The script is then told so. It keeps
+the run's model, as all workers do, and may run to its end.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 from quorate.loops._work.loaders import find_length
 from quorate.loops.script import _search
 
-_MARGIN = 1.05  # times the run's steps, up to which a loop is not worth continuing
+_MARGIN = 1.05  # times the run's steps, up to which a loop is not worth a warning
 _FURTHER_STEPS = 2
 
 
@@ -31,14 +32,14 @@ class LongerLoop:
     def compare(self, passes: float, run_steps: int) -> int:
         """Return the steps of this loop if it has more than the run, given `count_passes` of the one that has ended."""
         steps = round(passes * self._length)
-        return steps + _FURTHER_STEPS if steps > _MARGIN * run_steps + _FURTHER_STEPS else 0
+        return steps if steps > _MARGIN * run_steps + _FURTHER_STEPS else 0
 
 
-def describe_lone_steps(run_steps: int, steps: int) -> str:
-    """Return the warning for a worker that trains on alone."""
+def describe_idle_steps(run_steps: int, steps: int) -> str:
+    """Return the warning for a worker whose loop has more steps than the run."""
     return (
-        f"the run has ended after {run_steps} steps, with the loop of a worker whose loader is shorter. This worker"
-        f" makes the rest of its about {steps - _FURTHER_STEPS} steps alone, so its model is not the run's, and hardly"
-        " gains from the others' data. Give `samples=len(dataset)` to `quorate.distributed` at all parties, and iterate"
-        " over `quorate.split_work(loader)`; an epoch is then one over all parties' data"
+        f"the run has ended after {run_steps} steps, with the loop of a worker whose loader is shorter. The rest of"
+        f" this worker's about {steps} steps change nothing, so the model may be far from trained. Give"
+        " `samples=len(dataset)` to `quorate.distributed` at all parties, and iterate over"
+        " `quorate.split_work(loader)`; an epoch is then one over all parties' data"
     )

@@ -18,6 +18,7 @@ from quorate.loops._federation.optimizers import describe_optimizers
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops._federation.worker.sharded_parameters import ShardedParameters
 from quorate.loops._federation.worker.team import Team
+from quorate.loops._parties.architecture import describe_architecture
 from quorate.loops.group._outside_state import Slot, is_statistic
 from quorate.loops.group.program_adapter import _is_adaptive
 from quorate.loops.script._added_momentum import drop_waiting_steps
@@ -76,6 +77,7 @@ class ModelParts:
             naming=describe_naming(model, self.trained | statistics, buffers),
             optimizers=describe_optimizers(optimizers),
             arithmetic=_describe_arithmetic(next(iter(self.trained.values())).device) if settings.audits else "",
+            architecture=describe_architecture(model, self.trained.values(), runs_own_code=True),
         )
         self._templates = self.setup.make_templates()
         layout = self.setup.make_layout()

@@ -17,6 +17,7 @@ from quorate.core.errors import QuorateError, RunError
 from quorate.core.log import print_event
 from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import drive
+from quorate.loops._federation.early_end import describe_departure
 from quorate.loops._federation.parties.party import FederatedParty
 from quorate.loops._federation.parties.terms import describe_sharing
 from quorate.loops._federation.parties.worker import PartyWorker
@@ -28,7 +29,7 @@ from quorate.loops._federation.worker.fresh_optimizers import FreshOptimizers
 from quorate.loops._federation.worker.gpu import WorkerGpu
 from quorate.loops._federation.worker.invitation import read_invitation
 from quorate.loops._federation.worker.link import GrpcLink
-from quorate.loops._federation.worker.longer_loop import LongerLoop, describe_lone_steps
+from quorate.loops._federation.worker.longer_loop import LongerLoop, describe_idle_steps
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops._federation.worker.preemption import STATUS, Preempted, Preemption
 from quorate.loops._federation.worker.protections import Protections
@@ -54,7 +55,7 @@ from quorate.programs._rounds import messages
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.choice import describe_pace
 from quorate.programs._rounds.messages import PARAMETERS, Cursor, Ending, Hello, Report, Schedule, State
-from quorate.programs._status import describe_work, is_verbose
+from quorate.programs._status import is_verbose
 from quorate.training._rate_tolerance import find_memory
 from quorate.training._step_response import StepResponse
 
@@ -166,7 +167,7 @@ class ServerTransport:
         self._shared_rates: dict[int, Sequence[float]] = {}  # of the last step, by optimizer
         self._longer_loop = LongerLoop()
         self._passes = 0.0
-        self._lone_steps = 0  # up to which the script trains alone after the run's end
+        self._loop_steps: int | None = None  # of a loop that is longer than the run, once that has ended
 
     @property
     def reads_gradients(self) -> bool:
@@ -370,6 +371,7 @@ class ServerTransport:
             "first_batch": self._first_batch_checksum,
             "samples": self.samples if self.party.own is None else self.party.own.rows,
             "passes": self._passes,
+            "follows_validation": self._party.validator.has_just_pooled if self._has_left else None,
             "rate": rate * self._fresh.warm_up,
             "scale": self._fresh.scale,
             "cursor": self._describe_cursor(),
@@ -682,24 +684,23 @@ class ServerTransport:
             is_ahead = self.step > self._made or self._schedules.has_taken_over
             if is_ahead and self.interrupts and self._schedules.own.is_exhausted():
                 self._send_last_steps()
-        if self.is_over and self._trains_alone():
-            return
+        if self.is_over and self._loop_steps is None:
+            self._compare_loops()
         if self.is_over or self._has_left:
             self._schedules.own.hold()
             if self.interrupts and not self._may_go_on():
                 raise self._interrupt(find_script_line())
 
-    def _trains_alone(self) -> bool:
-        """Return whether the script has passes left that the worker whose loop has ended the run has made."""
-        if not self._lone_steps and self._state.passes and self._made:
-            steps = self._longer_loop.compare(self._state.passes, self.step)
-            self._lone_steps = self._team.follow_numbers([steps])[0] or -1
-            if self._lone_steps > 0:
-                self.warn(describe_lone_steps(self.step, self._lone_steps))
-        return self._made < self._lone_steps
+    def _compare_loops(self) -> None:
+        """Warn if the script has passes left that the worker whose loop has ended the run has made."""
+        steps = self._longer_loop.compare(self._state.passes, self.step)
+        self._loop_steps = self._team.follow_numbers([steps])[0]
+        if self._loop_steps:
+            self.warn(describe_idle_steps(self.step, self._loop_steps))
 
     def _may_go_on(self) -> bool:
-        return self.is_over and self._end.allow_step(self._made, self._schedules.loaded_steps, self.step)
+        total = self._loop_steps or self.step
+        return self.is_over and self._end.allow_step(self._made, self._schedules.loaded_steps, total)
 
     def _interrupt(self, line: str) -> RunEnded:
         """Say what has not run of a loop that is left at a line, and return the exception that leaves it."""
@@ -716,7 +717,7 @@ class ServerTransport:
 
     def after_update(self, optimizer: int) -> None:
         """Undo an update after the run's end."""
-        if self.is_over and self._made >= self._lone_steps:
+        if self.is_over:
             self._load_servers_model()
 
     def end_step(self, is_late: bool) -> None:
@@ -881,12 +882,7 @@ class ServerTransport:
         self._follow_worker()
         self._is_exchanging = False
         if not self.is_over and not has_notice:
-            position = f"step {self.step}"
-            if clock:
-                position += f" ({describe_work(clock, self._settings.steps)})"
-            elif self._settings.steps is not None:
-                position += f" of {self._settings.steps}"
-            self.warn(f"this worker has left at {position}, with the model of that step; the run continues without it")
+            self.warn(describe_departure(self._settings, self.step, clock))
 
     def _choose_ending(self, clock: int) -> Ending:
         """Return what the end of a party's loop means for the others."""
@@ -907,7 +903,7 @@ class ServerTransport:
             self._send_last_steps()
         self._draws.close()
         # Lookahead writes after the step that ends the run.
-        if self._lone_steps <= 0 and any(len(each) > 1 for each in self._script.layers):
+        if any(len(each) > 1 for each in self._script.layers):
             self._load_servers_model()
         if self._end.cut_passes and not self._script.was_interrupted:
             self.warn(self._end.describe_cut_passes(self._made))

@@ -11,6 +11,7 @@ from quorate.engines.grpc import protocol
 from quorate.loops._federation import wire
 from quorate.loops._federation.server import connections, enrolment
 from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.loops._parties.architecture import describe_architecture
 from quorate.network.frames import frame
 from quorate.network.identity._shared_secrets import Enrolled
 from quorate.programs._rounds.messages import Call, Hello, Pace, Packet, Result, Schedule, Update, Upload
@@ -49,6 +50,23 @@ async def begin_upload(stream, packet=LARGE):
 
 def list_events(server):
     return [each.content and type(each.content).__name__ for each in server.events]
+
+
+def make_setup_with(layer):
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1), layer, torch.nn.Linear(1, 1))
+    return change(make_setup(), architecture=describe_architecture(model, list(model.parameters()), True))
+
+
+async def test_models_are_compared_with_the_first_one_that_is_described(server):
+    of_0_8 = await connect(server, configuration={"own loop": "4"})
+    first = await connect(server, "ben", make_setup_with(torch.nn.Identity()))
+    assert (of_0_8.admitted.warning, first.admitted.warning) == ("", "")
+    other = await connect(server, "carl", make_setup_with(torch.nn.Tanh()))
+    assert other.last.is_final
+    assert "the activation tanh before `2`" in other.last.why
+    tolerated = await connect(server, "carl", make_setup_with(torch.nn.Dropout(0.5)))
+    assert tolerated.admitted.warning.startswith("has the dropout 0.5 before `2`")
+    assert (await connect(server, configuration={"own loop": "4"})).admitted.warning == ""
 
 
 async def test_a_worker_learns_its_run_and_how_its_optimizer_differs(server):

@@ -207,3 +207,12 @@ async def test_a_worker_that_loses_its_connection_has_a_whole_minute_to_return(r
     await worker.cut()
     await run.wait(59)
     assert not run.task.done()
+
+
+async def test_the_server_names_the_remedy_once_for_a_worker_that_leaves_long_before_the_end(run):
+    run.start(make_saved(20))
+    worker = await run.join()
+    for sequence in (1, 2):
+        await worker.send(Update(sequence=sequence, version=5, step=20, has_ended=True, ending="own"))
+    (line,) = [each for each in run.lines if "samples=len(dataset)" in each]
+    assert line.startswith("the loop of `anna` has ended at step 20 of 100")

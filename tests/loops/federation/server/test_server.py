@@ -7,7 +7,9 @@ from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
+import typer
 
+from quorate.cli import federation
 from quorate.core.errors import Stopped
 from quorate.engines.grpc._training_status import TrainingStatus
 from quorate.engines.grpc.control_plane import ClientStatus, Status
@@ -15,7 +17,9 @@ from quorate.engines.grpc.server_storage import ServerStore
 from quorate.loops._federation import wire
 from quorate.loops._federation.server import server
 from quorate.loops._federation.server.run_identity import RunIdentity
+from quorate.loops._federation.server.storage import STORE, commit
 from quorate.programs._rounds.messages import Pace
+from quorate.runs import run_folder
 from tests.loops.federation.server.stand_ins import Identity, connect, make_saved, settle
 
 
@@ -55,6 +59,21 @@ def test_after_the_last_round_workers_wait_or_have_ended():
     status = describe(make_saved(100, is_over=True), TrainingStatus(100, 100, 0.0), states)
     assert (status.state, status.rounds, status.eta) == ("over", 25, 0)
     assert [each.state for each in status.clients] == ["waiting", "waiting", "ended", "shut out"]
+
+
+def test_a_run_that_has_ended_early_writes_its_model_and_exits_with_3(tmp_path, monkeypatch, capsys):
+    saved = make_saved(20, is_over=True, early_end="the run has ended after only 20 of its 100 steps")
+    server._create_folder(tmp_path)
+    with closing(ServerStore(tmp_path / STORE)) as store:
+        commit(store, saved)
+    server._write_result(saved, tmp_path)
+    monkeypatch.setattr(server.ServerIdentity, "load", lambda _: None)
+    monkeypatch.setattr(server, "serve", lambda *_: run_folder.recorded_result(tmp_path))
+    with pytest.raises(typer.Exit) as caught:
+        federation._serve_loops(tmp_path, tmp_path, None, None, as_json=False)
+    assert caught.value.exit_code == 3
+    assert "only 20 of its 100 steps" in capsys.readouterr().out
+    assert (tmp_path / "parameters.safetensors").exists()
 
 
 @pytest.fixture

@@ -53,6 +53,15 @@ def test_a_new_length_must_exceed_the_steps_that_are_done(tmp_path, saved):
     assert f"from {span}" in lines[0]
 
 
+@pytest.mark.parametrize("early_end", ["", "the run has ended after only 40 of its 100 steps"])
+def test_its_own_length_continues_only_a_run_that_has_ended_early(tmp_path, early_end):
+    create_run(tmp_path, make_saved(40, is_over=True, early_end=early_end))
+    with closing(ServerStore(tmp_path / STORE)) as store:
+        change_length(store, tmp_path, 100, print)
+        record = load_run(store).record
+    assert (record.is_over, record.early_end) == (not early_end, "")
+
+
 def test_an_export_lists_the_earlier_and_the_validated_models_and_names_the_best(tmp_path):
     create_run(tmp_path, make_saved(40), make_saved(12))
     validated = make_saved(20)

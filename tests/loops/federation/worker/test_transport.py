@@ -184,6 +184,7 @@ def test_an_update_describes_the_script(make_process):
         "first_batch": first["first_batch"],
         "samples": 24,
         "passes": 0.0,
+        "follows_validation": None,
         "rate": 2.0,
         "scale": None,
         "cursor": None,
