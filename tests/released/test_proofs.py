@@ -17,7 +17,7 @@ from quorate.proofs.recorder import Recording, sign_proof
 from tests.commands import call
 
 SAMPLES = Path(__file__).parent / "proofs"
-RELEASES = ("v0_1", "v0_2", "v0_3", "v0_4", "v0_5", "v0_6", "v0_7")
+RELEASES = ("v0_1", "v0_2", "v0_3", "v0_4", "v0_5", "v0_6", "v0_7", "v0_8")
 NAMES = ("easgd", "error_feedback", "gossip", "parameter_server", "push_sum")
 OLD = "rules: those of versions 0.1 and 0.2"
 

@@ -1,4 +1,4 @@
-"""Today's servers answer the HTTP routes and gRPC methods of releases 0.3 to 0.7, and messages keep their headers.
+"""Today's servers answer the HTTP routes and gRPC methods of releases 0.3 to 0.8, and messages keep their headers.
 
 A release's `record_routes.py` has asked its servers. It starts them by their commands, and asks from outside.
 """

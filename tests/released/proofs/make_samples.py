@@ -2,7 +2,7 @@
 
     cd THIS_FOLDER && PYTHONPATH=CHECKOUT_OF_THE_RELEASE python make_samples.py v0_1
 
-The argument is the release's subfolder: v0_1 to v0_7. The recipes are the same for all releases.
+The argument is the release's subfolder: v0_1 to v0_8. The recipes are the same for all releases.
 """
 
 import shutil
