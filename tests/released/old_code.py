@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-COMMITS = {"0.6": "494afe18", "0.7": "4458655f"}
+COMMITS = {"0.6": "494afe18", "0.7": "4458655f", "0.8": "639988ad"}
 
 
 def extract_release(release: str) -> Path:

@@ -1,4 +1,4 @@
-"""Real sites of 0.6 and 0.7 finish studies with today's server, and keep their homes when they are upgraded."""
+"""Real sites of 0.6 to 0.8 finish studies with today's server, and keep their homes when they are upgraded."""
 
 import json
 import os
@@ -176,3 +176,9 @@ def test_sites_of_0_7_give_the_metrics_of_their_true_rows(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.7")
     assert_results(hospitals.run_study("old", "0.7"), hospitals.rows, is_grouped=False)
+
+
+def test_sites_of_0_8_give_the_metrics_of_their_true_rows(hospitals):
+    hospitals.serve(TODAY)
+    hospitals.attend("0.8")
+    assert_results(hospitals.run_study("old", "0.8"), hospitals.rows, is_grouped=False)

@@ -18,14 +18,16 @@ from safetensors.torch import load_file
 from quorate.core.jsonl import read_lines
 from quorate.loops._federation import naming, setup, wire
 from quorate.loops._federation.revisions import REVISIONS
+from quorate.loops._federation.server.storage import STORE, read_run
 from quorate.network.identity import provisioning
 from quorate.programs._rounds import messages
 from tests.commands import until
 from tests.copies import copying
 from tests.loops.federation.machines import find_port
-from tests.released import fleet_script
+from tests.released import fleet_script, party_results
 from tests.released.fleet_script import DECAY_STEPS, WORKERS, create, draw_batch, take_step
 from tests.released.old_code import COMMITS, ROOT, extract_release, make_environment
+from tests.released.v0_8.recipes import party_loop
 
 pytestmark = pytest.mark.processes
 
@@ -45,19 +47,36 @@ class Fleet:
         for number in range(WORKERS):
             provisioning.invite(folder / "net", f"w{number}", folder / f"w{number}.json")
 
-    def train(self, server, workers, settings):
-        """Train with a server and workers of given releases, and return the model, which all of them must have."""
-        self._start(server, "server", "-m", "quorate", "federation", "serve", "--identity", "net", "--out", "run")
+    def train(self, server, workers, settings, script=fleet_script):
+        """Train with a server and workers of given releases, and return the model."""
+        self.serve(server)
+        self.start_workers(workers, settings, script)
+        return self.finish(script)
+
+    def serve(self, release):
+        """Start a server, and return its process."""
+        self._start(release, "server", "-m", "quorate", "federation", "serve", "--identity", "net", "--out", "run")
+        return self.processes[-1]
+
+    def start_workers(self, workers, settings, script):
         for release in dict.fromkeys(workers):
             numbers = [str(number) for number, each in enumerate(workers) if each == release]
-            self._start(release, "workers", fleet_script.__file__, json.dumps(settings), *numbers)
+            self._start(release, "workers", script.__file__, json.dumps(settings), *numbers)
+
+    def kill(self, process):
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        self.processes.remove(process)
+
+    def finish(self, script):
+        """Wait for all processes, and return the model, which all of them must have."""
         until(lambda: any(self._list_statuses()) or None not in self._list_statuses(), 280)
         assert set(self._list_statuses()) == {0}, self.read_log("server") + self.read_log("workers")
         state = load_file(self.folder / "run" / "parameters.safetensors")
         for number in range(WORKERS):
             torch.testing.assert_close(dict(torch.load(self.folder / f"w{number}.pt")), state, rtol=0, atol=0)
         assert "invalid" not in self.read_log("server") + self.read_log("workers")
-        model, _ = create()
+        model, _ = script.create()
         model.load_state_dict(state)
         return model
 
@@ -138,6 +157,57 @@ def test_workers_of_0_7_finish_a_masked_run(fleet):
     model = fleet.train(MAIN, ["0.7"] * 3, LOCAL_SGD | {"secure_aggregation": True})
     assert "the server reads only sums" in fleet.read_log("server")
     torch.testing.assert_close(dict(model.state_dict()), train_by_local_sgd(), rtol=0, atol=1e-3)
+
+
+def test_workers_of_0_8_with_different_data_come_to_share_their_gradients(fleet):
+    accuracy = compute_accuracy(fleet.train(MAIN, ["0.8"] * 3, AUTO))
+    assert "the workers' data differ" in fleet.read_log("server")
+    assert read_run(fleet.folder / "run" / STORE).record.pace.shares_gradients
+    assert accuracy > compute_accuracy(train_on_pooled_data("adam")) - 0.04
+
+
+def require_results_of_pooling(fleet, model):
+    """Require the epochs, the validations, the best model and the last one that the parties' joined rows would give."""
+    epochs = party_results.read_epochs(fleet.folder)
+    assert len(epochs) == party_loop.EPOCHS
+    for number, epoch in enumerate(epochs, start=1):
+        party_results.require_pooled(epoch)
+        for each in epoch:
+            assert each["clock"] == number * party_results.BATCHES
+            assert each["batches"] == party_results.BATCHES
+    party_results.require_as_good_as_pooling(model)
+
+    lines = list(read_lines(fleet.folder / "run" / "validations.jsonl"))
+    assert [line["values"] for line in lines] == [pytest.approx(epoch[0]["pooled"]) for epoch in epochs]
+    best = min((epoch[0] for epoch in epochs), key=lambda each: each["pooled"]["loss"])
+    stored = load_file(fleet.folder / "run" / "best.safetensors")
+    assert {name: each.flatten().tolist() for name, each in stored.items()} == best["model"]
+
+
+@pytest.mark.parametrize(
+    ("server", "parties", "is_masked"),
+    [
+        (MAIN, ["0.8"] * 3, True),
+        (MAIN, ["0.8", MAIN, MAIN], True),
+        (MAIN, [MAIN, "0.8", "0.8"], False),
+        ("0.8", [MAIN] * 3, True),
+    ],
+    ids=["old parties", "mixed parties", "mixed parties without masks", "old server"],
+)
+def test_parties_get_the_results_of_pooling_while_some_machines_have_0_8(fleet, server, parties, is_masked):
+    model = fleet.train(server, parties, {"secure_aggregation": is_masked}, party_loop)
+    assert ("the server reads only sums" in fleet.read_log("server")) == is_masked
+    require_results_of_pooling(fleet, model)
+
+
+def test_masked_parties_of_0_8_go_on_if_their_server_is_replaced_within_an_epoch(fleet):
+    old_server = fleet.serve("0.8")
+    fleet.start_workers(["0.8"] * 3, {"secure_aggregation": True, "run": "run", "pause_in": 3}, party_loop)
+    until(lambda: len(list(fleet.folder.glob("*.paused"))) == WORKERS)
+    fleet.kill(old_server)
+    fleet.serve(MAIN)
+    (fleet.folder / "continue").touch()
+    require_results_of_pooling(fleet, fleet.finish(party_loop))
 
 
 @pytest.mark.parametrize("server", ["0.6", "0.7"])
