@@ -16,6 +16,7 @@ from torch import nn
 
 from quorate.core.log import print_event
 from quorate.loops.script._hooks import LoadHook, replace_module_method
+from quorate.loops.script._module_calls import NextCall
 
 _SAVES, _VALIDATES = "saves", "validates"
 
@@ -42,6 +43,10 @@ class OwnModelUses:
         """Called before each use; it may load the common model."""
         self.on_mode: Callable[[bool], None] = lambda is_training: None
         """Called after each `train()` and `eval()`."""
+        self.measure_weights: Callable[[], object] = lambda: None
+        """Returns a value that changes with the weights."""
+        self._call = NextCall(self._note_validated_weights)
+        self._validated: object = None
         self._networks: list[nn.Module] = []
         self._has_warned = False
         self._has_checkpoints = False  # of its own model with its optimizer, which resume exactly if all save them
@@ -59,6 +64,7 @@ class OwnModelUses:
     def watch(self, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer], stack: ExitStack) -> None:
         """Register the hooks; closing `stack` removes them."""
         self._networks = _list_networks(model)
+        stack.callback(self._call.cancel)
         for each in self._networks:
             stack.enter_context(nn.Module.register_state_dict_pre_hook(each, LoadHook(self._note_save)))
         self.watch_mode(model, stack)
@@ -82,11 +88,24 @@ class OwnModelUses:
                 self._old.add(_VALIDATES)
             elif self._has_own_model():
                 self._evaluating.add(module)
+                self._call.wait()
             return result
+        self._call.cancel()
         if module in self._evaluating:
             self._own.add(_VALIDATES)
             self._evaluating.remove(module)
         return result
+
+    def _note_validated_weights(self) -> None:
+        self._validated = self.measure_weights()
+
+    def forget_swapped_weights(self) -> None:
+        """Drop the uses if the script has validated other weights than it goes on with, such as a moving average."""
+        self._call.cancel()
+        if self._validated is not None and self._validated != self.measure_weights():
+            self._own.clear()
+            self._evaluating.clear()
+        self._validated = None
 
     def _note_save(self, *_: Any) -> None:
         self.before_use()
@@ -108,6 +127,7 @@ class OwnModelUses:
     @contextmanager
     def show_common(self, lacks_steps: bool) -> Iterator[None]:
         """Note that the model is a common one within this context, for which the script may have called `eval()`."""
+        self.forget_swapped_weights()
         if self._evaluating and lacks_steps:
             self._old.add(_VALIDATES)
         self._evaluating.clear()
@@ -134,6 +154,7 @@ class OwnModelUses:
 
     def report(self, may_resume: bool) -> None:
         """Report the uses since the last step, except for a file that `may_resume` exactly with those of the others."""
+        self.forget_swapped_weights()
         uses = self._own
         if _SAVES in uses and may_resume and self._has_saved_optimizer:
             self._has_checkpoints = True

@@ -68,6 +68,7 @@ class WatchedScript:
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
         self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.warn(text))
+        self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.clock = Clock()
         self.may_repeat_data = False
         """Whether the script is yet to be told if all workers pass over the same data."""
@@ -232,6 +233,7 @@ class WatchedScript:
 
     def check_writes(self, optimizer: int, is_last: bool = False) -> None:
         """Warn of writes since an optimizer's last step; `is_last`: an average follows, and no update."""
+        self.uses.forget_swapped_weights()
         if self.loads.has_any(optimizer):
             self.writes[optimizer].forget()
         self.writes[optimizer].compare(self._transport.extrapolates and not is_last, is_last)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -41,15 +41,28 @@ class Writes:
         self.written: set[str] = set()
         """The parameters whose values the script is known to change, or that it has written after its last step."""
         self._sums: Tensor | None = None
+        self._entries: Tensor | None = None
+        self._reports_any_change = False  # or else only one that PyTorch has counted as a write
+        self._expects_swaps = False
         self._marked: Tensor | None = None
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
         self._remembered = 0
         self._has_warned = False
 
+    def _list_parts(self) -> list[Tensor]:
+        return [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
+
+    @torch.no_grad()
+    def _copy_entries(self) -> Tensor:
+        """Return the first entry of each parameter, which shows most writes that keep its sum."""
+        tensors = self._list_parts()
+        entries = [each.as_strided((), ()) if each.numel() else each.new_zeros(()) for each in tensors]
+        return torch.stack([each.to(tensors[0].device) for each in entries]).nan_to_num()
+
     @torch.no_grad()
     def _compute_sums(self) -> Tensor:
-        tensors = [get_local(each) if is_sharded(each) else each for each in self._get_trained().values()]
+        tensors = self._list_parts()
         # Magnitudes take a few launches, but hide a change of signs, so now and then a GPU sums the values, too.
         if tensors[0].is_cuda and self._remembered % _STEPS_BETWEEN_READS != 1:
             sums = sum_magnitudes_of_each(tensors)
@@ -65,12 +78,18 @@ class Writes:
         self._stretch = stretch
 
     def remember(self) -> None:
-        """Note the weights at the end of a step. Unless writes are shortened, only the first step is worth the sums."""
+        """Note the weights at the end of a step. The sums are taken only while a write could matter."""
         self._sums = None
         self._writes = {name: count_writes(each) for name, each in self._get_trained().items()}
-        if self._writes and (self._steps == 1 or (self._stretch != 1 and not self._has_warned)):
+        self._reports_any_change = self._steps == 1 or (self._stretch != 1 and not self._has_warned)
+        if self._writes and (self._reports_any_change or (self._expects_swaps and not self._has_warned)):
             self._remembered += 1
             self._sums = self._compute_sums()
+            self._entries = self._copy_entries()
+
+    def measure(self) -> list[Any]:
+        """Return numbers that change with the weights; they compare only until the end of the next step."""
+        return self._compute_sums().tolist() if self._get_trained() else []
 
     def mark(self) -> None:
         """Note the present weights for `are_unchanged`."""
@@ -88,14 +107,17 @@ class Writes:
     def compare(self, extrapolates: bool = False, is_last: bool = False) -> None:
         """Warn once if the weights have changed since `remember`, and that change will not stay as it is."""
         trained = self._get_trained()
-        for name, before in self._writes.items():
-            if count_writes(trained[name]) != before:  # which may keep the sum
-                self._warn(name, self._steps, extrapolates)
-                if is_last:
-                    self.written.add(name)
+        is_counted = {name: count_writes(trained[name]) != before for name, before in self._writes.items()}
+        # Only the values tell a write from weights that were swapped in for a validation, and out again.
+        self._expects_swaps |= extrapolates or any(is_counted.values())
+        for name in filter(is_counted.get, is_counted) if self._sums is None else ():
+            self._warn(name, self._steps, extrapolates)
+            if is_last:
+                self.written.add(name)
         is_due = is_last or self._steps % _STEPS_BETWEEN_READS == 1
-        if self._sums is not None:
-            self._unread.append(_Comparison(self._steps, list(trained), self._compute_sums() != self._sums))
+        if self._sums is not None and (self._reports_any_change or any(is_counted.values())):
+            changes = self._find_changes([is_counted.get(name, False) for name in trained])
+            self._unread.append(_Comparison(self._steps, list(trained), changes))
             is_due |= self._sums.is_cpu
         self.forget()
         if not is_due or not self._unread:
@@ -107,6 +129,17 @@ class Writes:
                 if next(differ):
                     self.written.add(name)
                     self._warn(name, each.step, extrapolates)
+
+    def _find_changes(self, is_counted: list[bool]) -> Tensor:
+        """Return whether each parameter has changed since `remember`, given whether PyTorch has counted a write."""
+        assert self._sums is not None
+        assert self._entries is not None
+        differ = self._compute_sums() != self._sums
+        if any(is_counted):
+            differ |= self._copy_entries() != self._entries
+            if not self._reports_any_change:
+                differ &= torch.tensor(is_counted, device=differ.device)
+        return differ
 
     def _warn(self, name: str, step: int, extrapolates: bool) -> None:
         if self._has_warned or (self._stretch == 1 and not extrapolates):

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from quorate.loops._parties.party import Party
 from quorate.loops.script._boost import RateFactors
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._optimizer_trial import Behaviour
@@ -34,6 +35,7 @@ class RecordingTransport:
     extrapolates: bool = False
     workers: int = 3
     shards: int = 1
+    party: Party = field(default_factory=lambda: Party(None, None, None, print, print))
     differs: bool = True
     factors: RateFactors = field(default_factory=RateFactors)
     events: list[str] = field(default_factory=list)

@@ -121,3 +121,20 @@ def test_a_gpu_looks_for_changed_signs_only_every_64_steps(weights, writes, on_g
     with pytest.warns(QuorateWarning) if is_seen else nullcontext():
         writes.compare(is_last=True)
     assert bool(writes.written) == is_seen
+
+
+@pytest.mark.parametrize(("stretch", "extrapolates"), [(2, False), (1, True)])
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_a_write_is_reported_unless_it_is_undone_before_the_next_step(
+    weights, writes, stretch, extrapolates, is_undone
+):
+    for _ in range(3):
+        writes.compare(extrapolates)
+        writes.note_update(stretch)
+        writes.remember()
+    weights["second"].copy_(torch.tensor([5.0, 3.0]))
+    if is_undone:
+        weights["second"].copy_(torch.tensor([3.0, 5.0]))
+    with nullcontext() if is_undone else pytest.warns(QuorateWarning, match="`second`"):
+        writes.compare(extrapolates, is_last=True)
+    assert writes.written == (set() if is_undone else {"second"})
