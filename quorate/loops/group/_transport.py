@@ -31,6 +31,7 @@ from quorate.loops.group._loads import LoadAdoption
 from quorate.loops.group._machines import describe_machines, find_machines
 from quorate.loops.group._outside_state import OPEN_LOOPS, BufferSync
 from quorate.loops.group._parties import GroupSharing, GroupSums
+from quorate.loops.group._teachers import Teachers
 from quorate.loops.group._uneven_inputs import Event, UnevenInputs
 from quorate.loops.group._whole_saves import save_whole_files
 from quorate.loops.group.loop_checkpoints import LoopCheckpoints
@@ -145,6 +146,7 @@ class GroupTransport:
         self.steps_locally = not self._traits.equal_replicas
         self.exchanges_gradients = not self._traits.steps_locally
         self.extrapolates = self._traits.has_outer_state
+        self._teachers = Teachers(script.model)
         self._last_step = steps
         self._has_begun = False
         self._is_meeting = False
@@ -239,6 +241,8 @@ class GroupTransport:
         steps = self._script.clock.time if self._script.clock.is_used else first.steps
         if self._last_step is not None and not self._script.clock.is_used:
             self._script.clock.outlook.work = max(0, self._last_step - steps)
+        if self.steps_locally:
+            self._teachers.end_step()
         may_meet = not (is_late or first.training.is_uneven or self._is_meeting)
         if self.steps_locally and steps == self._last_step and may_meet:
             self.synchronize(reason="the last step")
@@ -250,6 +254,8 @@ class GroupTransport:
             warning = self._meet_at_end()
             all_save = self._compare_at_end()
             self._average(is_last=True)
+            if self.steps_locally:
+                self._teachers.average(self.model.replicas, 1 / self.workers if self.weight is None else self.weight)
         self.checkpoints.finish()
         for loop in self.loops:
             loop.stop()

@@ -11,6 +11,7 @@ import sys
 import sysconfig
 import threading
 import traceback
+from collections.abc import Mapping
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -29,6 +30,14 @@ def read_locals(frame: FrameType) -> dict[str, Any]:
     if is_copy and sys.getrefcount(variables) == 3:  # more if the script holds its `locals()`
         variables.clear()
     return copied
+
+
+def read_attributes(value: Any) -> Mapping[str, Any]:
+    """Return an object's own attributes, without running any of its code."""
+    try:
+        return dict(object.__getattribute__(value, "__dict__"))
+    except (AttributeError, TypeError):
+        return {}
 
 
 def _list_variables(frame: FrameType) -> list[Any]:
