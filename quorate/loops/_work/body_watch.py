@@ -17,18 +17,18 @@ import torch
 from torch import Tensor
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._work.own_averages import CopyWatch, describe_copy
+from quorate.loops._work.own_averages import UpdateWatch
 from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
 from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.source import find_first_target, find_loop
-from quorate.loops._work.stops import find_weighted_names, make_evaluator
+from quorate.loops._work.stops import make_evaluator
 from quorate.loops._work.variables import Variable, list_consumers, list_variables, read_names
 from quorate.loops._work.weights import Weight
+from quorate.loops.script._averages import AverageWatch
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._script import NOT_YET_KNOWN
 
 _STEPS = 4  # in which numbers are compared
-_STEPS_OF_COPIES = 32  # libraries update their averages as rarely as in every tenth
 _SAID = "__quorate_warnings__"
 _LARGEST = 16  # entries of a tensor that may hold sums
 _POOLED_LENGTH = (
@@ -76,7 +76,8 @@ class BodyWatch:
         self._has_counts = has_counts
         self._clock = script.clock
         self._weight = weight
-        self._copies = CopyWatch(script.model)
+        self._averages = AverageWatch(script.model)
+        self._updates: list[UpdateWatch] = []
         self._numbers: dict[tuple[int, Variable], float] = {}
         self._lists: set[tuple[int, Variable]] = set()
         self._changes: dict[tuple[int, Variable], list[tuple[float, float]]] = defaultdict(list)
@@ -91,14 +92,19 @@ class BodyWatch:
         """Read the variables, which the script may have reset."""
         if self._steps < _STEPS:
             self._numbers = self._read_numbers(self._list_frames())
+        self._follow_updates()
 
-    def end_step(self, is_ordinary: bool) -> None:
-        """Compare the variables with those after the last step; `is_ordinary`: this one has met no condition."""
+    def end_pass(self) -> None:
+        """Release the script's frame."""
+        for each in self._updates:
+            each.stop()
+
+    def end_step(self) -> None:
+        """Compare the variables with those after the last step."""
         self._steps += 1
         if self._steps <= _STEPS:
             self._compare_numbers(self._list_frames())
-        if self._steps <= _STEPS or (self._steps <= _STEPS_OF_COPIES and self._copies.has_copies):
-            self._compare_copies(self._list_frames(), is_ordinary)
+        self._watch_averages()
 
     def _warn(self, text: str, frame: FrameType) -> None:
         """Warn once for a script, which may run its loop in many contexts; its module remembers that, as for Python."""
@@ -164,13 +170,23 @@ class BodyWatch:
         names = [each.text for each in counters if each.text == each.root != count]
         return [Finding(f"`{each}`", problem, decides=True, needs_weight=True) for each in names]
 
-    def _compare_copies(self, frames: Sequence[FrameType], is_ordinary: bool) -> None:
-        if not frames or self._clock.was_gain_read:  # a script may raise its decay to that power
-            return
-        variables = [each for frame in frames for each in list_variables(frame)]
-        code = find_loop(frames[-1])
-        for variable in self._copies.look(variables, code, is_ordinary):
-            names = () if code is None else find_weighted_names(code.scope)
-            searched = None if variable in self._copies.trainers else code
-            if text := describe_copy(variable, searched, names, self._weight.was_read):
-                self._warn(text, frames[-1])
+    def _list_names(self) -> list[tuple[str, Any]]:
+        return [each for frame in reversed(self._list_frames()) for each in read_names(frame).items()]
+
+    def _watch_averages(self) -> None:
+        """Find moving averages, and then their updates."""
+        for update in [each for each in self._updates if each.is_done]:
+            update.stop()
+            self._updates.remove(update)
+            # A script may raise its decay to the power of the gain.
+            if not self._clock.was_gain_read and (text := update.describe()):
+                self._warn(text, self._list_frames()[-1])
+        for copy in self._averages.end_step(self._list_names):
+            if not copy.is_repeated:
+                code = find_loop(self._list_frames()[-1])
+                self._updates.append(UpdateWatch(copy.name, self._averages, code, self._clock, self._weight))
+        self._follow_updates()
+
+    def _follow_updates(self) -> None:
+        for each in self._updates:
+            each.begin_step(self._list_frames()[-1])

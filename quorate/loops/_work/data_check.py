@@ -51,6 +51,7 @@ class Verdict(Enum):
     SAME = auto()
     UNKNOWN = auto()  # the samples differ at each read
     OTHER_ORDER = auto()
+    OTHER_DRAWS = auto()  # each lap has other samples, of which the processes have some in common
     SPLIT = auto()
 
 
@@ -175,7 +176,7 @@ def _compare_keys(samples: _Samples, gather: Gather, what: str) -> Verdict:
         return Verdict.SPLIT
     if all(are_selections):
         raise _refuse_overlap(what)
-    return Verdict.OTHER_ORDER  # a sampler draws other samples in each lap
+    return Verdict.OTHER_DRAWS
 
 
 def _compare_samples(samples: _Samples, gather: Gather, what: str) -> Verdict:
@@ -243,7 +244,9 @@ def _compare_streams(source: Begun, gather: Gather, what: str) -> Verdict:
     laps = [_read_stream(source.iterable, seed + each, ignored, _MOST_KEYS) for each in range(2)]
     digests = [compute_digest(sorted(rows)) if is_whole else None for rows, is_whole in laps]
     selections = gather(digests[0] if _are_equal(digests) else None)
-    if None in selections or _are_equal(selections):
+    if None in selections:
+        return Verdict.OTHER_DRAWS
+    if _are_equal(selections):
         return Verdict.OTHER_ORDER
     raise _refuse_overlap(what)
 

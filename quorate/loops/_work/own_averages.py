@@ -1,180 +1,132 @@
-"""Finds copies of the weights that follow them from step to step, as a moving average of the script's own does."""
+"""Observes which statement of a script's loop updates a moving average, and whether it follows the clock."""
 
 from __future__ import annotations
 
 import ast
-from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator
-from typing import Any
+from collections.abc import Iterable, Iterator
+from os.path import basename
+from types import FrameType
 
 import torch
-from torch import Tensor, nn
-from torch.optim import Optimizer
-from torch.optim.swa_utils import AveragedModel
+from torch import Tensor
 
+from quorate.loops._work.lines import LineWatch
 from quorate.loops._work.own_counts import WEIGHT
 from quorate.loops._work.source import LoopCode, describe_node
 from quorate.loops._work.stops import has_weight
-from quorate.loops._work.variables import Variable, read_attributes
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops._work.variables import Variable, read_names
+from quorate.loops._work.weights import Weight
+from quorate.loops.script._averages import AverageWatch
+from quorate.loops.script._clock import Clock
+from quorate.loops.script._module_calls import NextCall
 
-_MOST_ENTRIES = 4096  # of a container that may have a tensor for each parameter
-_NEAR = 0.5  # the distance from a parameter, relative to its length, within which a tensor may be its average
-_CHANGES = 2  # after which a copy counts as following
-
-
-def _is_plain_or_sharded(value: Any) -> bool:
-    return type(value) in (Tensor, nn.Parameter) or (issubclass(type(value), Tensor) and is_sharded(value))
+_PATIENCE = 32  # steps in which an update is waited for
+_REPEATED = f"for _ in range({WEIGHT}):"
 
 
-def _get_part(tensor: Tensor) -> Tensor:
-    """Return this process's shard of a tensor, or the tensor itself, whose memory a script may replace."""
-    return get_local(tensor) if is_sharded(tensor) else tensor
-
-
-def _list_tensors(value: Any, depth: int = 0) -> Iterator[tuple[int, Tensor]]:
-    """Yield the tensors that an object holds, each after the number of objects between them.
-
-    Those of an `AveragedModel` are kept right, and so are left out.
-    """
-    kind = type(value)
-    if _is_plain_or_sharded(value):
-        yield depth, _get_part(value)
-    elif issubclass(kind, Optimizer | AveragedModel) or depth > 2:
-        return
-    elif issubclass(kind, nn.Module):
-        kept = {id(each) for part in value.modules() if isinstance(part, AveragedModel) for each in part.parameters()}
-        for each in (*value.parameters(), *value.buffers()):
-            if id(each) not in kept:
-                yield depth, _get_part(each)
-    elif kind in (list, tuple, dict, OrderedDict):
-        for each in (value.values() if isinstance(value, dict) else value) if len(value) <= _MOST_ENTRIES else ():
-            if _is_plain_or_sharded(each):
-                yield from _list_tensors(each, depth + 1)
-    elif not kind.__module__.startswith("quorate."):
-        for each in read_attributes(value).values():
-            yield from _list_tensors(each, depth + 1)
-
-
-def _is_trainer(variable: Variable, value: Any) -> bool:
-    """Return whether an object does more than average, so that its calls must not be repeated."""
-    parts = list(read_attributes(value).values())
-    parts += [inner for each in parts for inner in read_attributes(each).values()]
-    holds_optimizer = any(issubclass(type(each), Optimizer) for each in parts)
-    return holds_optimizer or variable.text == "self"
-
-
-class CopyWatch:
-    """Compares the copies of one trained parameter from step to step."""
-
-    def __init__(self, model: nn.Module) -> None:
-        parameters = [each for each in model.parameters() if _is_plain_or_sharded(each)]
-        self._own = {_get_part(each).data_ptr() for each in parameters}
-        trained = [_get_part(each) for each in parameters if each.requires_grad and _get_part(each).numel()]
-        matrices = [each for each in trained if each.dim() > 1] or trained
-        self._parameter = min(matrices, key=Tensor.numel, default=None)
-        self._sums: dict[Variable, float] = {}
-        self._changes: dict[Variable, int] = {}
-        self.trainers: set[Variable] = set()
-        """The variables that lead to copies, but also do other things than update them."""
-
-    @property
-    def has_copies(self) -> bool:
-        """Whether any was found."""
-        return bool(self._sums)
-
-    @torch.no_grad()
-    def look(self, variables: Iterable[tuple[Variable, Any]], code: LoopCode | None, counts: bool) -> list[Variable]:
-        """Return the variables that have just proved to follow the weights.
-
-        Args:
-            counts: False after an iteration that may have saved a copy, since it has met a condition.
-        """
-        found = []
-        seen: set[int] = set()
-        for variable, held in self._list_holders(variables, code):
-            copies = [each for each in held if each.data_ptr() not in seen]
-            seen.update(each.data_ptr() for each in copies)
-            if not copies:
-                continue
-            total = sum(float(each.double().sum()) for each in copies)
-            if counts and self._sums.get(variable, total) != total:
-                self._changes[variable] = self._changes.get(variable, 0) + 1
-                if self._changes[variable] == _CHANGES:
-                    found.append(variable)
-            self._sums[variable] = total
-        return found
-
-    def _list_holders(
-        self, variables: Iterable[tuple[Variable, Any]], code: LoopCode | None
-    ) -> list[tuple[Variable, list[Tensor]]]:
-        """Return the variables that lead to copies, with their copies.
-
-        Several may lead to one copy, and the first should be the one whose method updates it. So those come first that
-        the loop names, and of these `ema` before `ema.module`, and before a `saver` that holds `ema`. Trainers
-        come last.
-        """
-        nodes = () if code is None else ast.walk(code.node)
-        named = {ast.unparse(each) for each in nodes if isinstance(each, ast.Name | ast.Attribute)}
-        holders = []
-        for variable, value in variables:
-            copies = [(depth, each) for depth, each in _list_tensors(value) if self._is_copy(each)]
-            if copies:
-                if _is_trainer(variable, value):
-                    self.trainers.add(variable)
-                is_named = variable.text in named
-                is_attribute = is_named and variable.text != variable.root
-                nearest = min(depth for depth, _ in copies)
-                rank = (variable in self.trainers, not is_named, is_attribute, nearest)
-                holders.append((rank, variable, [each for _, each in copies]))
-        holders.sort(key=lambda each: each[0])
-        return [(variable, copies) for _, variable, copies in holders]
-
-    def _is_copy(self, tensor: Tensor) -> bool:
-        parameter = self._parameter
-        if parameter is None or tensor.shape != parameter.shape or tensor.data_ptr() in self._own:
-            return False
-        if tensor.is_meta or not tensor.is_floating_point():
-            return False
-        return bool((tensor.to(parameter) - parameter).norm() < _NEAR * parameter.norm())
-
-
-def describe_copy(variable: Variable, code: LoopCode | None, weighted_names: Collection[str], asked: bool) -> str:
-    """Return a warning about a copy that follows the weights; "" if the script repeats its update already.
+class UpdateWatch:
+    """Compares a moving average before and after each statement of the loop's body, until it has changed.
 
     Args:
-        asked: Whether the script has asked for the iteration's weight anywhere.
+        name: The expression by which the script reaches the average.
     """
-    problem = f"`{variable.text}` follows the weights, like a moving average, but lags, since `split_work` skips steps"
-    repeated = f"for _ in range({WEIGHT}):"
-    unplaced = f"{problem}; put its update under `{repeated}`"
-    statements = () if code is None else _list_simple_statements(code.node.body)
-    uses = [(conditions, each) for conditions, each in statements if _names(each, variable)]
-    if code is None or not uses:
-        return "" if asked else unplaced
-    if any(has_weight(each, weighted_names) for _, each in uses):
-        return ""
-    # The update runs more often than a validation or a save of the average, so it is under fewer conditions.
-    fewest = min(conditions for conditions, _ in uses)
-    update, *others = (each for conditions, each in uses if conditions == fewest)
-    if others:
-        return unplaced
-    line = describe_node(update, code.file)
-    if isinstance(update, ast.Expr):
-        return f"{problem}; in place of {line}, write `{repeated} {ast.unparse(update)}`"
-    return f"{problem}; put its update {line.rpartition('` ')[2]} under `{repeated}`"
+
+    def __init__(self, name: str, averages: AverageWatch, code: LoopCode | None, clock: Clock, weight: Weight) -> None:
+        self._name = name
+        self._root = Variable(name).root
+        self._averages = averages
+        self._code = code
+        self._clock = clock
+        self._weight = weight
+        self._statements = [] if code is None else list(_list_simple_statements(code.node.body))
+        self._lines = LineWatch(self._begin_line)
+        self._call = NextCall()
+        self._steps = 0
+        self._statement: ast.stmt | None = None
+        self._sample: Tensor | None = None
+        self._made = 0
+        self._reads = 0
+        self._updates: list[ast.stmt] = []
+        self._does_more = False  # whether an update's statement also runs a model, or makes a step
+        self._has_read_weight = False
+
+    def begin_step(self, frame: FrameType) -> None:
+        """Follow the frame of the loop."""
+        self._steps += 1
+        self._statement = None
+        self._lines.start([frame] if self._statements else [])
+
+    def stop(self) -> None:
+        """Release the frame."""
+        self._lines.stop()
+        self._call.cancel()
+
+    @property
+    def is_done(self) -> bool:
+        """Whether the update has been seen, or can't be."""
+        return bool(self._updates) or self._steps >= _PATIENCE or not self._lines.frames
+
+    def _begin_line(self, frame: FrameType) -> None:
+        line = frame.f_lineno
+        statement = next((each for each in self._statements if each.lineno <= line <= (each.end_lineno or 0)), None)
+        if statement is self._statement:
+            return
+        sample = self._read_sample(frame)
+        if self._statement is not None and _differ(sample, self._sample):
+            self._updates.append(self._statement)
+            self._does_more |= self._call.has_come or self._clock.made != self._made
+            self._has_read_weight |= self._weight.reads != self._reads
+        self._statement = statement
+        self._sample = sample
+        self._made = self._clock.made
+        self._reads = self._weight.reads
+        self._call.wait()
+
+    def _read_sample(self, frame: FrameType) -> Tensor | None:
+        copies = self._averages.list_copies([(self._root, read_names(frame).get(self._root))])
+        return next((self._averages.sample(each) for each in copies if each.name == self._name), None)
+
+    def describe(self) -> str:
+        """Return a warning if the average lags behind the clock, and otherwise ""."""
+        problem = f"`{self._name}` follows the weights, like a moving average, but lags, since `split_work` skips steps"
+        unplaced = f"{problem}; put its update under `{_REPEATED}`"
+        if self._code is None or not self._updates:
+            return "" if self._weight.was_read else unplaced
+        if self._has_read_weight or self._gets_weight(self._code):
+            return ""
+        update = self._updates[0]
+        if self._does_more or any(each is not update for each in self._updates):
+            return unplaced
+        if isinstance(update, ast.Expr):
+            line = describe_node(update, self._code.file)
+            return f"{problem}; in place of {line}, write `{_REPEATED} {ast.unparse(update)}`"
+        return f"{problem}; put its update at {basename(self._code.file)}:{update.lineno} under `{_REPEATED}`"
+
+    def _gets_weight(self, code: LoopCode) -> bool:
+        """Return whether the update depends on an earlier result of `iteration_weight`, as by `decay ** weight`."""
+        names: set[str] = set()
+        for each in ast.walk(code.node):
+            if isinstance(each, ast.Assign) and has_weight(each.value, names):
+                names.update(_list_names(each.targets))
+        names.discard("_")
+        uses = [each for each in self._statements if self._root in _list_names([each]) and isinstance(each, ast.Expr)]
+        return self._weight.was_read and any(has_weight(each, names) for each in (*self._updates, *uses))
 
 
-def _names(statement: ast.stmt, variable: Variable) -> bool:
-    return any(ast.unparse(each) == variable.text for each in ast.walk(statement) if isinstance(each, ast.expr))
+def _differ(first: Tensor | None, second: Tensor | None) -> bool:
+    return first is not None and second is not None and not torch.equal(first, second)
 
 
-def _list_simple_statements(body: Iterable[ast.stmt], conditions: int = 0) -> Iterator[tuple[int, ast.stmt]]:
-    """Yield the statements that a body runs, each after the number of `if`s around it; a loop stays whole."""
+def _list_names(nodes: Iterable[ast.AST]) -> set[str]:
+    return {each.id for node in nodes for each in ast.walk(node) if isinstance(each, ast.Name)}
+
+
+def _list_simple_statements(body: Iterable[ast.stmt]) -> Iterator[ast.stmt]:
+    """Yield the statements that a body runs; a loop stays whole."""
     for each in body:
         if isinstance(each, ast.If):
-            yield from _list_simple_statements([*each.body, *each.orelse], conditions + 1)
-        elif isinstance(each, ast.With):
-            yield from _list_simple_statements(each.body, conditions)
+            yield from _list_simple_statements([*each.body, *each.orelse])
+        elif isinstance(each, ast.With | ast.Try):
+            yield from _list_simple_statements(each.body)
         elif not isinstance(each, ast.FunctionDef):
-            yield conditions, each
+            yield each

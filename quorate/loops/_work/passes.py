@@ -16,7 +16,7 @@ from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops._work.report import TimeReport
 from quorate.loops._work.running_statistics import RunningStatistics
 from quorate.loops._work.sitting_out import SittingOut
-from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource
+from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource, Stop
 from quorate.loops._work.validation_draws import ValidationDraws
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._shared_rates import read_rates
@@ -28,6 +28,16 @@ _MOST_CREDIT = 4  # times that of one step
 _RARE = 1.001  # strides; a condition with a longer period is not met in each
 _WATCHED = 16  # steps in which the script's rates are compared
 _REMEDY = "take the count from `quorate.split_work(range(...))` or `quorate.split_work(enumerate(loader, start))`"
+
+
+def _describe_short_period(stop: Stop, size: int) -> str:
+    """Return a warning of a condition that is missed at times; its counter advances by `size` in each step."""
+    text = f"{stop.line} is skipped at times, since its period of {stop.period} is"
+    if size > 1:
+        text += f" only {stop.period / size:.2g} optimizer steps of {size} iterations each"
+    else:
+        text += " so short"
+    return f"{text}; a period of {SHORTEST_PERIOD * size} or more is never skipped"
 
 
 class Stride(NamedTuple):
@@ -138,7 +148,7 @@ class Passes:
                         self._sitting_out.watch.stop()
                 stride = Stride(position - first, clock.made - made)
                 if has_run and watch is not None:
-                    watch.end_step(is_ordinary)
+                    watch.end_step()
                 if self._sitting_out is not None and stride == self._stride:
                     self._sitting_out.end_step(source, stride.steps, "" if watch is None else watch.obstacle)
                     self.report.steps_wait = self._sitting_out.has_collectives
@@ -158,6 +168,8 @@ class Passes:
                 self._forecast(unit, position, items)
                 self._stride = stride
         finally:
+            if watch is not None:
+                watch.end_pass()
             if clock.passes == number:
                 clock.is_running = False
                 self._script.meets_condition = False
@@ -311,9 +323,7 @@ class Passes:
         for stop in source.stops:
             size = stride.items if stop.counter == INDEX else stride.steps
             if stop.line and size < stop.period < SHORTEST_PERIOD * size:
-                self._findings.append(
-                    f"{stop.line} is skipped at times; periods of {SHORTEST_PERIOD} steps or more never are"
-                )
+                self._findings.append(_describe_short_period(stop, size))
         for line in source.unknown:
             self._findings.append(f"{line} may miss counts that `split_work` skips; write it as `step % period == 0`")
         if source.limit:

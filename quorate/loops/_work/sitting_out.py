@@ -12,7 +12,10 @@ from quorate.loops.script._transport import InStep
 from quorate.training._script import NOT_YET_KNOWN
 
 _COLLECTIVE = "the script makes a collective call in each step; reduce its logged values under `if step % 50 == 0:`"
-_FRAMEWORK_COLLECTIVE = "the loop makes a collective call in each step; with `federation=`, nobody waits"
+_FRAMEWORK_COLLECTIVE = (
+    "each step has a collective call. Frameworks such as Trainer and Lightning make these calls themselves, so your"
+    " script need not contain one; with `federation=`, nobody waits"
+)
 _HIDDEN = "may make a collective call in some; make that call in the loop, under `if step % 50 == 0:`"
 
 

@@ -7,7 +7,7 @@ import dis
 import linecache
 import os
 import warnings
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from types import CodeType, FrameType
 from typing import NamedTuple
@@ -25,6 +25,18 @@ class LoopCode(NamedTuple):
     module: ast.Module
     scope: ast.AST
     node: ast.For
+
+
+class Position(NamedTuple):
+    """A statement, with the body, branch or other block that has it."""
+
+    statement: ast.stmt
+    block: list[ast.stmt]
+
+    @property
+    def following(self) -> list[ast.stmt]:
+        """The later statements of the block."""
+        return self.block[self.block.index(self.statement) + 1 :]
 
 
 def describe_node(node: ast.expr | ast.stmt, file: str) -> str:
@@ -63,7 +75,7 @@ def _list_words(code: CodeType, lines: Collection[int]) -> Iterator[tuple[int, o
             yield from ((line, word) for word in words)
 
 
-def _runs(code: CodeType, text: str, node: ast.For | Function) -> bool:
+def _runs(code: CodeType, text: str, node: ast.stmt | Function) -> bool:
     """Return whether a code has all names and numbers of a node; tools such as pytest add further ones."""
     if is_library_file(code.co_filename):
         return True
@@ -116,6 +128,27 @@ def _find_loop(code: CodeType, file: str, line: int, text: str) -> LoopCode | No
     functions = [each for each in ast.walk(module) if isinstance(each, ast.FunctionDef)]
     around = [each for each in functions if each.lineno <= node.lineno <= (each.end_lineno or 0)]
     return LoopCode(file, module, around[-1] if around else module, node)
+
+
+def find_positions(frame: FrameType) -> Sequence[Position]:
+    """Return the statements of a frame's own code that it is running, the outermost first; none without its source."""
+    return _find_positions(frame.f_code, frame.f_lineno, _read(frame.f_code))
+
+
+@lru_cache(maxsize=64)
+def _find_positions(code: CodeType, line: int, text: str) -> Sequence[Position]:
+    positions: list[Position] = []
+    node: ast.AST = _parse(text)
+    while True:
+        blocks = [getattr(node, name, []) for name in ("body", "orelse", "finalbody")]
+        inner = (Position(each, block) for block in blocks for each in block)
+        found = next(
+            (each for each in inner if each.statement.lineno <= line <= (each.statement.end_lineno or 0)), None
+        )
+        if found is None:
+            return positions if positions and _runs(code, text, positions[0].statement) else []
+        node = found.statement
+        positions = [] if isinstance(node, ast.FunctionDef | ast.ClassDef) else [*positions, found]
 
 
 def find_function(code: CodeType) -> Function | None:

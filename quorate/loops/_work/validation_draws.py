@@ -2,12 +2,30 @@
 
 That is so within a pass, and after a pass over steps. A script that validates on random batches would otherwise get
 different results, and its ranks might decide differently. The validation lasts from `eval()` to `train()` or to a step.
+A script may draw its next training batch before `train()`. So once it has validated, it also gets its own numbers back
+when it leaves the branch or the iteration that has called `eval()`, and for the lines whose results its steps read.
 """
 
 from __future__ import annotations
 
+import sys
+from traceback import walk_stack
+from types import FrameType
+
+from quorate.core.global_generators import states
+from quorate.core.library_files import is_library_file
 from quorate.core.prng import Rand
+from quorate.loops._work.lines import LineWatch
+from quorate.loops._work.source import LoopCode
+from quorate.loops._work.validation_code import ValidationCode
+from quorate.loops.script._module_calls import NextCall
 from quorate.loops.script._watched import WatchedScript
+
+
+def _describe_generators() -> object:
+    """Return a value that changes with each draw from a global generator."""
+    of_torch, of_numpy, of_python = states()
+    return of_torch.numpy().tobytes(), of_numpy[1].tobytes(), of_numpy[2:], of_python
 
 
 class ValidationDraws:
@@ -24,6 +42,14 @@ class ValidationDraws:
         self._position: int | None = None
         self._made = 0
         self._validations = 0
+        self.loop: LoopCode | None = None
+        """The `for` statement of the last pass."""
+        self._lines = LineWatch(self._begin_line)
+        self._call = NextCall()
+        self._codes: dict[FrameType, ValidationCode] = {}
+        self._first_states: object = None
+        self._began_at = 0  # the steps before the present validation
+        self._prepares_batch = False
 
     def expect(self, position: int) -> None:
         """Note that the script comes to a position of the present pass at which it may validate."""
@@ -40,6 +66,14 @@ class ValidationDraws:
         if self._position is not None:
             self._between_passes.restore_generators()
         self._position = None
+        self.release_script()
+
+    def release_script(self) -> None:
+        """Stop following the script's lines."""
+        self._lines.stop()
+        self._call.cancel()
+        self._codes = {}
+        self._prepares_batch = False
 
     def note_mode(self, is_training: bool) -> None:
         """Begin or end a validation."""
@@ -48,8 +82,41 @@ class ValidationDraws:
             return
         if is_training:
             self._between_passes.restore_generators()
+            self.release_script()
         elif not self._between_passes.has_seeded:
-            # A function that sets the mode for each sample that it generates must not repeat its numbers.
-            self._validations += 1
-            rand = Rand(self._seed).fold("validation", self._clock.passes, self._position, self._validations)
-            self._between_passes.seed_generators(rand.seed % (1 << 32))
+            self.release_script()
+            self._seed_generators()
+            frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
+            self._codes = {each: ValidationCode(each, self.loop) for each in frames}
+            self._first_states = _describe_generators()
+            self._began_at = self._clock.made
+            self._lines.start(frames)
+            self._call.wait()
+
+    def _seed_generators(self) -> None:
+        assert self._position is not None
+        # A function that sets the mode for each sample that it generates must not repeat its numbers.
+        self._validations += 1
+        rand = Rand(self._seed).fold("validation", self._clock.passes, self._position, self._validations)
+        self._between_passes.seed_generators(rand.seed % (1 << 32))
+
+    def _has_validated(self) -> bool:
+        """Return False while the script has only set the mode."""
+        return self._call.has_come or self._prepares_batch or _describe_generators() != self._first_states
+
+    def _begin_line(self, frame: FrameType) -> None:
+        if self._clock.made > self._began_at:  # a step has ended the validation
+            self.release_script()
+            return
+        code = self._codes[frame]
+        has_left_block = code.leave_blocks(frame.f_lineno)
+        prepares_batch = frame.f_lineno in code.batch_lines
+        if (has_left_block or prepares_batch) and not self._has_validated():
+            return
+        if has_left_block or prepares_batch:
+            self._between_passes.restore_generators()
+        elif self._prepares_batch:
+            self._seed_generators()
+        self._prepares_batch = prepares_batch
+        if has_left_block:
+            self.release_script()

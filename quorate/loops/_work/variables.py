@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from types import FrameType, FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from quorate.core.library_files import PACKAGE
+from quorate.loops.script._reachable import read_attributes as read_attributes
 from quorate.loops.script._reachable import read_locals
 
 _MOST_KEYS = 64  # of a dictionary that may hold a loop's state, and not its data
@@ -66,11 +67,3 @@ def list_variables(frame: FrameType) -> Iterator[tuple[Variable, Any]]:
             yield from ((Variable(f"{name}[{key!r}]"), each) for key, each in entries if type(key) is str)
         elif not issubclass(kind, Tensor):
             yield from ((Variable(f"{name}.{key}", kind), each) for key, each in read_attributes(value).items())
-
-
-def read_attributes(value: Any) -> Mapping[str, Any]:
-    """Return an object's own attributes, without running any of its code."""
-    try:
-        return dict(object.__getattribute__(value, "__dict__"))
-    except (AttributeError, TypeError):
-        return {}

@@ -12,11 +12,17 @@ class Weight:
 
     Args:
         pending: The skipped steps that will count for the next one, also in another pass.
+        reads: The script's calls of `iteration_weight`.
     """
 
     value: int = 1
     pending: int = 0
-    was_read: bool = False
+    reads: int = 0
+
+    @property
+    def was_read(self) -> bool:
+        """Whether the script has called `iteration_weight`."""
+        return self.reads > 0
 
 
 CURRENT: ContextVar[Weight | None] = ContextVar("weight", default=None)
@@ -47,5 +53,5 @@ def iteration_weight() -> int:
     weight = CURRENT.get()
     if weight is None:
         return 1
-    weight.was_read = True
+    weight.reads += 1
     return weight.value

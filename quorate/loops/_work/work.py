@@ -26,6 +26,7 @@ from quorate.loops._work.passes import Passes
 from quorate.loops._work.progress import Progress
 from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
+from quorate.loops._work.source import find_loop
 from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
 from quorate.loops._work.variables import list_consumers, list_variables, read_names
@@ -50,6 +51,10 @@ _NOTES = {
     Verdict.OTHER_ORDER: (
         "the processes read the same data in different orders, so they can't divide them exactly: in a pass, some"
         " samples may train twice, and others not at all"
+    ),
+    Verdict.OTHER_DRAWS: (
+        "each process draws its samples in its own way, so they can't divide them exactly: in a pass, some samples may"
+        " train twice, and others not at all"
     ),
     Verdict.UNKNOWN: "the samples can't be compared between the processes, so they are assumed to be the same",
 }
@@ -82,7 +87,7 @@ _USED_UP = (
 )
 _OWN_BATCHES = (
     "take the batches from the pass, as in `for step, batch in quorate.split_work(enumerate(loader))`, or draw them"
-    " from the global generators within the loop, while the model is in training mode"
+    " from the global generators within the loop"
 )
 
 
@@ -180,6 +185,7 @@ class Work:
                     schedulers = self._stretch_schedules(self._own, iterable, schedulers)
                 self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
                 self.passes.report.came_too_late = self.loop.is_over
+                self._stack.callback(self.passes.draws.release_script)
                 self.loop._on_finish = self._finish
         return self.passes
 
@@ -254,7 +260,7 @@ class Work:
             return Verdict.SAME
         is_indexed = is_sequence(iterable) or has_indices(iterable) or isinstance(iterable, Begun)
         verdict = compare_data(iterable if is_indexed else Begun(iterable), gather)
-        self._script.has_same_data = verdict == Verdict.SAME and not isinstance(plain, range)
+        self._script.has_same_data = verdict in (Verdict.SAME, Verdict.OTHER_ORDER) and not isinstance(plain, range)
         return verdict
 
     def _finish(self, own_seconds: float, workers: int) -> None:
@@ -445,6 +451,7 @@ class Work:
         if not self._objects.has_schedulers:
             found = (each for each in values if is_scheduler(each, self._script.optimizers))
             passes.calls.add(each for each in found if not self._is_stretched(each))
+        passes.draws.loop = find_loop(frames[-1])
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
             self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts, self.has_own_data)

@@ -31,7 +31,7 @@ from quorate.loops.script._clock import Clock
 _LOADERS: WeakValueDictionary[int, DataLoader[Any]] = WeakValueDictionary()  # by the id of their sampler
 _PROGRESS = ByIterator()
 _COUNTS = ByIterator()  # the counts that the passes over an `enumerate` have had without moving it
-_SEQUENCE_ITERATORS = (type(iter([])), type(iter(())), type(iter(range(0))))
+_SEQUENCE_ITERATORS: tuple[type, ...] = (type(iter([])), type(iter(())), type(iter(range(0))))
 
 
 @dataclass

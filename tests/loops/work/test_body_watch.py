@@ -393,16 +393,16 @@ for number in split(range(60)):
     [
         (["if tracks: checkpoint_saver.save()", "if ema: ema.update()"], "in place of `ema.update()`"),
         (["if tracks: print(ema.copy)", "ema.update()"], "in place of `ema.update()`"),
-        (["ema.log()", "ema.update()"], "put its update under `for"),
+        (["ema.log()", "ema.update()"], "in place of `ema.update()`"),
     ],
 )
 def test_no_other_use_of_a_moving_average_is_taken_for_its_update(lines, advice):
     (warning,) = run(AVERAGE + "".join(f"    {each}\n" for each in lines), 3)[1]
-    assert warning.startswith("`ema` follows the weights")
+    assert warning.startswith("`ema.copy` follows the weights")
     assert advice in warning
 
 
-@pytest.mark.parametrize(("trainer", "named"), [("trainer", "trainer.average"), ("job.trainer", "job")])
+@pytest.mark.parametrize(("trainer", "named"), [("trainer", "trainer.average"), ("job.trainer", "job.trainer.average")])
 def test_a_trainers_step_is_not_taken_for_the_update_of_its_moving_average(trainer, named):
     text = f"""
         class Trainer:

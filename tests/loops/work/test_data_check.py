@@ -155,7 +155,7 @@ def test_a_sampler_that_draws_other_samples_in_each_lap_is_no_hold_out():
         def __iter__(self):
             return iter(shuffle_secretly(list(range(600)))[:300])
 
-    assert compare(lambda rank: DataLoader(ROWS, 8, sampler=Draws())) == Verdict.OTHER_ORDER
+    assert compare(lambda rank: DataLoader(ROWS, 8, sampler=Draws())) == Verdict.OTHER_DRAWS
 
 
 def test_a_generator_is_read_no_further_than_its_first_item_and_loses_none():

@@ -296,9 +296,15 @@ def test_loops_that_differ_in_length_or_stops_but_not_in_their_text_may_make_dif
 
 @pytest.mark.parametrize(
     ("own", "other", "is_same"),
-    [([4, 5], [4, 5], True), ([4, 5], [5, 4], False), ({4, 5}, {4, 5}, True), (range(2), range(2), False)],
+    [
+        ([4, 5], [4, 5], True),
+        ([4, 5], [6, 7], False),
+        ([*range(99)], [*range(99)][::-1], True),
+        ({4, 5}, {4, 5}, True),
+        (range(2), range(2), False),
+    ],
 )
-def test_data_are_known_to_be_the_same_only_if_their_contents_and_orders_are(own, other, is_same):
+def test_data_are_known_to_be_the_same_only_if_their_contents_are(own, other, is_same):
     script = meet(own, other)._script
     assert script.has_same_data == is_same
     assert not script.may_repeat_data
