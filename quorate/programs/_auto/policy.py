@@ -193,14 +193,25 @@ class Policy(ABC):
         if node.watches_updates:
             settings = (before.way.drift_period, self.optimizer._memory.momentum)
             drift, taken = await node.monitor.measure_updates(node.worker, node.weight, node.step_seconds(), *settings)
-            drift = follow_first_shard(self.training, drift)
+            drift = self._correct_drift(drift)
             roster = node.crew and node.crew.roster
             drift, limits = limits.weigh_skew(drift, len(roster.leaders) if roster else node.size)
         elif before.way.alone < 0:
             drift, taken = await node.monitor.measure(node.worker, node.weight, node.step_seconds())
-            drift = follow_first_shard(self.training, drift)
+            drift = self._correct_drift(drift)
         taken = follow_first_shard(self.training, taken)
         return drift, taken, limits.adapt_to_drift(drift, before.way, node.done, self.training.any_data)
+
+    def _correct_drift(self, drift: Drift) -> Drift:
+        """Return the first shard's drift, without a systematic part if the workers' data are known to be equal.
+
+        Updates also keep differing on equal data, as with a teacher network on each worker, or in unstable steps.
+        """
+        drift = follow_first_shard(self.training, drift)
+        script = self.training.script
+        if script is not None and script.has_same_data and drift.systematic is not None:
+            return replace(drift, systematic=0.0)
+        return drift
 
     async def _choose(
         self, before: Choice, drift: Drift, taken: float, limits: Limits, *, must_measure: bool = False

@@ -218,3 +218,14 @@ def test_a_reason_is_given_only_if_a_forbidden_strategy_is_clearly_faster():
         forecaster = SimpleNamespace(options=options, best=lambda *_, faster=faster: faster)
         chosen = make_policy(Fixed, Script(undoes_merges=undoes_merges))._add_reason(way, forecaster, limits, 8)
         assert (chosen.reason, chosen.evidence) == expected, way
+
+
+@pytest.mark.parametrize("has_same_data", [False, True])
+@pytest.mark.parametrize("watches_updates", [False, True])
+def test_a_lasting_drift_is_not_taken_for_different_data_if_these_were_found_equal(has_same_data, watches_updates):
+    policy = make_policy(Fixed, Script(has_same_data=has_same_data))
+    policy.node.watches_updates = watches_updates
+    policy.node.step_seconds = lambda: 1.0
+    policy.node.monitor.measure = policy.node.monitor.measure_updates = Answers((Drift(0.95), 1.0))
+    _, _, limits = drive(policy._measure_drift(Choice(STREAM, LIMITS, OLD)))
+    assert limits.skew == (0 if has_same_data else 0.95)
