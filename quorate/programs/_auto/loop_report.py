@@ -17,6 +17,7 @@ from quorate.programs._status import describe_duration, format_seconds, is_verbo
 from quorate.training._script import Script
 
 _FEWEST = 8  # steps whose speed is worth reporting
+_RESUMED = "the run resumes with the method of its checkpoint, and may choose another once it has measured its speed"
 
 
 def _describe_training(way: Way, workers: int, has_nodes: bool) -> str:
@@ -53,6 +54,7 @@ class LoopReport:
         self._training = ""  # as it was last described
         self._notes: list[str] = []  # that wait for the first status line
         self._has_measured = False
+        self._resumed_at = done
         self._reported = done
         self._restart(done)
 
@@ -85,6 +87,7 @@ class LoopReport:
         way = choice.way
         boost = round(boost, 1)  # it follows the workers' speeds
         is_news = self._way is None or way.should_report_after(self._way) or boost != self._boost
+        is_news |= self._training == _RESUMED
         if self._way is not None and (is_news or not self._has_measured):
             self._has_measured = self.add_speed(done, choice.timings.alone)
         if is_news:
@@ -105,11 +108,14 @@ class LoopReport:
         """Say what the workers do and how long it takes, unless only settings have changed."""
         script = self._script
         training = _describe_training(way, self._node.size, script.has_nodes)
+        is_restored = 0 < done == self._resumed_at  # its times are those of other machines, or of another day
+        if is_restored:
+            training = _RESUMED
         if training == self._training:
             return
         self._training = training
         text = f"{name_next_step(script, done)}: {training}"
-        if way.seconds:
+        if way.seconds and not is_restored:
             text += f". A step takes {describe_duration(way.seconds, script.outlook, saves_steps=script.has_clock)}"
             script.outlook.was_timed = True
         self._print(text)

@@ -66,3 +66,15 @@ def test_missing_kernels_are_recommended_for_a_large_model_on_the_cpu(monkeypatc
         script = Script()
         LoopReport(Node(), script, torch.empty(entries, device=device), 0).add_choice(CHOICE, 0, 1.0)
         assert sum("compiled kernels" in each for each in script.lines) == hints
+
+
+@pytest.mark.usefixtures("default_output")
+def test_a_resumed_run_names_its_method_and_speed_only_after_its_first_check():
+    script = Script()
+    report = LoopReport(Node(), script, torch.zeros(1), 70)
+    report.add_choice(CHOICE, 70, 1.0)
+    report.add_choice(CHOICE, 75, 1.0)
+    resumed, checked = script.lines
+    assert resumed.startswith("step 71: the run resumes")
+    assert "A step takes" not in resumed
+    assert checked.startswith("step 76: 3 workers train on different batches")
