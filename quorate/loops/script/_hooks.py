@@ -16,7 +16,9 @@ The end of the loop undoes these changes, except those that are said to stay:
   stay.
 - with `split_work`: the public methods of other libraries' scheduler classes; `AveragedModel.update_parameters`; the
   momentum of normalisation layers until each step's update; the seeds of a stream's own generators, and
-  `torch.save`, which stay.
+  `torch.save`, which stay; the source of an unused iterator of a loader, and a generator's loader, which stay.
+- the class `Module`: `_call_impl`, from `eval()` to the next forward pass, and while a moving average's update is
+  looked for. With `split_work`, the script's frames then have a trace function, for a validation until it ends.
 - while parties share gradients: `forward` of BatchNorm layers.
 - `torch.distributed.checkpoint`: `set_up_planner` of its default planners, which stays.
 - in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,
