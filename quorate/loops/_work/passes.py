@@ -258,7 +258,9 @@ class Passes:
         limits = []
         if self._length is not None and clock.time < self._length:
             limits.append((self._length - clock.time - 1) // stride.steps)
-        for stop in () if clock.is_behind else source.stops:
+        # A party's script must repeat the validations that it has missed, to know its best model.
+        skips_stops = clock.is_behind and self._transport.party.own is None
+        for stop in () if skips_stops else source.stops:
             count, size = clock.time + 1, stride.steps
             if stop.counter == INDEX:
                 count, size = (start or 0) + position, stride.items

@@ -400,10 +400,14 @@ class Meetings:
         self._answer(group, {}, **fields)
         yield from ()
 
+    def _has_lost_one(self, group: Group) -> bool:
+        """Return whether a worker has left while the sum of a group was formed."""
+        return any(self._summed.get(worker) is not each for worker, each in group.items())
+
     def _count(self, group: Group) -> Waiting[None]:
         found = yield from self._adder.add(group, needs_all=True)
         if found is None:
-            self._answer(group, {})
+            self._answer(group, {}, repeats=self._has_lost_one(group))
             return
         counts = self._host.record.counts
         if len(counts) < MOST_COUNTS:
@@ -418,7 +422,7 @@ class Meetings:
         yield from ()
 
     def _pool(self, group: Group, attendance: Attendance) -> Waiting[None]:
-        answer = yield from self._pooling.pool(group, attendance)
+        answer = yield from self._pooling.pool(group, attendance, lambda: self._has_lost_one(group))
         self._answer(group, answer.tensors, **answer.fields)
 
     def _describe_place(self, group: Group) -> dict[str, Any]:

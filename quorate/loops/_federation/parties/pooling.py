@@ -6,7 +6,7 @@ to it later, gets the same result, provided that it holds the same weights.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -35,7 +35,7 @@ _OTHER_HOLDERS = (
     " those of one party; give NaN for a metric that a party lacks, and not `samples=0`"
 )
 _TOO_FEW = f"with masks, at least {FEWEST_SUMMED} parties must have held-out rows"
-_UNOPENED = "a party has left while the sum was formed, or has sent one that can't be read"
+_UNOPENED = "the parties' sum can't be read; the server's log says why"
 _MISSED = "the other parties have made this validation without this one, which does not have the weights they validated"
 _LOST_BEST = "this party has joined late, and the server no longer has the best model that it has missed"
 
@@ -180,8 +180,12 @@ class Pooling:
         fields |= {name: getattr(validation, name) for name in ("parties", "rows", "means", "absent")}
         return Answer(fields | {"note": note})
 
-    def pool(self, group: Group, attendance: Attendance) -> Waiting[Answer]:
-        """Decide and record the validation of some terms that have the same form."""
+    def pool(self, group: Group, attendance: Attendance, has_lost_party: Callable[[], bool]) -> Waiting[Answer]:
+        """Decide and record the validation of some terms that have the same form.
+
+        Args:
+            has_lost_party: Returns whether one of their workers has left meanwhile.
+        """
         found = [each.term for each in group.values()]
         term = next((each for each in found if each.name), found[0])
         goal = _read_goal(term)
@@ -205,6 +209,8 @@ class Pooling:
             validation = validation._replace(problem=problem)
         else:
             validation = yield from self._add(group, validation)
+        if validation.problem == _UNOPENED and has_lost_party():  # for which the others wait again
+            return Answer({"repeats": True})
         if validation.problem:
             validation = validation._replace(version=-1)
         note = self._archive.note_validation(validation)
@@ -246,8 +252,8 @@ class Pooling:
                 rows, means = tallies.decode(found.numbers, parties, needs_all=self._has_masks)
             else:
                 rows, means = terms.read_old_sums(found.numbers.tolist(), parties)
-        except InvalidMessage:
-            return validation._replace(problem=_UNOPENED)
+        except InvalidMessage as error:
+            return validation._replace(problem=f"a party has sent {error.problem}")
         return validation._replace(
             parties=parties,
             rows=rows,

@@ -25,12 +25,14 @@ from quorate.loops._federation.trust_settings import describe_protections
 from quorate.loops._federation.worker import opacus
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._federation.worker.model_parts import ModelParts
+from quorate.loops._parties.tallies import count_words
 from quorate.loops.script._watched import WatchedScript
 from quorate.loops.script.wrappers import _count_optimizer_steps, unwrap_model
 from quorate.privacy._public_errors import describe_publicly
 from quorate.privacy.secure_aggregation import Refused
 from quorate.privacy.secure_aggregation._vaults import identity
 from quorate.programs._rounds.messages import (
+    MOST_VALUES,
     Hello,
     Packet,
     Question,
@@ -41,6 +43,7 @@ from quorate.programs._rounds.packer import Packer
 from quorate.proofs.loop import Loop
 from quorate.runs.federation.home import _find_home
 
+_MOST_TALLY_BYTES = 4 * count_words(MOST_VALUES)  # a validation may be larger than a small model
 _MOST_AUDITED_BYTES = 1 << 28  # an opening has up to seven times as many, and is encrypted in one piece
 
 
@@ -141,7 +144,7 @@ class Protections:
     def _get_holder(self, worker: int) -> Holder:
         with self._lock:
             if self._holder is None:
-                most_bytes = self._parts.setup.count_packet_bytes() + 1024
+                most_bytes = self._parts.setup.count_packet_bytes() + _MOST_TALLY_BYTES
                 self._holder = Holder(worker, self._signer, self._settings.pinned, most_bytes)
             return self._holder
 

@@ -62,13 +62,14 @@ class History:
 
     def _draw_validations(self, draws, count):
         if self.splits and draws.random() < 0.7:  # as the manual's script
-            self.epochs = [draws.choice([4, 7])] * count
+            self.epochs = [draws.choice([3, 5])] * count
         self.validates_common = draws.random() < 0.5
+        lacking = [draws.sample(range(count), draws.choice([0, 0, 1, 2, count])) for _ in range(5)]
         self.validating = Validating(
             self.world,
             count,
             self.spread,
-            lacking={epoch: draws.sample(range(count), draws.choice([0, 0, 1, 2, count])) for epoch in range(7)},
+            lacking=dict(enumerate(lacking if self.splits else lacking[:1] * 5)),  # or the epochs may differ
             omits=draws.random() < 0.3,
             scale=draws.choice([1.0, 2e9, 1e300, 1e-300]),
             without_rows=draws.choice([None, None, None, None, 0]),
