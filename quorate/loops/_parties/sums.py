@@ -78,7 +78,7 @@ class Sums(Protocol):
         """Add up a term of the present step.
 
         Args:
-            values: A vector (d,) that is rounded to about `spacing`, unless that is None; it keeps what that leaves out.
+            values: A vector (d,) that is rounded to about `spacing`, if that is given; it keeps what that leaves out.
             is_fault: Whether this party's term is not to be used.
             is_scaled: Whether a `GradScaler` expects such faults, and skips the step.
         """

@@ -116,9 +116,7 @@ class GroupSums:
 class GroupSharing:
     """Gives "auto" the exchange of shared gradients, for each optimizer of a loop."""
 
-    def __init__(
-        self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop], watch: LossWatch | None = None
-    ) -> None:
+    def __init__(self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop], watch: LossWatch | None) -> None:
         self._watch = watch
         self._party = party
         self._model = model

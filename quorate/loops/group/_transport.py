@@ -24,6 +24,7 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops._parties.party import SHARDED, OwnData, Party
 from quorate.loops._parties.same_model import compare_ranks
 from quorate.loops.group._attendance import Attendance, Meeting
+from quorate.loops.group._batch_weights import watch_losses
 from quorate.loops.group._catching_up import CatchingUp, describe_passed_steps
 from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._gradient_gain import GradientGain
@@ -176,7 +177,8 @@ class GroupTransport:
         if self._machine is not None:
             self.log(describe_machines(self._machine.machines))
             stack.enter_context(replace_attributes(self._node, _sum_by_machines=self._machine.sum_over_processes))
-        self._sharing = GroupSharing(self.party, self._script.model, self.loops)
+        watch = watch_losses(self._script, self.party.own, self.loops, stack)
+        self._sharing = GroupSharing(self.party, self._script.model, self.loops, watch)
         stack.callback(self._sharing.close)
         if self._traits.chooses_strategy and self._machine is None and not self.model.is_sharded:
             self._sharing.offer()

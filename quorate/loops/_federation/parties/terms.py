@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from quorate.core.digests import digest_of_json
+from quorate.core.messages import Message
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops._parties import codes
 from quorate.loops._parties.party import SHARING, describe_traffic
