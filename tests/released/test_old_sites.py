@@ -178,6 +178,7 @@ def test_sites_of_0_7_give_the_metrics_of_their_true_rows(hospitals):
     assert_results(hospitals.run_study("old", "0.7"), hospitals.rows, is_grouped=False)
 
 
+@pytest.mark.release
 def test_sites_of_0_8_give_the_metrics_of_their_true_rows(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.8")

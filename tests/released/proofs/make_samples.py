@@ -2,7 +2,8 @@
 
     cd THIS_FOLDER && PYTHONPATH=CHECKOUT_OF_THE_RELEASE python make_samples.py v0_1
 
-The argument is the release's subfolder: v0_1 to v0_8. The recipes are the same for all releases.
+The argument is the release's subfolder: v0_1 to v0_8. The recipes are the same for all releases. The claims must
+name one determinism class, so set `ATEN_CPU_CAPABILITY=avx2` on a processor with AVX-512.
 """
 
 import shutil
