@@ -267,9 +267,9 @@ class ServerTransport:
         self._print_choice()
         stack.callback(self._party.close)
         stack.callback(self._party.validator.close)
-        if self.party.own is not None and not self.is_over:
-            self.party.count_rows()
-            if self._settings.program != "auto":
+        if self.party.own is not None:
+            self.party.count_rows()  # also after the run's end, since the script's epochs depend on that
+            if self._settings.program != "auto" and not self.is_over:
                 self.party.warn_of_program(self._settings.program, self._model, steps_locally=True)
         self._follow_pace()
         if self.is_over:
