@@ -14,6 +14,7 @@ from torch.autograd.function import BackwardCFunction
 from quorate.core._torch_internals import get_output_shape, has_saved, read_saved_number
 
 _SUM = 2  # PyTorch's code of `reduction="sum"`
+_SUMS = ("Sum", "Nansum", "Dot")
 _NEARBY = 8  # operations below a mean, among which its parameter or its logits are sought
 
 Shape = tuple[int, ...]
@@ -112,13 +113,14 @@ def _expand(number: _Number) -> list[_Number] | list[Mean]:
         return _expand_function(number)
     if has_saved(edge.node, "reduction"):  # all of PyTorch's losses that are one operator
         return _read_reduction(number, inputs[0], is_sum=read_saved_number(edge.node, "reduction") == _SUM)
-    if edge.is_operation("Mean") or edge.is_operation("Sum"):
+    is_sum = any(map(edge.is_operation, _SUMS))
+    if is_sum or edge.is_operation("Mean"):
         parts = inputs[0].list_inputs() if inputs[0].is_operation("Stack") else inputs
         if all(each.shape == () for each in parts):
             return [number._replace(edge=each) for each in parts]
         if _is_parameter(inputs[0]):
             return []
-        return _read_reduction(number, inputs[0], is_sum=edge.is_operation("Sum"))
+        return _read_reduction(number, inputs[0], is_sum)
     if edge.is_operation("Mul") or edge.is_operation("Div"):
         number = _apply_constant(number)
     return [number._replace(edge=each) for each in inputs if prod(each.shape) == 1]
@@ -160,7 +162,8 @@ def _read_reduction(number: _Number, source: _Edge, is_sum: bool) -> list[Mean]:
         return [mean]
     if number.divisor is None:
         return []
-    return [mean._replace(denominator=number.divisor, factor=number.factor * number.divisor, is_quotient=True)]
+    factor = number.factor * (number.divisor or 1.0)
+    return [mean._replace(denominator=number.divisor, factor=factor, is_quotient=True)]
 
 
 def _is_parameter(edge: _Edge) -> bool:

@@ -66,6 +66,8 @@ class BatchRows:
         shape = self._inputs or mean.outputs
         if not shape:
             return self._batch_size
+        if mean.positions == self._samples < shape[0]:  # all training rows among others, as in a whole graph
+            return self._samples
         source = self._source or self._choose_source(shape, mean.positions)
         if shape[:1] != shape[1:2]:  # a square shows nothing
             self._source = source

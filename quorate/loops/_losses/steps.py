@@ -44,15 +44,22 @@ def are_close(first: float | None, second: float | None) -> bool:
 
 
 def is_uneven(mean: Mean) -> bool:
-    """Return whether a cross-entropy has class weights, or ignores some targets."""
-    return mean.total_weight is not None and not are_close(mean.total_weight, mean.positions)
+    """Return whether a cross-entropy divides by class weights, or by the targets that it does not ignore."""
+    if mean.total_weight is None or not are_close(mean.denominator, mean.total_weight):
+        return False
+    return not are_close(mean.total_weight, mean.positions)
 
 
-def choose_scale(earlier: Sequence[Pass], new: Pass) -> float:
+def choose_scale(earlier: Sequence[Pass], new: Pass | None) -> float:
     """Return the factor that lets a micro-batch count by its denominator, relative to the step's first one.
 
     A script that multiplies its micro-batches' losses by different factors has weighted them itself.
+
+    Args:
+        new: None for a pass without a mean, such as that of a penalty, whose size must survive the correction.
     """
+    if new is None:
+        return 1 / summarize(list_parts(earlier)).correction
     mean = new.means[0]
     if not mean.denominator:
         return 0.0

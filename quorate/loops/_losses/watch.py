@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from functools import partial
 from math import inf
 from numbers import Integral
 from traceback import walk_stack
@@ -109,10 +110,8 @@ def _intercept(run: Callable[..., Any]) -> Any:
             return run(outputs, gradients, keeps_graph, *args, **kwargs)
         means = [mean for each in outputs if isinstance(each, Tensor) for mean in find_means(each)]
         with ExitStack() as stack:
-            scales = [stack.enter_context(each.follow(means, keeps_graph)) for each in watches]
-            scale = next((each for each in scales if each != 1), 1.0)
-            if scale != 1:
-                gradients = tuple(each if each is None else each * scale for each in gradients)
+            for watch in watches:
+                stack.enter_context(watch.follow(means, keeps_graph))
             return run(outputs, gradients, keeps_graph, *args, **kwargs)
 
     return torch.compiler.disable(run_watched)
@@ -130,12 +129,19 @@ def _find_caller() -> Hashable:
     return next(((frame.f_code, line) for frame, line in frames if frame.f_code.co_name != "backward"), None)
 
 
+def _scale_gradient(scale: float, gradient: Tensor | None) -> Tensor | None:
+    if gradient is None:
+        return None
+    return gradient * scale if scale else torch.zeros_like(gradient)  # a mean over nothing may have given NaN
+
+
 class _Tally:
     """The backward passes whose gradients one optimizer holds."""
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
         self.passes: list[Pass] = []
+        self.running: Pass | None = None
         self.has_pass = False
         """Whether there is any, with or without a mean."""
         self.is_hidden = False
@@ -153,14 +159,36 @@ class _Tally:
     def notice_change(self) -> bool:
         """Return whether the gradients were replaced or written since the last call."""
         before = self._gradients
-        parameters = (each for group in self._optimizer.param_groups for each in group["params"])
         with torch._C.DisableTorchFunctionSubclass():
-            self._gradients = [(id(each.grad), count_writes(each.grad)) for each in parameters if each.grad is not None]
+            self._gradients = [(id(each), count_writes(each)) for each in self.list_gradients()]
         return self._gradients != before
 
-    @property
-    def has_gradients(self) -> bool:
-        return any(each.grad is not None for group in self._optimizer.param_groups for each in group["params"])
+    def _list_parameters(self) -> list[Tensor]:
+        return [each for group in self._optimizer.param_groups for each in group["params"] if each.requires_grad]
+
+    def list_gradients(self) -> list[Tensor]:
+        return [each.grad for each in self._list_parameters() if each.grad is not None]
+
+    def begin_pass(self, new: Pass | None, joins_micro_batches: bool, stack: ExitStack) -> None:
+        """Scale what a pass adds to this optimizer's gradients; those of a personal head stay as they are."""
+        scale = 1.0
+        if joins_micro_batches:
+            scale = steps.choose_scale(self.passes, new)
+        self.running = None if new is None else new._replace(scale=scale)
+        if scale == 1:
+            return
+        for parameter in self._list_parameters():
+            stack.enter_context(parameter.register_hook(partial(_scale_gradient, scale)))
+
+    def end_pass(self, is_hidden: bool, keeps_graph: bool) -> None:
+        """Count the pass if it has reached this optimizer's parameters."""
+        if self.notice_change():
+            self.has_pass = True
+            self.is_hidden |= is_hidden
+            self.retained += keeps_graph
+            if self.running is not None:
+                self.passes.append(self.running)
+        self.running = None
 
 
 class LossWatch:
@@ -183,7 +211,6 @@ class LossWatch:
         self._tallies = list(map(_Tally, optimizers))
         self.is_active = is_active
         self._warned: set[str] = set()
-        self._running: Pass | None = None
         self._lacks_rows = False
         self.given: tuple[float, int | None] | None = None
         """The arguments of `set_denominator`, until a backward pass takes them."""
@@ -199,35 +226,19 @@ class LossWatch:
         _OPEN.set(tuple(each for each in _OPEN.get() if each is not self))
 
     @contextmanager
-    def follow(self, means: Sequence[Mean], keeps_graph: bool) -> Iterator[float]:
-        """Enclose a backward pass, and yield the factor of its gradient."""
+    def follow(self, means: Sequence[Mean], keeps_graph: bool) -> Iterator[None]:
+        """Enclose a backward pass."""
         for tally in self._tallies:
             if tally.notice_change():  # by `zero_grad`
                 tally.clear()
         is_hidden = self.given is None and any(each.denominator is None for each in means)
         new = self._describe_pass(means)
-        if new is not None and self.joins_micro_batches:
-            earlier = [each for tally in self._tallies for each in tally.passes]
-            new = new._replace(scale=steps.choose_scale(earlier, new))
-        self._running = new
-        try:
-            yield self._choose_scale_without_mean() if new is None else new.scale
-        finally:
-            self._running = None
+        with ExitStack() as stack:
+            for tally in self._tallies:
+                tally.begin_pass(new, self.joins_micro_batches, stack)
+            yield
         for tally in self._tallies:
-            if not tally.notice_change():
-                continue
-            tally.has_pass = True
-            tally.is_hidden |= is_hidden
-            tally.retained += keeps_graph
-            if new is not None:
-                tally.passes.append(new)
-
-    def _choose_scale_without_mean(self) -> float:
-        """Return the factor of a penalty's own pass, which the correction of the micro-batches is to undo."""
-        if len(self._tallies) > 1:  # it is not yet known whose gradients the pass computes
-            return 1.0
-        return 1 / steps.summarize(steps.list_parts(self._tallies[0].passes)).correction
+            tally.end_pass(is_hidden, keeps_graph)
 
     def _describe_pass(self, means: Sequence[Mean]) -> Pass | None:
         rows = None
@@ -247,14 +258,17 @@ class LossWatch:
         return Pass((_find_caller(), retained, *(each.classes for each in means)), means, rows or 1)
 
     def peek(self, optimizer: int) -> StepLoss:
-        """Return the loss of an optimizer's step so far, with a backward pass that is running."""
-        running = [] if self._running is None else [self._running]
-        return steps.summarize(steps.list_parts(self._tallies[optimizer].passes + running))
+        """Return the loss of a step so far; its correction is the whole factor of the backward pass that is running."""
+        tally = self._tallies[optimizer]
+        if tally.running is None:
+            return StepLoss(steps.summarize(steps.list_parts(tally.passes)).density)
+        loss = steps.summarize(steps.list_parts([*tally.passes, tally.running]))
+        return loss._replace(correction=loss.correction * tally.running.scale)
 
     def take(self, optimizer: int) -> StepLoss:
         """Return the loss whose gradients an optimizer holds, warn if that is unclear, and begin its next step."""
         tally = self._tallies[optimizer]
-        if not tally.has_gradients or not self.is_active():
+        if not tally.list_gradients() or not self.is_active():
             tally.clear()
         elif not tally.has_pass:  # the script has set the gradients itself
             given = self._describe_pass([])

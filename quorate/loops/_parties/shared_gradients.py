@@ -86,6 +86,7 @@ class SharedGradients:
         self._rates: tuple[Sequence[float], Sequence[float]] = ((), ())  # this party's, and the mean
         self._has_clocks = False
         self._has_noted_passes = False
+        self._has_noted_obstacle = False
         self.has_update = False
         """Whether the last exchange has given the optimizer any gradients."""
         self.restart()
@@ -130,8 +131,7 @@ class SharedGradients:
         summed = Summed(1)
         if self._squares is None:
             summed = self._begin_roll(own, loss.density, is_fault, is_scaled)
-        if self._weights.obstacle and self._watch is not None and self._watch.has_varied:
-            self._party.warn(self._weights.obstacle)
+        self._tell_of_obstacle()
         mean = None
         if summed.parties:
             summed, mean = self._find_mean(own, loss.density, step, is_fault, is_scaled)
@@ -149,6 +149,17 @@ class SharedGradients:
             self._gradients.drop_unused([summed.numbers[-len(self._sizes) :] > 0])
         self._gradients.finish_writing()
         self._gradients.drop_dense_copies()
+
+    def _tell_of_obstacle(self) -> None:
+        """Say if batches can't count by their denominators; warn once these are seen to matter."""
+        obstacle = self._weights.obstacle
+        if not obstacle or self._watch is None:
+            return
+        if self._watch.has_varied:
+            self._party.warn(obstacle)
+        elif not self._has_noted_obstacle and not self._number:
+            self._party.log(obstacle)
+        self._has_noted_obstacle = True
 
     def _is_fault(self, own: Tensor) -> bool:
         """Return whether a gradient is not finite, or so far above the recent ones that it would ruin all models."""

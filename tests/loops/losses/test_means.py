@@ -43,6 +43,8 @@ LOSSES = {
     "stack": (lambda logits, _: torch.stack([cross_entropy(logits), cross_entropy(2 * logits)]).mean(), TOKENS),
     "divided sum": (lambda logits, _: cross_entropy(logits, reduction="sum") / 7 / 2, 7),
     "mask": (lambda logits, _: (logits[..., 0].square() * MASK).sum() / MASK.sum(), TOKENS),
+    "dot": (lambda logits, _: logits[..., 0].flatten() @ MASK.flatten().float() / MASK.sum(), TOKENS),
+    "nanmean": (lambda logits, _: logits[..., 0].masked_fill(~MASK, torch.nan).nanmean(), TOKENS),
     "selection": (lambda logits, _: logits[..., 0][MASK].square().mean(), TOKENS),
     "squares": (lambda logits, _: functional.mse_loss(logits, torch.zeros_like(logits)).sqrt(), 30),
 }

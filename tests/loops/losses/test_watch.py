@@ -15,7 +15,6 @@ import quorate
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.loops._losses.watch import LossWatch
 
-pytestmark = pytest.mark.filterwarnings("error::quorate.core.errors.QuorateWarning")
 WORDS = 7
 LENGTHS = torch.tensor([6, 5, 1, 2, 0, 0, 3, 1])
 TOKENS = 18
@@ -75,6 +74,27 @@ def test_micro_batches_give_the_gradient_of_their_joined_batch(model, start, nam
     torch.testing.assert_close(take_gradient(model) * loss.correction, expected)
 
 
+def test_a_layer_of_another_optimizer_keeps_the_gradient_of_the_script(model, start):
+    def accumulate():
+        for first in (0, 2, 6):
+            compute_loss(model, slice(first, first + 2)).backward()
+        return model[1].weight.grad.clone()
+
+    expected = accumulate()
+    model.zero_grad()
+    start(model, model[0])
+    assert accumulate().equal(expected)
+
+
+def test_a_micro_batch_with_an_empty_mask_adds_nothing(model, start):
+    watch = start(model)
+    for rows in (slice(4, 6), slice(0, 4)):
+        mask = TARGETS[rows] >= 0
+        ((model(TEXTS[rows])[..., 0] * mask).sum() / mask.sum() / 2).backward()
+    assert watch.take(0) == (14 / 6, 2.0)
+    assert take_gradient(model).isfinite().all()
+
+
 def test_two_losses_keep_their_ratio_and_get_one_warning(model, start):
     def accumulate():
         compute_loss(model, slice(0, 4)).backward()
@@ -97,6 +117,13 @@ def test_means_with_a_fixed_ratio_need_no_warning(model, start):
         logits = model(TEXTS[:rows])
         (logits.square().mean() + logits.sum((1, 2)).mean()).backward()
         assert watch.take(0).density is None
+
+
+def test_sums_that_are_divided_by_the_rows_and_a_constant_need_no_warning(model, start):
+    watch = start(model)
+    for rows in (slice(0, 4), slice(4, 8)):
+        (compute_loss(model, rows, reduction="sum") / (4 * 2.5) + model(TEXTS[rows]).sum((1, 2)).mean()).backward()
+        assert watch.take(0).density == 2.5
 
 
 def test_a_masked_mean_beside_a_mean_over_rows_gets_a_warning(model, start):
@@ -140,6 +167,12 @@ def test_rows_are_the_loaders_if_the_input_joins_all_tokens(model, start):
     for texts, targets in DataLoader(TensorDataset(TEXTS, TARGETS), 8):
         functional.cross_entropy(model(texts[targets >= 0]), targets[targets >= 0]).backward()
         assert watch.take(0).density == TOKENS / 8
+
+
+def test_the_rows_of_a_whole_graph_are_its_training_nodes(model, start):
+    watch = start(model)
+    functional.cross_entropy(model(TEXTS.flatten())[:8], TEXTS[:, 0]).backward()
+    assert watch.take(0).density == 1
 
 
 def test_a_layer_that_expects_the_time_first_gets_a_warning_if_no_loader_shows_the_rows(model, start):

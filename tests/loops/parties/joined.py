@@ -10,7 +10,6 @@ from torch.nn import functional
 
 import quorate
 
-STEPS = 6
 WORDS = 11
 EXACT = 1e-5
 """The relative error of gradients that are not rounded."""
@@ -31,7 +30,8 @@ class Case(NamedTuple):
     batches: tuple[int, ...] = (24, 16, 8)
     micro_batches: int = 1
     is_scaled: bool = False
-    steps: int = STEPS
+    steps: int = 6
+    rate: float = 0.2
 
 
 CASES = {"class weights": Case("classes"), "padded texts": Case("texts")}
@@ -80,7 +80,7 @@ def read_gradient(model):
 def train_joined(case):
     """Return the gradients (steps, d) of a plain loop."""
     model = make_model(case)
-    optimizer = torch.optim.SGD(model.parameters(), 0.2)
+    optimizer = torch.optim.SGD(model.parameters(), case.rate)
     gradients = []
     for step in range(case.steps):
         optimizer.zero_grad()
@@ -93,7 +93,7 @@ def train_joined(case):
 def train_party(case, party, program="auto", part=slice(None), before_step=None, **settings):
     """Return the gradients (steps, d) with which a party steps; `part` has the rows of this process."""
     model = make_model(case)
-    optimizer = torch.optim.SGD(model.parameters(), 0.2)
+    optimizer = torch.optim.SGD(model.parameters(), case.rate)
     scaler = torch.amp.GradScaler("cpu", enabled=case.is_scaled)
     settings = {"codec": "identity", "samples": 10 * case.batches[party], **settings}
     gradients = []

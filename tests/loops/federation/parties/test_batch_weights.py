@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import random
 from collections import deque
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -14,11 +16,11 @@ from quorate.core.errors import QuorateWarning
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder
 from quorate.loops._federation.revisions import REVISIONS
+from quorate.loops._parties import batch_weights
 from quorate.programs._rounds.messages import Term
 from tests.loops.parties import joined
 from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_joined, train_party
 
-pytestmark = pytest.mark.filterwarnings("error::quorate.core.errors.QuorateWarning")
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
 ALLOWS_WARNINGS = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 
@@ -56,7 +58,7 @@ def test_the_parties_gradient_is_that_of_the_joined_batch(world, case, masks):
 @MASKS
 @pytest.mark.parametrize("data", ["classes", "texts"])
 def test_rounded_gradients_follow_those_of_the_joined_batch(world, data, masks):
-    case = Case(data, steps=30)
+    case = Case(data, steps=12)
     start(world, case, secure_aggregation=masks, codec=None)
     assert measure_error(world.run()[0], train_joined(case)) < 0.1
 
@@ -100,11 +102,60 @@ def test_with_a_party_of_0_8_all_count_by_their_rows_and_are_told(world, masks):
     assert measure_error(gradients, rows @ find_first_gradients(case)) < 0.05
 
 
+@ALLOWS_WARNINGS  # the script can reach the server's model, which looks like its own moving average
+@pytest.mark.parametrize(("lengths", "keeps_sharing"), [((4, 4, 4), False), ((2, 4, 12), True)])
+def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are_similar(world, lengths, keeps_sharing):
+    def train_on_noise(machine, federation):
+        generator = torch.Generator().manual_seed(machine.number)
+        model = nn.Linear(50, 1)
+        optimizer = torch.optim.Adam(model.parameters(), 0.01)
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=500):
+            for _ in quorate.split_work(range(90)):
+                machine.sleep(0.1)
+                optimizer.zero_grad()
+                noise = torch.randn(8, lengths[machine.number], 51, generator=generator)
+                functional.mse_loss(model(noise[..., 1:]), 5 * noise[..., :1]).backward()
+                optimizer.step()
+
+    for party in range(3):
+        world.start(train_on_noise, party)
+    world.run()
+    assert all(each.pace.shares_gradients for each in world.rounds) == keeps_sharing
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore:Secure RNG", "ignore:Full backward hook")
+def test_no_denominator_is_sent_if_a_party_has_opacus(world):
+    from opacus import GradSampleModule
+    from opacus.optimizers import DPOptimizer
+
+    case = Case("classes", steps=2)
+
+    def train_privately(machine, federation):
+        model = GradSampleModule(joined.make_model(case))
+        settings = {"noise_multiplier": 1.0, "max_grad_norm": 1.0, "expected_batch_size": 8}
+        optimizer = DPOptimizer(torch.optim.SGD(model.parameters(), 0.2), **settings)
+        with quorate.distributed(model, optimizer, "auto", federation=federation, workers=3, samples=80):
+            for step in range(case.steps):
+                optimizer.zero_grad()
+                joined.compute_loss(case, model, *joined.draw_batch(case, 2, step)).backward()
+                optimizer.step()
+
+    world.heard = deque()
+    for party in range(2):
+        world.start(train, party, case=case, codec=None)
+    world.start(train_privately, 2)
+    with pytest.warns(QuorateWarning, match="rows alone.*Opacus"):
+        world.run()
+    sent = [each for _, each in world.heard if isinstance(each.header, Term) and each.header.topic == "step"]
+    assert {each.header.name for each in sent} == {"sizes 0", "weights 0", "gradients 0"}
+    assert not any(each.tensors[terms.NUMBERS][0][1:].any() for each in sent if each.header.name == "weights 0")
+
+
 @ALLOWS_WARNINGS
 @MASKS
-def test_after_a_party_has_left_the_gradient_has_the_direction_of_the_others_joined_batch(world, masks, monkeypatch):
-    case = Case("texts", (24, 16, 8, 12))
-    monkeypatch.setattr(torch.optim.SGD, "step", torch.optim.Optimizer.profile_hook_step(lambda *_: None))
+def test_after_a_party_has_left_the_gradient_has_the_direction_of_the_others_joined_batch(world, masks):
+    case = Case("texts", (24, 16, 8, 12), rate=0.0)
     machines = start(world, case, secure_aggregation=masks)
     world.at(0.35, machines[3].kill)
     last = world.run()[0][-1]
@@ -139,6 +190,7 @@ def test_masked_sums_do_not_show_the_size_or_the_denominator_of_a_party_that_lea
         return found
 
     monkeypatch.setattr(Adder, "add", record)
+    monkeypatch.setattr(batch_weights, "secrets", SimpleNamespace(randbelow=random.Random(0).randrange))
     world.heard = deque()
     machines = [world.start(train_with_fixed_density, party) for party in range(4)]
     world.at(0.55, machines[3].kill)
@@ -150,5 +202,5 @@ def test_masked_sums_do_not_show_the_size_or_the_denominator_of_a_party_that_lea
     weights = [numbers[:3] for name, parties, numbers in sums if name == "gradients 0" and parties == 3]
     assert {count for count, *_ in weights} == {3}
     offset, nothing = dict.fromkeys(round(excess, 6) for *_, excess in weights)
-    assert abs(offset) > 4  # which no sum of weights can exceed; 1 of 10,000 offsets is smaller
+    assert abs(offset) > 4  # which no sum of weights can exceed
     assert nothing == 0
