@@ -440,7 +440,8 @@ class Term(_Header):
         gain: That of the last step.
         names: Those of a validation's metrics; `version` is that of its model, or -1 for the party's own.
         place: A validation's step on the script's clock, and its number among those of that step; None without a clock.
-        position: The place that a validation would have now.
+        position: The place that a validation would have now. Without a clock, it counts the script's steps, from those
+            of the furthest party at the last validation.
         fingerprint: That of the validated weights; none if they are the party's own.
         ticket: A random number of a validation, which stays when the party sends it again.
         is_repeated: Whether an earlier server may have answered it to the other parties.

@@ -15,7 +15,7 @@ from quorate.core.messages import Message
 from quorate.core.trees import Tree
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder, Received, Sum
-from quorate.loops._federation.parties.pooling import Archive, Attendance, Pooling, describe_unknown
+from quorate.loops._federation.parties.pooling import Archive, Attendance, Pooling
 from quorate.loops._federation.questions import Tensors, Waiting
 from quorate.loops._parties import codes, tallies
 from quorate.programs._rounds.coding import as_messages
@@ -270,14 +270,12 @@ class Meetings:
 
     def _skip_steps(self, validating: Group) -> Waiting[None] | None:
         """Let the parties that have not reached a validation get there without updates, since the others wait."""
-        place = next(iter(validating.values())).term.place
+        time = _find_furthest(validating)
         behind = {}
         for worker, each in self._select(*_OF_STEPS).items():
-            if place is not None and each.term.position is not None and each.term.position[0] < place[0]:
+            if each.term.position is not None and each.term.position[0] < time:
                 behind[worker] = each
-        if place is None or not behind:
-            return None
-        return self._reply(self._take(behind), is_skipped=True, clock=place[0] - 1)
+        return self._reply(self._take(behind), is_skipped=True, clock=time - 1) if behind else None
 
     def _agree_on_form(self, group: Group) -> Waiting[None] | None:
         """Ask for terms again until those of a validation have the same metrics in the same form."""
@@ -327,9 +325,9 @@ class Meetings:
             self._answer(self._take({worker: self.waiting[worker]}), model, version=version, is_past=True)
             return True
         found = None if term.topic == "count" else self._pooling.find(term)
-        if found is None and term.topic != "recall":
+        if found is None:
             return False
-        answer = describe_unknown(term) if found is None else self._pooling.repeat(term, found)
+        answer = self._pooling.repeat(term, found)
         self._answer(self._take({worker: self.waiting[worker]}), answer.tensors, **answer.fields)
         return True
 
@@ -423,7 +421,7 @@ class Meetings:
 
     def _pool(self, group: Group, attendance: Attendance) -> Waiting[None]:
         answer = yield from self._pooling.pool(group, attendance, lambda: self._has_lost_one(group))
-        self._answer(group, answer.tensors, **answer.fields)
+        self._answer(group, answer.tensors, clock=_find_furthest(group), **answer.fields)
 
     def _describe_place(self, group: Group) -> dict[str, Any]:
         """Return the step and the clock of the parties that are furthest."""
@@ -499,3 +497,8 @@ def _select_like_oldest(group: Group) -> Group:
         return {}
     kind = terms.describe_sum(min(group.values(), key=lambda each: each.time).term)
     return {worker: each for worker, each in group.items() if terms.describe_sum(each.term) == kind}
+
+
+def _find_furthest(validating: Group) -> int:
+    """Return the time of the furthest party in a validation; a party of 0.8 tells only its place."""
+    return max((each.term.position or each.term.place or (0, 0))[0] for each in validating.values())

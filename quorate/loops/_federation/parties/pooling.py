@@ -28,6 +28,7 @@ _ELSEWHERE = (
     "another party has gone on without this validation; all must call `pool_metrics` at the same step, as they do after"
     " `quorate.split_work(loader)`"
 )
+_ALONE = "no other party has taken part in this validation"
 _INTERRUPTED = "the server was interrupted, and the other parties may have got a result that is lost"
 _ABSENT = "with masks, a validation needs all parties, since the change of its sums would show those of a missing one"
 _OTHER_HOLDERS = (
@@ -72,6 +73,11 @@ class Validation(NamedTuple):
     def values(self) -> dict[str, float]:
         """The metrics that have a pooled value."""
         return {name: each.value for name, each in self.means.items() if each.value is not None}
+
+
+_UNKNOWN = Validation(
+    -1, 0, 0, {}, None, problem="the server has no result of this validation, which this party has missed"
+)
 
 
 class Answer(NamedTuple):
@@ -127,12 +133,14 @@ class Pooling:
         return [each for each in found if each.reached[0] == record.generation or each.reached[1] <= last_kept]
 
     def find(self, term: Term) -> Validation | None:
-        """Return the validation that a term belongs to, if it has been decided."""
-        for each in reversed(self._list_valid()):
+        """Return the validation that a term belongs to, if it has been decided, or the run has gone beyond it."""
+        valid = self._list_valid()
+        for each in reversed(valid):
             is_at_place = term.place is not None and each.place == term.place
             if is_at_place or (term.ticket and term.ticket in each.tickets):
                 return each
-        return None
+        is_passed = term.place is not None and any(each.place > term.place for each in valid if each.place)
+        return _UNKNOWN if is_passed or term.topic == "recall" else None
 
     def find_at(self, time: int) -> Validation | None:
         """Return a validation at a time on the script's clock; one whose model is kept, if there is any."""
@@ -221,6 +229,8 @@ class Pooling:
             return _ABSENT
         if found[0].topic != "tally":
             return _ABSENT if self._has_masks and attendance.are_elsewhere else ""
+        if len(found) == 1 and attendance.absent:
+            return _ALONE
         if not all(each.fingerprint for each in found):
             return OWN_MODELS
         if not all(are_same_weights(each.fingerprint, found[0].fingerprint) for each in found):
@@ -286,8 +296,3 @@ def _describe_in_old_form(term: Term, validation: Validation, note: str) -> Answ
         numbers = [validation.rows, *(validation.rows * values[name] for name in term.names)]
     sums = torch.tensor(numbers, dtype=torch.float64, device="cpu")
     return Answer({"parties": max(1, validation.parties), "note": validation.problem or note}, {terms.NUMBERS: (sums,)})
-
-
-def describe_unknown(term: Term) -> Answer:
-    """Return the answer for a latecomer of 0.8 whose validation has no record."""
-    return _describe_in_old_form(term, Validation(-1, 0, 0, {}, None, problem=_MISSED), "")

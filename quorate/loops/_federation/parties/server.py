@@ -61,6 +61,7 @@ class PartiesServer(GuardedServer):
         self._now = now
         self._kept: dict[int, tuple[Record, Tree]] = {}  # by version
         self._paused: dict[int, int] = {}  # these versions, by the time on the script's clock at which they were kept
+        self._first_pause = 0
         self._meetings: Meetings | None = None
         self._is_ended_by_party = False
         self._sharing = describe_sharing(setup)
@@ -162,11 +163,13 @@ class PartiesServer(GuardedServer):
         if time is not None:
             self._paused = {its: each for its, each in self._paused.items() if each in self._kept}
             version = self._paused.setdefault(time, version)
+            self._first_pause = self._first_pause or time
         if version == self.record.version:
             self._keep_model()
         has_it = version == self.record.version and worker not in self._trails
-        # A whole model is not worth its download unless the script pools its metrics.
-        if has_it or time is None or not (self.list_validations() or self._parties.has_validation):
+        # A whole model is not worth its download if the script has shown that it pools no metrics.
+        may_pool = time == self._first_pause or bool(self.list_validations()) or self._parties.has_validation
+        if has_it or time is None or not may_pool:
             return None
         return version, self._kept[version][1]
 

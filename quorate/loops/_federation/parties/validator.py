@@ -60,6 +60,7 @@ class Validator:
         self._paused_at = -1  # the script's steps at its last pause
         self._pooled_at = -1
         self._last_place: Place | None = None
+        self._steps_missed = 0  # by which the furthest party was ahead at the last validation
         self._earlier: tuple[int, dict[str, Tensor]] | None = None  # the version and the model that a pause has brought
         self._shown: tuple[int, tuple[float, ...]] = (-1, ())  # the version and the fingerprint of the server's model
         self._best: dict[tuple[str, bool], float] = {}  # of the results that the script has got
@@ -75,7 +76,12 @@ class Validator:
 
     @property
     def position(self) -> Place | None:
-        """The place that a validation would have now; see `Term`."""
+        """How far the script is; see `Term`."""
+        if any(self._script.noisy_optimizers):  # which never takes part in a validation
+            return None
+        return self._find_place() or (self._script.clock.made + self._steps_missed, 0)
+
+    def _find_place(self) -> Place | None:
         clock = self._script.clock
         if not clock.is_used:
             return None
@@ -102,7 +108,7 @@ class Validator:
             if not clock.is_behind:
                 await worker.hand_in()
             while not worker.is_over:
-                place = self.position if takes_model else None
+                place = self._find_place() if takes_model else None
                 answer = await self._sums.ask(worker, self._sums.make_term(worker, "pause", place=place), {})
                 if answer is None:
                     continue
@@ -136,8 +142,7 @@ class Validator:
     def pool(self, own: OwnMetrics, shares_gradients: bool) -> Pooled:
         """See `Sums.pool`. The script holds the weights that it has validated until its next step."""
         script = self._script
-        place = self.position
-        self._last_place = place
+        place = self._find_place()
         parts: list[Part] = self._team.gather([own.rows, dict(own.values)])
         has_own_model = self._team.gather(own.is_of_own_model)[0]
         fingerprint = self._compute_fingerprint() if self._team.is_first else ()
@@ -162,6 +167,9 @@ class Validator:
                 return total.model_dump(mode="json")
 
             total = Total.model_validate(self._sums.run(ask))
+        self._last_place = place
+        if total.clock:
+            self._steps_missed = round(total.clock) - script.clock.made
         pooled = self._accept(total, own.goal)
         if shares_gradients and not was_shown:
             return pooled._replace(note=pooled.note + _COMPRESSED)

@@ -6,6 +6,7 @@ No run hangs, no pooled number is wrong, no best model is overwritten, and masks
 from __future__ import annotations
 
 import random
+import re
 import shutil
 from collections import deque
 from contextlib import nullcontext
@@ -179,7 +180,7 @@ def test_all_parties_end_with_one_model_and_right_metrics(seed, monkeypatch, tmp
     history = History(world, seed)
     server = CuriousServer(monkeypatch) if history.settings["secure_aggregation"] else None
     weights = [each for each in world.run(until=600) if each is not None]
-    assert all("reloaded" in each or "holds an" in each for each in history.errors), history.errors
+    assert all(re.search("reloaded|holds an|can't count their rows", each) for each in history.errors), history.errors
     assert all(each.isfinite().all() and each.equal(world.stored[1]["model"][PARAMETERS]) for each in weights)
     history.validating.check_numbers()
     history.validating.check_files()

@@ -175,7 +175,7 @@ class CuriousServer:
 
         def note_topic(adder, received, needs_all=False):
             for each in received.values():
-                if each.tensors:
+                if "masked" in each.tensors:
                     topics[id(each.tensors["masked"])] = (each.term.topic, each)
             return add(adder, received, needs_all)
 
