@@ -32,8 +32,9 @@ _THRESHOLDS = {"clamp", "clamp_min", "clamp_max", "clip", "gt", "ge", "lt", "le"
 _NAMED = (
     "relu relu6 gelu silu tanh sigmoid softplus mish selu hardtanh hardswish hardsigmoid softsign logsigmoid tanhshrink"
 )
-_OTHERS = "leaky_relu elu celu log_sigmoid erf exp expm1 log log1p sin cos abs pow square where"
-_ELEMENTWISE = {*_ARITHMETIC, *_THRESHOLDS, *_NAMED.split(), *_OTHERS.split()}
+_OF_TORCH = "sin cos abs square"
+_OTHERS = "leaky_relu elu celu log_sigmoid erf exp expm1 log log1p pow where"
+_ELEMENTWISE = {*_ARITHMETIC, *_THRESHOLDS, *_NAMED.split(), *_OF_TORCH.split(), *_OTHERS.split()}
 _REARRANGES = re.compile(
     "(view|reshape|type)(_as)?|(un)?(flatten|squeeze)|permute|transpose|contiguous|clone|getitem|chunk|split|unbind"
     "|cat|concat|stack|to|float|double|half|bfloat16|cpu|cuda"
@@ -92,9 +93,10 @@ def name_function(values: Tensor) -> str:
     probe = _make_probe()
     if _fits(values, probe):
         return ""
-    for name in _NAMED.split():
-        if _fits(values, getattr(functional, name)(probe)):
-            return name
+    for library, names in ((functional, _NAMED), (torch, _OF_TORCH)):
+        for name in names.split():
+            if _fits(values, getattr(library, name)(probe)):
+                return name
     lowest, middle, highest = values[:: len(probe) // 2]
     slope = float((middle - lowest) / (highest - middle))
     if _fits(values, functional.leaky_relu(probe, slope)):

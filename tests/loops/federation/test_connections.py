@@ -350,7 +350,7 @@ def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
     run(wait)
 
 
-def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path, monkeypatch):
+def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path):
     values = {"Acc@1": 1.0, "Acc_1": 2.0, "<b>[red]损失": 3.0}
 
     async def test(lab):
@@ -369,8 +369,6 @@ def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(ru
         assert not watched.problem()
         worker.frames.put_nowait(grpc.aio.EOF)
         await until(lambda: lab.rounds.connections.is_empty and not query().training.steps_per_second)
-        assert not watched.problem()
-        monkeypatch.setattr("quorate.sites._loops_monitoring._HALT_SECONDS", 0.0)
         assert watched.problem() == "no worker is connected"
         metrics = {each.name: each.values for each in watched.metrics()}
         assert metrics["steps_per_second"] == metrics["workers"] == {"": 0}
@@ -387,7 +385,7 @@ def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(ru
 
 
 def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypatch):
-    monkeypatch.setattr(connections, "compare_optimizers", lambda run, own: "has Adam")
+    monkeypatch.setattr("quorate.loops._federation.setup.compare_optimizers", lambda run, own: "has Adam")
 
     async def test(lab):
         worker = await lab.join(0)

@@ -76,6 +76,7 @@ ACTIVATIONS = [
     *(nn.SiLU(), lambda x: x * x.sigmoid(), nn.GELU(), gelu_by_hand, nn.Tanh(), torch.tanh, torch.sigmoid),
     *(nn.LeakyReLU(), nn.LeakyReLU(0.2), lambda x: torch.where(x > 0, x, 0.2 * x), nn.ELU(), nn.ELU(0.5)),
     *(nn.Identity(), torch.sin, nn.Softmax(1), nn.Softplus(), nn.Mish(), nn.Sequential(nn.Dropout(0.0), nn.ReLU())),
+    *(torch.cos, torch.square, lambda x: x * x, torch.erf),
 ]
 
 
