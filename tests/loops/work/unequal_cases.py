@@ -138,12 +138,12 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
 
 
 def case_data_that_are_not_known_to_be_the_same_wait_for_the_verdict(folder):
-    own_order = [(each + join()) % 60 for each in range(60)]
-    for sampler, says in ((None, "assumed to be alike"), (own_order, "until it is clear")):
+    loader = torch.utils.data.DataLoader(torch.ones(60))
+    for data, says in ((loader, "assumed to be alike"), (range(0, 120, 2), "until it is clear")):
         with with_speeds([1, 1, 3], knows_data=False) as (pause, read_output):
             run = Noise(join(), 60, pause)
             with distribute(run.model, run.optimizer):
-                for _ in quorate.split_work(torch.utils.data.DataLoader(torch.ones(60), sampler=sampler)):
+                for _ in quorate.split_work(data):
                     run.step()
         assert says in read_output(), read_output()
 
