@@ -99,7 +99,7 @@ _ADDED = {
             Hello: {"withholds_metrics": None},
             Term: dict.fromkeys(("position", "fingerprint", "ticket", "is_repeated", "best", "is_exact", "is_current")),
             Total: dict.fromkeys(("is_skipped", "version", "is_past", "names", "wants_old_form"))
-            | dict.fromkeys(("rows", "means", "absent", "problem", "best")),
+            | dict.fromkeys(("rows", "means", "absent", "problem", "are_apart", "best")),
         },
         messages=(),
         tensors=(),

@@ -497,7 +497,7 @@ class Total(_Header):
         wants_old_form: Whether it has to be sent again as the parties of 0.8 send theirs.
         rows: The held-out rows of a validation, and `means` its metrics.
         absent: The number of parties that it lacks.
-        problem: Why it has no result.
+        problem: Why it has no result; `are_apart`: since the parties' weights differ.
         best: The best value of the run for the metric that chooses the best model.
     """
 
@@ -522,6 +522,7 @@ class Total(_Header):
     means: Annotated[dict[Name, Mean], Field(max_length=MOST_VALUES)] = {}
     absent: Count = 0
     problem: Annotated[str, Field(max_length=LONGEST_NOTICE)] = ""
+    are_apart: bool = False
     best: float | None = None
 
 

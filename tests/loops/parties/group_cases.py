@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import copy
 import io
-from contextlib import redirect_stderr
+import math
+from contextlib import nullcontext, redirect_stderr
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import quorate
+from quorate.core.errors import QuorateWarning
 from tests.integrations.launch import flatten, run_cases
 from tests.loops.federation.parties.scripts import INPUTS, make_rows, solve
 
@@ -101,6 +103,23 @@ def case_parties_with_equal_data_go_on_with_local_steps(_):
     _, log = train(model, sizes, spread=0.0, epochs=2)
     assert dist.get_rank() or "data are alike" in log
     assert solve(sizes, spread=0.0)(flatten(model)[None]) < 1.05
+
+
+def case_each_metric_has_the_rows_of_the_parties_that_have_it(_):
+    rank = join()
+    model = nn.Linear(INPUTS, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    x, y = make_rows(rank, 16)
+    own = {"squares": (2e30, 1e30, 5e29)[rank], "recall": (math.nan, 0.8, 0.4)[rank]} | ({"auc": 0.9} if rank else {})
+    rows = (600, 200, 50)[rank]
+    with quorate.distributed(model, optimizer, "local_sgd", samples=16, period=4) as loop:
+        (model(x) - y).square().mean().backward()
+        optimizer.step()
+        with pytest.warns(QuorateWarning, match="model of its own") if not rank else nullcontext():
+            assert all(map(math.isnan, quorate.pool_metrics(own, samples=rows).values()))
+        with loop.common(), pytest.warns(QuorateWarning, match="1 of 3 parties") if not rank else nullcontext():
+            pooled = quorate.pool_metrics(own, samples=rows)
+    assert pooled == pytest.approx({"squares": 1425e30 / 850, "recall": 180 / 250, "auc": 0.9})
 
 
 if __name__ == "__main__":

@@ -159,7 +159,7 @@ class Pooling:
     def repeat(self, term: Term, validation: Validation) -> Answer:
         """Return the answer to a term whose validation has been decided."""
         is_past = term.ticket not in validation.tickets
-        note = "the model that the other parties have validated here" if is_past else f"round {validation.version}"
+        note = "the model that the other parties have validated here" if is_past else "the parties' model"
         if term.topic == "tally" and is_past and not validation.problem:
             validation = validation._replace(problem=self._explain_no_repetition(term, validation))
         return self._describe(term, validation, note, is_past)
@@ -184,7 +184,7 @@ class Pooling:
             return _describe_in_old_form(term, validation, note)
         fields: dict[str, Any] = {"is_past": is_past, "best": self._find_best(_read_goal(term))}
         if validation.problem:
-            return Answer(fields | {"problem": validation.problem})
+            return Answer(fields | {"problem": validation.problem, "are_apart": validation.problem == _OTHER_WEIGHTS})
         fields |= {name: getattr(validation, name) for name in ("parties", "rows", "means", "absent")}
         return Answer(fields | {"note": note})
 

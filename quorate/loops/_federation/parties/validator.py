@@ -152,18 +152,22 @@ class Validator:
             script.between_passes.show_model(lambda: script.shown.show(self._parts.set_aside))
         # The server may send a round or a whole model meanwhile, which must reach the worker's own weights.
         with script.shown.suspend():
-            if not was_shown and not has_own_model:
+            has_handed_in = not was_shown and not has_own_model
+            if has_handed_in:
                 self.pause(takes_model=False)
             self._pooled_at = script.clock.made
 
             async def ask(worker: PartyWorker) -> dict[str, Any]:
-                version = self._find_version(worker, fingerprint, was_shown or has_own_model)
+                version = self._find_version(worker, fingerprint, has_handed_in)
                 # Without shared gradients, the fingerprint of other weights would tell of this party's data.
                 is_public = version >= 0 or shares_gradients
                 fields = {"place": place, "version": version, "fingerprint": fingerprint if is_public else ()}
                 total = Total(sequence=0, problem=_SERVER_GONE)
                 with suppress(RunError) if worker.is_over else nullcontext():
                     total = await self._send(worker, parts, own.goal, fields)
+                if total.are_apart and has_handed_in and worker.shares_gradients:
+                    # After a lost connection, what the codec has left out differs between the parties, and would stay.
+                    worker.averager.discard_steps()
                 return total.model_dump(mode="json")
 
             total = Total.model_validate(self._sums.run(ask))
@@ -175,13 +179,13 @@ class Validator:
             return pooled._replace(note=pooled.note + _COMPRESSED)
         return pooled
 
-    def _find_version(self, worker: PartyWorker, fingerprint: tuple[float, ...], is_apart: bool) -> int:
+    def _find_version(self, worker: PartyWorker, fingerprint: tuple[float, ...], has_handed_in: bool) -> int:
         """Return the version of the server's model that the script has validated; -1 if it has validated another.
 
         Args:
-            is_apart: Whether these are other weights than those which the worker has just handed in.
+            has_handed_in: Whether the worker has sent these weights to the server only after their validation.
         """
-        if not is_apart:
+        if has_handed_in:
             return worker.averager.state.version
         version, expected = self._shown
         return version if fingerprint == expected else -1
