@@ -19,7 +19,8 @@ The end of the loop undoes these changes, except those that are said to stay:
   `torch.save`, which stay; the source of an unused iterator of a loader, and a generator's loader, which stay.
 - the class `Module`: `_call_impl`, from `eval()` to the next forward pass, and while a moving average's update is
   looked for. With `split_work`, the script's frames then have a trace function, for a validation until it ends.
-- while parties share gradients: `forward` of BatchNorm layers.
+- while parties share gradients: `forward` of BatchNorm layers; the function of `torch.autograd` that runs a backward
+  pass; during a micro-batch's pass, a hook on each parameter.
 - `torch.distributed.checkpoint`: `set_up_planner` of its default planners, which stays.
 - in a federation: counters of schedulers and seeds of samplers, which stay; `GradScaler.step`; after the run's end,
   `__next__` of loaders.
