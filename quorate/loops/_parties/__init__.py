@@ -19,5 +19,5 @@ usual size, which is what Adam needs. Each message has about 1.5 bits for each p
 - `batch_weights`: the part of the weight that depends on the batch, and how masks hide it.
 - `agreement`: tells noise from lasting differences, and gives that to the rule of `quorate.programs._scaling`.
 - `batch_norm`: lets BatchNorm normalise as it would in a batch of all parties.
-- `metrics`: `quorate.pool_metrics`.
+- `metrics`: `quorate.pool_metrics`; `tallies` has its sums.
 """

@@ -11,4 +11,7 @@ round has ended, so all parties merge it before the same update.
 
 The parties that get each total are the *roll*. They have the same units for their terms, since they have seen the same
 totals. Whenever one joins or has missed a total, the roll is called anew, and all begin their units again.
+
+For a validation (`validator`), the parties pause, and all get one model. The server decides the result once, and
+records it with that model (`pooling`). A party that is behind skips its steps until it has reached the others.
 """
