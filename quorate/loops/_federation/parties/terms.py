@@ -133,7 +133,7 @@ def decode_words(words: Tensor, term: Term) -> Tensor:
     values = words.float().mul_(WORD_SPACING)
     if not term.is_exact:
         return values
-    coarse, fine = values.view(2, -1)
+    coarse, fine = values.chunk(2)
     return coarse.add(fine, alpha=1 / _EXACT_BASE)
 
 
