@@ -45,6 +45,7 @@ MAY_WAIT = (
     "programs/",
     "engines/",
     "loops/_federation/parties/sums.py",
+    "loops/_federation/parties/validator.py",
     "loops/_federation/parties/worker.py",
     "loops/_federation/worker/departure.py",
     "loops/ddp/",

@@ -12,13 +12,12 @@ import torch
 from torch import Tensor
 
 from quorate.core.messages import Message
-from quorate.core.trees import Tree
+from quorate.core.trees import Tree, leaf
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder, Received, Sum
 from quorate.loops._federation.parties.pooling import Archive, Attendance, Pooling
 from quorate.loops._federation.questions import Tensors, Waiting
 from quorate.loops._parties import codes, tallies
-from quorate.programs._rounds.coding import as_messages
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import MOST_COUNTS, MOST_PARTS, MOST_VALUES, InvalidMessage, Packet, Term, Total
 from quorate.programs._rounds.method import Method
@@ -86,7 +85,8 @@ class Meetings:
         self._roll_number = 0
         self._left: dict[int, float] = {}  # when the connections of the roll's workers have ended
         self._residuals: dict[tuple[str, int], Tensor] = {}
-        self._pooling = Pooling(host, adder, method.summed)
+        self._has_masks = bool(method.summed)
+        self._pooling = Pooling(host, adder, self._has_masks)
         self._last_loss = now  # when a connection has last ended, also with an earlier server
         self._needs_round = False
         self._round = (-inf, 0.0)  # the end of the last one, and its seconds
@@ -221,10 +221,10 @@ class Meetings:
             return None
         awaited = self._list_awaited(next(iter(group.values())).term, len(group))
         # Counts of different parties would show the size of the one by which they differ.
-        lacks_party = self._method.summed and self._count_absent({*group, *self._list_active()}) > 0
+        lacks_party = self._has_masks and self._count_absent({*group, *self._list_active()}) > 0
         if self._waits(group, awaited, now, lacks_party and not self._host.record.is_over):
             return None
-        if lacks_party or (self._method.summed and awaited):
+        if lacks_party or (self._has_masks and awaited):
             return self._reply(self._take(group))
         return self._count(self._take(group))
 
@@ -253,12 +253,12 @@ class Meetings:
         awaited = [each for each in outside if each in coming and each not in silent]
         gone = self._count_absent({*group, *outside, *self._host.list_finished()})
         # With masks, there is no result without an absent party, so it is worth a longer wait.
-        may_return = now < self._last_loss + (self.patience if self._method.summed else _RETURN_SECONDS)
+        may_return = now < self._last_loss + (self.patience if self._has_masks else _RETURN_SECONDS)
         if self._waits(group, awaited, now, gone > 0 and may_return and not self._host.record.is_over):
             return None
         are_elsewhere = any(each not in (*silent, *awaited) for each in outside)
         absent = self._count_absent({*group, *outside} - set(awaited))
-        if not self._method.summed:  # the parties are told of all rows that are missing
+        if not self._has_masks:  # the parties are told of all rows that are missing
             absent += len(outside) - len(awaited)
         return self._pool(self._take(group), Attendance(absent, are_elsewhere))
 
@@ -320,7 +320,7 @@ class Meetings:
             found = None if term.place is None else self._pooling.find_at(term.place[0])
             if found is None:
                 return False
-            model = as_messages(self._host.load_model(found)) if self._host.keeps_model(found) else {}
+            model = _pack_model(self._host.load_model(found)) if self._host.keeps_model(found) else {}
             version = found.version if model else -1
             self._answer(self._take({worker: self.waiting[worker]}), model, version=version, is_past=True)
             return True
@@ -352,7 +352,7 @@ class Meetings:
         if self._shares_gradients:  # nobody can take a step meanwhile, so the model stays as it is
             if term.topic == "pause":
                 return []
-            is_for_all = term.topic == "tally" or self._method.summed or not self.roll
+            is_for_all = term.topic == "tally" or self._has_masks or not self.roll
             return [each for each in others if is_for_all or each in self.roll]
         pace = self._host.record.pace
         slack = pace.cycle * max(1.0, pace.boost)
@@ -416,7 +416,7 @@ class Meetings:
         for worker, each in group.items():
             found = self._host.choose_model(worker, None if each.term.place is None else each.term.place[0])
             version, model = found or (-1, {})
-            self._answer({worker: each}, as_messages(model), version=version)
+            self._answer({worker: each}, _pack_model(model), version=version)
         yield from ()
 
     def _pool(self, group: Group, attendance: Attendance) -> Waiting[None]:
@@ -502,3 +502,7 @@ def _select_like_oldest(group: Group) -> Group:
 def _find_furthest(validating: Group) -> int:
     """Return the time of the furthest party in a validation; a party of 0.8 tells only its place."""
     return max((each.term.position or each.term.place or (0, 0))[0] for each in validating.values())
+
+
+def _pack_model(model: Tree) -> dict[str, Message]:
+    return {name: (leaf(model, name),) for name in model}

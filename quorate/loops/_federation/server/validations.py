@@ -52,7 +52,7 @@ def _read_line(line: Mapping[str, Any]) -> Validation:
     rows = line["samples"]
     counts = line.get("counts", dict.fromkeys(line["values"], (rows, line["parties"])))
     means = {name: Mean(line["values"].get(name), *each) for name, each in counts.items()}
-    copied = {"reached": (line["generation"] or 0, line["step"] or 0)}
+    copied: dict[str, Any] = {"reached": (line["generation"] or 0, line["step"] or 0)}
     for name in line.keys() & _COPIED:
         copied[name] = tuple(line[name]) if isinstance(line[name], list) else line[name]
     version = -1 if line["round"] is None else line["round"]
@@ -75,7 +75,7 @@ class Validations:
 
     def keeps_model(self, validation: Validation) -> bool:
         """Return whether the model of a recorded validation is still there."""
-        return self._versions.get(validation.step) == validation.version
+        return validation.step is not None and self._versions.get(validation.step) == validation.version
 
     def load_model(self, validation: Validation) -> Tree:
         """Return the flat parts of that model."""
