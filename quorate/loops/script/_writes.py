@@ -44,6 +44,7 @@ class Writes:
         self._entries: Tensor | None = None
         self._reports_any_change = False  # or else only one that PyTorch has counted as a write
         self._expects_swaps = False
+        self._has_counted_write = False
         self._marked: Tensor | None = None
         self._writes: dict[str, int] = {}
         self._unread: list[_Comparison] = []
@@ -85,7 +86,8 @@ class Writes:
         if self._writes and (self._reports_any_change or (self._expects_swaps and not self._has_warned)):
             self._remembered += 1
             self._sums = self._compute_sums()
-            self._entries = self._copy_entries()
+            # On a GPU, an operator for each parameter would slow down scripts that never write.
+            self._entries = self._copy_entries() if self._sums.is_cpu or self._has_counted_write else None
 
     def measure(self) -> list[Any]:
         """Return numbers that change with the weights; they compare only until the end of the next step."""
@@ -109,7 +111,8 @@ class Writes:
         trained = self._get_trained()
         is_counted = {name: count_writes(trained[name]) != before for name, before in self._writes.items()}
         # Only the values tell a write from weights that were swapped in for a validation, and out again.
-        self._expects_swaps |= extrapolates or any(is_counted.values())
+        self._has_counted_write |= any(is_counted.values())
+        self._expects_swaps |= extrapolates or self._has_counted_write
         for name in filter(is_counted.get, is_counted) if self._sums is None else ():
             self._warn(name, self._steps, extrapolates)
             if is_last:
@@ -133,12 +136,11 @@ class Writes:
     def _find_changes(self, is_counted: list[bool]) -> Tensor:
         """Return whether each parameter has changed since `remember`, given whether PyTorch has counted a write."""
         assert self._sums is not None
-        assert self._entries is not None
         differ = self._compute_sums() != self._sums
-        if any(is_counted):
+        if any(is_counted) and self._entries is not None:
             differ |= self._copy_entries() != self._entries
-            if not self._reports_any_change:
-                differ &= torch.tensor(is_counted, device=differ.device)
+        if not self._reports_any_change:
+            differ &= torch.tensor(is_counted, device=differ.device)
         return differ
 
     def _warn(self, name: str, step: int, extrapolates: bool) -> None:
