@@ -102,6 +102,7 @@ def test_with_a_party_of_0_8_all_count_by_their_rows_and_are_told(world, masks):
     assert measure_error(gradients, rows @ find_first_gradients(case)) < 0.05
 
 
+@pytest.mark.integration
 @ALLOWS_WARNINGS  # the script can reach the server's model, which looks like its own moving average
 @pytest.mark.parametrize(("lengths", "keeps_sharing"), [((4, 4, 4), False), ((2, 4, 12), True)])
 def test_parties_with_alike_data_take_local_steps_only_if_their_denominators_are_similar(world, lengths, keeps_sharing):
