@@ -87,6 +87,7 @@ class Meetings:
         self._residuals: dict[tuple[str, int], Tensor] = {}
         self._has_masks = bool(method.summed)
         self._pooling = Pooling(host, adder, self._has_masks)
+        self._positions: dict[int, tuple[int, int]] = {}  # of each worker's last term
         self._last_loss = now  # when a connection has last ended, also with an earlier server
         self._needs_round = False
         self._round = (-inf, 0.0)  # the end of the last one, and its seconds
@@ -118,6 +119,8 @@ class Meetings:
         if term.topic == "count" and not 0 < term.numbers < MOST_COUNTS:
             raise InvalidMessage(f"a count of {term.numbers} numbers")
         received = Received(term, self._adder.read(worker, term, tensors), time)
+        if (position := term.position or term.place) is not None:
+            self._positions[worker] = position
         if not term.part:  # the worker has given up any earlier term
             self._drop_terms(worker)
         following = self._following.setdefault(worker, deque())
@@ -140,6 +143,7 @@ class Meetings:
     def leave(self, worker: int, now: float) -> None:
         """Drop the terms of a worker whose connection has ended."""
         self._drop_terms(worker)
+        self._positions.pop(worker, None)
         self._last_loss = now
         if worker in self.roll:
             self._left.setdefault(worker, now)
@@ -249,8 +253,7 @@ class Meetings:
             group = _select_like_oldest(group)
         outside = [each for each in self._list_active() if each not in group]
         silent = [each for each in outside if self._is_silent(each, term.place)]
-        coming = self._list_awaited(term, len(group)) + list(self._select("count", "pause"))
-        awaited = [each for each in outside if each in coming and each not in silent]
+        awaited = [each for each in self._list_coming(term, outside) if each not in silent]
         gone = self._count_absent({*group, *outside, *self._host.list_finished()})
         # With masks, there is no result without an absent party, so it is worth a longer wait.
         may_return = now < self._last_loss + (self.patience if self._has_masks else _RETURN_SECONDS)
@@ -261,6 +264,15 @@ class Meetings:
         if not self._has_masks:  # the parties are told of all rows that are missing
             absent += len(outside) - len(awaited)
         return self._pool(self._take(group), Attendance(absent, are_elsewhere))
+
+    def _list_coming(self, term: Term, outside: Collection[int]) -> list[int]:
+        """Return those of some workers that may still come to the validation of a term."""
+        if term.topic == "pool" or term.place is None:
+            coming = [*self._list_awaited(term, 0), *self._select("count", "pause")]
+            return [each for each in outside if each in coming]
+        # The steps of a latecomer say nothing of how far its script is, but its terms do.
+        stepping = self._select(*_OF_STEPS)
+        return [each for each in outside if self._positions.get(each, (0, 0)) <= term.place and each not in stepping]
 
     def _is_silent(self, worker: int, place: tuple[int, int] | None) -> bool:
         """Return whether a worker has no part in a validation, since it has Opacus or does not call `pool_metrics`."""

@@ -110,6 +110,8 @@ class PartiesServer(GuardedServer):
             self._expect_updates(worker, member)
             self._unmasking.upload_seconds.append(arrival.seconds)
             self._parties.receive(worker, header, tensors, arrival.time)
+            if header.place is not None and header.version == self.record.version:
+                self.choose_model(worker, header.place[0])  # for later parties, if this server has missed the pause
         if isinstance(header, Update) and header.has_ended:
             self._parties.dismiss(worker)
             if header.ending == "run" and not self._is_ended_by_party:
@@ -179,7 +181,8 @@ class PartiesServer(GuardedServer):
             model = map_tree(lambda each: each.clone(), dict(self.model.tensors))
             self._kept[self.record.version] = (self.record.model_copy(deep=True), model)
         if len(self._kept) > _KEPT_MODELS:
-            del self._kept[min(self._kept)]
+            furthest = self._paused.get(max(self._paused, default=0))  # which latecomers must not displace
+            del self._kept[min(self._kept.keys() - {furthest})]
 
     def note_validation(self, validation: Validation) -> str:
         """Pass a validation on, with its model."""
