@@ -148,7 +148,7 @@ def test_a_validated_model_is_exported_and_has_the_recorded_metrics(script, monk
 
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
-def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_best_model(script, request):
+def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_best_model(script):
     best = script.read_tensors("masked/best.safetensors")
     script.run_parties()
     epochs = party_results.read_epochs(Path())
@@ -167,7 +167,6 @@ def test_a_stopped_masked_run_of_parties_is_continued_to_its_end_and_keeps_its_b
     assert [line["values"] for line in lines] == [pytest.approx(epoch[0]["pooled"]) for epoch in epochs]
 
     # The parties skip ahead to the run's clock, and don't train the finished epochs again.
-    request.applymarker(pytest.mark.xfail(strict=True, reason="if all parties restart, their clock begins at 0"))
     steps = sum(epoch[0]["steps"] for epoch in epochs[: len(VALIDATIONS)])
     assert steps < BATCHES
 

@@ -437,7 +437,9 @@ class Meetings:
 
     def _describe_place(self, group: Group) -> dict[str, Any]:
         """Return the step and the clock of the parties that are furthest."""
-        return {name: max(getattr(each.term, name) for each in group.values()) for name in ("step", "clock")}
+        step = max(each.term.step for each in group.values())
+        clock = max(each.term.clock for each in group.values())
+        return {"step": step, "clock": max(clock, self._host.record.scripts.clock)}  # all parties may have restarted
 
     def _call_roll(self, group: Group) -> Waiting[None]:
         place = self._describe_place(group)
