@@ -136,7 +136,7 @@ def case_diloco_may_finish_its_rounds_as_a_server_does(folder):
 
 def case_lookahead_warns_of_writes_between_steps(folder):
     join()
-    writes = (nn.init.zeros_, lambda each: each.data[1, 1].zero_(), lambda each: each.detach().mul_(1))
+    writes = (nn.init.zeros_, lambda each: each.data[1, 1].zero_(), lambda each: each.detach().copy_(each.data.flip(0)))
     for steps, write in itertools.product((0, 2), writes):
         model, optimizer = create()
         with quorate.distributed(model, optimizer, "streaming_sgd", fragments=3, lookahead=1) as loop:
