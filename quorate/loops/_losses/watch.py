@@ -34,6 +34,10 @@ _HIDDEN = (
     " number, so each batch counts by its rows. With class weights or padding, the model is then not that of the pooled"
     f" data. Compute the loss outside that function, or {_CALL}; for a mean over rows, the denominator is `len(batch)`"
 )
+_NO_MEAN = (
+    "the loss is a sum that is not divided at the end, so each batch counts by its party's rows. If its terms were"
+    f" divided before, as by the sum of their weights, {_CALL}; otherwise, divide the sum by `len(batch)`"
+)
 _DIFFERENT = (
     "the loss adds means with different denominators, such as {first:.4g} and {second:.4g}, but a batch has only one"
     " weight, so the gradient is not that of the parties' joined batch. Divide each part's sum by the batch's rows"
@@ -277,6 +281,8 @@ class LossWatch:
         parts = steps.list_parts(tally.passes)
         if tally.is_hidden:
             self._warn_once(_HIDDEN)
+        elif tally.has_pass and not parts:
+            self._warn_once(_NO_MEAN)
         if self._lacks_rows:
             self._warn_once(_UNKNOWN_ROWS)
         self._compare_parts(parts, tally.last_parts)

@@ -245,3 +245,10 @@ def test_pytorch_is_as_before_when_the_last_watch_has_ended(model):
 def test_wrong_numbers_are_refused_on_one_machine_too(denominator, samples):
     with pytest.raises(QuorateError, match=r"denominator|samples"):
         quorate.set_denominator(denominator, samples=samples)
+
+
+def test_a_sum_whose_terms_were_divided_before_needs_its_denominator(model, start):
+    watch = start(model)
+    (compute_loss(model, reduction="none") / TOKENS).sum().backward()
+    with pytest.warns(QuorateWarning, match="not divided at the end"):
+        assert watch.take(0).density is None

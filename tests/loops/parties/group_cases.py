@@ -117,7 +117,7 @@ def case_each_metric_has_the_rows_of_the_parties_that_have_it(_):
         optimizer.step()
         with pytest.warns(QuorateWarning, match="model of its own") if not rank else nullcontext():
             assert all(map(math.isnan, quorate.pool_metrics(own, samples=rows).values()))
-        with loop.common(), pytest.warns(QuorateWarning, match="1 of 3 parties") if not rank else nullcontext():
+        with loop.averaged(), pytest.warns(QuorateWarning, match="1 of 3 parties") if not rank else nullcontext():
             pooled = quorate.pool_metrics(own, samples=rows)
     assert pooled == pytest.approx({"squares": 1425e30 / 850, "recall": 180 / 250, "auc": 0.9})
 
