@@ -213,7 +213,7 @@ def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_wor
     def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own):
         loop = nullcontext()
         loop._transport = SimpleNamespace(party=SimpleNamespace(own=own))
-        loop._script = SimpleNamespace()
+        loop._script = SimpleNamespace(has_own_model=bool)
         loop._has_server = False
         loop.settings = (chosen.steps, timeout, offload, audited, run)
         return loop

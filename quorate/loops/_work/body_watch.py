@@ -5,6 +5,7 @@ An observation only leads to a warning, and changes nothing.
 
 from __future__ import annotations
 
+import inspect
 import sys
 from collections import defaultdict
 from collections.abc import Sequence
@@ -156,8 +157,8 @@ class BodyWatch:
             if its_depth == depth and growth is not None and len(changes) > 1 and not is_kept_right:
                 grown[variable] = growth
         code = find_loop(frame)
+        local_names = (*frame.f_code.co_varnames, *frame.f_code.co_cellvars)
         if code is not None:
-            local_names = (*frame.f_code.co_varnames, *frame.f_code.co_cellvars)
             return explain_counts(code, grown, local_names, make_evaluator(frame))
         if self._weight.was_read:
             return []
@@ -166,6 +167,8 @@ class BodyWatch:
             f" multiply what it adds by `{WEIGHT}`"
         )
         counters = [each for each, growth in grown.items() if growth.increment and not growth.is_list]
+        if frame.f_code.co_flags & inspect.CO_GENERATOR:  # the loop that takes its items judges the global variables
+            counters = [each for each in counters if each.root in local_names]
         count = find_first_target(frame) if self._has_counts else ""
         names = [each.text for each in counters if each.text == each.root != count]
         return [Finding(f"`{each}`", problem, decides=True, needs_weight=True) for each in names]

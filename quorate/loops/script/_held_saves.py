@@ -1,17 +1,19 @@
-"""Keeps `torch.save` from replacing files while a restarted script repeats the epochs that its run has behind it.
+"""Keeps a restarted script from replacing its files while it repeats the epochs that its run has behind it.
 
 A script that saves its best model so far would replace that file by the first epoch's model, and reach the best one
-again only later. So each file is written beside its place, and only its last version takes that place. Whoever opens or
-moves the file before then gets what the script has saved, so the script notices no difference.
+again only later. So each new version of an earlier file is written beside it, and only the last one takes its place.
+Whoever reads or moves the file before then gets what the script has saved, so the script notices no difference.
 """
 
 from __future__ import annotations
 
+import builtins
+import io
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Callable
+from contextlib import ExitStack
 from contextvars import ContextVar
 from functools import cache, wraps
 from pathlib import Path
@@ -19,9 +21,17 @@ from typing import Any
 
 import torch
 
+from quorate.loops.script._hooks import replace_attributes
+
 _HOLDING: ContextVar[HeldSaves | None] = ContextVar("held_saves", default=None)
+_HOLDERS: set[HeldSaves] = set()  # of all threads
+_REPLACED = ExitStack()
 _USES_OF_FILES = frozenset(("open", "os.rename", "os.remove", "os.link"))
 _STARTS_OF_PROGRAMS = frozenset(("subprocess.Popen", "os.system"))
+_DELETED = (
+    "this script repeats the epochs that its run has behind it, and deletes `{path}`, which an earlier process has"
+    " saved. If that was its best model, the script saves it again when it comes to that epoch, so let it catch up"
+)
 
 
 def _resolve(file: Any) -> Path | None:
@@ -29,26 +39,39 @@ def _resolve(file: Any) -> Path | None:
 
 
 class HeldSaves:
-    """The files that the present thread has saved since `begin`."""
+    """The files that the present thread has saved since `begin`.
 
-    def __init__(self) -> None:
+    Args:
+        warn: Shows a warning.
+    """
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
         self._written: dict[Path, Path] = {}
+        self._own: set[Path] = set()  # files that this process has made
+        self._has_warned = False
 
     def begin(self) -> None:
-        """Hold back each save that would replace a file."""
-        _watch_files()
-        if not hasattr(torch.save, "holds_saves"):
-            torch.save = _wrap(torch.save)
+        """Hold back each save that would replace a file of an earlier process."""
+        if not _HOLDERS:
+            _replace_functions()
+        _HOLDERS.add(self)
         _HOLDING.set(self)
+
+    def _is_earlier(self, path: Path) -> bool:
+        return path not in self._own and path.is_file()
 
     def redirect(self, file: Any) -> Any:
         """Return where to write what the script saves to a file."""
         path = _resolve(file)
-        if path is None or not path.is_file() or not os.access(path.parent, os.W_OK):
+        if path is None or path in self._written.values():
             return file
-        if path not in self._written:
-            # The archive within the file is named after it, so the name stays.
-            self._written[path] = Path(tempfile.mkdtemp(prefix=".", dir=path.parent), path.name)
+        if not self._is_earlier(path) or not os.access(path.parent, os.W_OK):
+            self._own.add(path)
+            return file
+        # The archive within a file is named after it, so the name stays. The next process reuses a folder that is left.
+        self._written[path] = path.with_name(f".{path.name}.held") / path.name
+        self._written[path].parent.mkdir(exist_ok=True)
         return self._written[path]
 
     def note_event(self, event: str, arguments: tuple[Any, ...]) -> None:
@@ -60,40 +83,79 @@ class HeldSaves:
             paths = [each for each in map(_resolve, arguments[:2]) if each in self._written]
         for path in paths:
             self._release(path, keeps=True)
+        deleted = _resolve(arguments[0]) if event == "os.remove" and not self._has_warned else None
+        if deleted is not None and self._is_earlier(deleted):
+            self._has_warned = True
+            self._warn(_DELETED.format(path=deleted.name))
 
     def _release(self, path: Path, keeps: bool) -> None:
         written = self._written.pop(path)
-        if keeps and written.exists():
-            shutil.copymode(path, written)
-            written.replace(path)
-        shutil.rmtree(written.parent)
+        token = _HOLDING.set(None)
+        try:
+            if keeps and written.exists():
+                shutil.copymode(path, written)
+                written.replace(path)
+            shutil.rmtree(written.parent)
+        finally:
+            _HOLDING.reset(token)
 
     def end(self, keeps: bool) -> list[Path]:
         """Put the files into their places, or drop them; return the dropped ones."""
         if _HOLDING.get() is self:
             _HOLDING.set(None)
+        _HOLDERS.discard(self)
+        if not _HOLDERS:
+            _REPLACED.close()
         paths = list(self._written)
         for path in paths:
             self._release(path, keeps)
         return [] if keeps else paths
 
 
-def _wrap(save: Callable[..., None]) -> Callable[..., None]:
+def _redirect(file: Any) -> Any:
+    held = _HOLDING.get()
+    return file if held is None else held.redirect(file)
+
+
+def _wrap_save(save: Callable[..., None]) -> Callable[..., None]:
     @wraps(save)
     def save_or_hold(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
-        held = _HOLDING.get()
-        save(obj, f if held is None else held.redirect(f), *args, **kwargs)
+        save(obj, _redirect(f), *args, **kwargs)
 
-    save_or_hold.holds_saves = True  # type: ignore[attr-defined]
     return save_or_hold
 
 
+def _wrap_open(open_file: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(open_file)
+    def open_or_hold(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
+        return open_file(_redirect(file) if "w" in mode else file, mode, *args, **kwargs)
+
+    return open_or_hold
+
+
+def _wrap_rename(rename: Callable[..., None]) -> Callable[..., None]:
+    @wraps(rename)
+    def rename_or_hold(src: Any, dst: Any, **folders: Any) -> None:
+        rename(src, dst if folders else _redirect(dst), **folders)
+
+    return rename_or_hold
+
+
 @cache
-def _watch_files() -> None:
-    """Add the audit hook once, since Python can't remove it."""
+def _add_audit_hook() -> None:
+    """Add it once, since Python can't remove it."""
 
     def note_event(event: str, arguments: tuple[Any, ...]) -> None:
         if (held := _HOLDING.get()) is not None:
             held.note_event(event, arguments)
 
     sys.addaudithook(note_event)
+
+
+def _replace_functions() -> None:
+    """Follow the ways to replace a file, until `_REPLACED` is closed."""
+    _add_audit_hook()
+    _REPLACED.enter_context(replace_attributes(torch, save=_wrap_save(torch.save)))
+    _REPLACED.enter_context(replace_attributes(os, rename=_wrap_rename(os.rename), replace=_wrap_rename(os.replace)))
+    for module in (builtins, io):  # `pathlib` calls the second one
+        _REPLACED.enter_context(replace_attributes(module, open=_wrap_open(module.open)))

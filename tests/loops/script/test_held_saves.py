@@ -1,20 +1,23 @@
 from __future__ import annotations
 
+import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import torch
 
+from quorate.core.errors import QuorateWarning
+from quorate.loops._script_warnings import warn_in_script
 from quorate.loops.script._held_saves import HeldSaves
 
 
 @pytest.fixture
 def held(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(torch, "save", torch.save)
     torch.save("before", "best.pt")
-    held = HeldSaves()
+    held = HeldSaves(warn_in_script)
     held.begin()
     yield held
     held.end(keeps=False)
@@ -26,10 +29,26 @@ def load_elsewhere(path):
         return pool.submit(torch.load, path).result()
 
 
+def save_to_file_object(value, path):
+    with Path(path).open("wb") as file:
+        torch.save(value, file)
+
+
+def save_and_rename(value, path):
+    torch.save(value, "other.pt")
+    os.replace("other.pt", path)
+
+
+def save_and_copy(value, path):
+    torch.save(value, "other.pt")
+    shutil.copyfile("other.pt", path)
+
+
+@pytest.mark.parametrize("save", [lambda *both: torch.save(*both), save_to_file_object, save_and_rename, save_and_copy])
 @pytest.mark.parametrize(("keeps", "expected"), [(True, "second"), (False, "before")])
-def test_only_the_last_version_replaces_a_file(held, tmp_path, keeps, expected):
+def test_only_the_last_version_replaces_a_file(held, tmp_path, save, keeps, expected):
     for each in ("first", "second"):
-        torch.save(each, "best.pt")
+        save(each, "best.pt")
         assert load_elsewhere("best.pt") == "before"
     torch.save("new", "other.pt")
     assert load_elsewhere("other.pt") == "new"
@@ -43,3 +62,10 @@ def test_a_script_that_uses_its_file_gets_what_it_has_saved(held, copy):
     torch.save("first", "best.pt")
     copy("best.pt", "copy.pt")
     assert load_elsewhere("copy.pt") == "first"
+
+
+def test_deleting_an_earlier_file_gets_a_warning_and_deleting_a_new_one_none(held):
+    torch.save("first", "new.pt")
+    os.remove("new.pt")
+    with pytest.warns(QuorateWarning, match="deletes `best.pt`"):
+        os.remove("best.pt")

@@ -185,3 +185,10 @@ def test_the_workers_of_a_federation_train_in_each_epoch_of_an_endless_generator
     assert all(epoch[-1][0] == 9 for seen in results for epoch in seen)
     items = [item for seen in results for epoch in seen for _, item in epoch]
     assert len(items) == len(set(items))
+
+
+def test_the_count_of_a_loop_over_the_scripts_own_generator_gets_no_warning():
+    generator = "def forever(items):\n    while True:\n        yield from items\nbatches = forever(batches)\n"
+    seen, worker = run(generator + EPOCHS.format(leave="break"), load(1000))
+    assert [epoch[-1][0] for epoch in seen] == [9] * 4
+    assert not [each for each in worker.link.warnings if "counts too few" in each]

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext, suppress
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 from torch import Tensor
+from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from quorate.core.errors import RunError
 from quorate.core.terminal import escape_line
@@ -23,6 +25,7 @@ from quorate.loops.script._held_saves import HeldSaves
 from quorate.loops.script._watched import WatchedScript
 from quorate.programs._rounds.coding import read_model
 from quorate.programs._rounds.messages import Mean, Total
+from quorate.training._miniature import list_parameters
 
 _SERVER_GONE = "the run has ended, and its server does not answer"
 _OLD_FORM = "the server or a party has release 0.8, which can't pool {what}; upgrade it"
@@ -33,6 +36,9 @@ _MISSED_BEST = (
 _DROPPED_SAVES = (
     "this party could not repeat the validation of the run's best model, so `{path}` keeps what an earlier process has"
     " saved there"
+)
+_PERSONAL = (
+    "the other parties have made this validation before, when this party's personal layers had other weights than now"
 )
 _COMPRESSED = "; the server's copy of it is compressed, unless you validate within `with loop.common():`"
 
@@ -65,7 +71,10 @@ class Validator:
         self._shown: tuple[int, tuple[float, ...]] = (-1, ())  # the version and the fingerprint of the server's model
         self._best: dict[tuple[str, bool], float] = {}  # of the results that the script has got
         self._knows_best = True
-        self._saves = HeldSaves()
+        self._saves = HeldSaves(warn)
+        self._has_personal_layers = False
+        self.is_latecomer = False
+        """Whether the run had made steps before this process came."""
         self.lacks_result = False
         """Whether the script has missed a result that the others have got, and may decide otherwise than they do."""
 
@@ -89,7 +98,26 @@ class Validator:
             return clock.time, self._last_place[1] + 1
         return clock.time, 0
 
+    def join_late(self, stack: ExitStack) -> None:
+        """Prepare to repeat validations. Their results don't hold if another optimizer has trained layers since."""
+        self.is_latecomer = True
+        shared = set(map(id, self._parts.trained.values()))
+        thread = threading.get_ident()
+        clock = self._script.clock
+
+        def note_step(optimizer: Optimizer, *_: Any) -> None:
+            # Before the first pass, our own trials step copies of the optimizer.
+            if threading.get_ident() == thread and (clock.is_running or clock.made):
+                self._has_personal_layers |= shared.isdisjoint(map(id, list_parameters(optimizer)))
+
+        stack.enter_context(register_optimizer_step_post_hook(note_step))
+
     # The model to validate.
+
+    @property
+    def has_earlier_model(self) -> bool:
+        """Whether the last pause has brought a model."""
+        return self._team.gather(self._earlier is not None)[0] is True
 
     def pause(self, takes_model: bool = True) -> None:
         """Wait until the server's model has all parties' steps, once after a step.
@@ -105,11 +133,16 @@ class Validator:
         self._check_writes()
 
         async def ask(worker: PartyWorker) -> bool:
-            if not clock.is_behind:
+            if not (clock.is_behind or worker.is_over):
                 await worker.hand_in()
-            while not worker.is_over:
+            while not worker.is_over or self.is_latecomer:
                 place = self._find_place() if takes_model else None
-                answer = await self._sums.ask(worker, self._sums.make_term(worker, "pause", place=place), {})
+                try:
+                    answer = await self._sums.ask(worker, self._sums.make_term(worker, "pause", place=place), {})
+                except RunError:
+                    if worker.is_over:  # the server of a finished run may be gone
+                        break
+                    raise
                 if answer is None:
                     continue
                 total, packet = answer
@@ -149,7 +182,7 @@ class Validator:
         was_shown = script.shown.is_active
         if not was_shown:
             self._check_writes()
-            script.between_passes.show_model(lambda: script.shown.show(self._parts.set_aside))
+            script.between_passes.show_model(self._hold_weights)
         # The server may send a round or a whole model meanwhile, which must reach the worker's own weights.
         with script.shown.suspend():
             has_handed_in = not was_shown and not has_own_model
@@ -178,6 +211,12 @@ class Validator:
         if shares_gradients and not was_shown:
             return pooled._replace(note=pooled.note + _COMPRESSED)
         return pooled
+
+    @contextmanager
+    def _hold_weights(self) -> Iterator[None]:
+        """Keep the present weights in the model while a round changes the worker's own, unless the script writes."""
+        with self._script.shown.show(self._parts.set_aside), self._script.shown.keep_writes():
+            yield
 
     def _find_version(self, worker: PartyWorker, fingerprint: tuple[float, ...], has_handed_in: bool) -> int:
         """Return the version of the server's model that the script has validated; -1 if it has validated another.
@@ -236,6 +275,9 @@ class Validator:
     def _accept(self, total: Total, goal: tuple[str, bool] | None) -> Pooled:
         """Return what the script may learn of a total, and follow whether it knows the run's best result."""
         problem = escape_line(total.problem)
+        if total.is_past and self._has_personal_layers and not problem:
+            total = total.model_copy(update={"means": {}, "problem": _PERSONAL})
+            problem = _PERSONAL
         if goal is not None:
             problem = self._follow_best(total, goal) or problem
         self.lacks_result |= bool(problem) and (total.is_past or not total.problem)

@@ -268,6 +268,8 @@ class ServerTransport:
         stack.callback(self._party.close)
         stack.callback(self._party.validator.close)
         if self.party.own is not None:
+            if self._first_step:
+                self._party.validator.join_late(stack)
             self.party.count_rows()  # also after the run's end, since the script's epochs depend on that
             if self._settings.program != "auto" and not self.is_over:
                 self.party.warn_of_program(self._settings.program, self._model, steps_locally=True)
@@ -300,7 +302,7 @@ class ServerTransport:
         stack.callback(self._departure.close)
         self._run(self._worker.begin())
         if link.warning:
-            self.warn(f"this worker {link.warning}; it trains all the same, but at the run's learning rates")
+            self.warn(f"this worker {link.warning}; it trains all the same, and always at the run's learning rates")
         self._reports.begin()
         welcome = self._worker.averager.welcome
         if self._protections.has_noise:  # no server may choose its seeds
@@ -610,11 +612,22 @@ class ServerTransport:
 
     def show_between_passes(self, is_together: bool) -> AbstractContextManager[None]:
         """Return a context with the server's last model, if all processes of this worker can get it."""
-        if self.is_over or self._has_left or self._is_exchanging or (self._team.size > 1 and not is_together):
+        if self._has_left or self._is_exchanging or (self._team.size > 1 and not is_together):
             return nullcontext()
-        if not self._prepare_validation(may_wait=not self._has_left_pass):
+        if self.is_over:
+            if not self._fetch_earlier_model():
+                return nullcontext()
+        elif not self._prepare_validation(may_wait=not self._has_left_pass):
             return nullcontext()
         return self._script.shown.show(self._load_servers_model_on_all)
+
+    def _fetch_earlier_model(self) -> bool:
+        """Return whether a party has got the model of a validation that it has missed before the run's end."""
+        validator = self._party.validator
+        if not validator.is_latecomer or self._has_left_pass:
+            return False
+        validator.pause()
+        return validator.has_earlier_model
 
     def _prepare_validation(self, may_wait: bool) -> bool:
         """Return whether to show the server's model; with shared gradients, each party has a newer common one."""

@@ -213,6 +213,45 @@ def test_a_restarted_party_repeats_the_validations_with_their_weights_and_keeps_
     assert all(torch.load(f"best{party}.pt")["weight"].equal(best) for party in range(3))
 
 
+@MASKS
+def test_a_party_that_is_killed_after_the_last_validation_gets_all_results_again(world, masks):
+    validating = Validating(world, 3)
+
+    def validate(machine, model, epoch):
+        result = validating.validate(machine, model, epoch)
+        if machine is machines[0] and epoch == 2:
+            world.after(0, machine.kill)
+            restart(0, 1)
+            machine.sleep(1)
+        return result
+
+    machines, restart = start(world, validate, masks=masks, epochs=3)
+    *_, other, restarted = world.run()
+    validating.check_numbers()
+    validating.check_files()
+    assert restarted == other
+
+
+def test_a_restarted_party_with_a_personal_layer_gets_no_earlier_results(world):
+    losses = [0.5, 0.1, 0.4, 0.05]
+
+    def validate(machine, model, epoch):
+        head = torch.zeros(1, requires_grad=True)
+        head.grad = torch.ones(1)
+        torch.optim.SGD([head]).step()
+        if machine is machines[0] and epoch == 2:
+            world.after(0, machine.kill)
+            restart(0, 1)
+            machine.sleep(1)
+        return quorate.pool_metrics(loss=losses[epoch], samples=5)["loss"]
+
+    machines, restart = start(world, validate, epochs=4)
+    (other, _, restarted), text = read_warnings(world)
+    assert other == losses
+    assert restarted == pytest.approx([math.nan] * 3 + losses[3:], nan_ok=True)
+    assert "personal layers had other weights" in text
+
+
 def test_a_restarted_party_without_split_work_joins_the_next_validation(world):
     validating = Validating(world, 3)
 
@@ -271,6 +310,16 @@ def test_weights_that_the_script_swaps_in_are_not_taken_for_the_servers_model(wo
     validating.check_numbers()
     assert have_all_numbers(validating)
     assert not Path("run/best.safetensors").exists()
+
+
+def test_what_a_script_without_split_work_writes_after_a_validation_stays(world):
+    def validate(machine, model, epoch):
+        quorate.pool_metrics(loss=1.0, samples=5)
+        model.weight.data.fill_(100.0 if not epoch else model.weight.mean().item())
+        return model.weight.mean().item()
+
+    start(world, validate, loop_over="batches")
+    assert all(each[1] > 95 for each in world.run())  # six steps of 0.3 later
 
 
 @MASKS
