@@ -33,7 +33,7 @@ def warn_in_script(text: str) -> None:
         action = next((each for each, is_specific in filters if is_specific), "default")
     if action == "ignore":
         return
-    if action == "error":
+    if action == "error" and not is_silenced:  # Python would not raise either
         raise warning
     if is_silenced or not _would_python_show():
         _print_once(warning, frame)

@@ -69,8 +69,8 @@ def test_a_filter_that_names_our_category_or_text_hides_a_warning(own_filter, ig
     assert not capsys.readouterr().err
 
 
-def test_an_error_filter_for_our_category_raises_although_all_warnings_are_ignored_later():
+def test_a_warning_is_printed_and_not_raised_if_all_are_ignored_after_an_error_filter(capsys):
     with warnings.catch_warnings(action="error", category=QuorateWarning):
         warnings.filterwarnings("ignore")
-        with pytest.raises(QuorateWarning, match="a wrong sum"):
-            warn_in_script("a wrong sum")
+        warn_in_script("a wrong mean")
+    assert "a wrong mean" in capsys.readouterr().err

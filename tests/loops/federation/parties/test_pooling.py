@@ -22,7 +22,7 @@ from quorate.programs._rounds.messages import Total
 from tests.loops.federation.parties.scripts import INPUTS, make_rows
 from tests.loops.federation.parties.validations import HELD_OUT, CuriousServer, FolderWorld, Validating
 
-pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")]
 MASKS = pytest.mark.parametrize("masks", [False, True], ids=["plain", "masked"])
 
 
