@@ -398,6 +398,8 @@ class FederationClient(ReconnectingClient[dict[str, float | None]]):
     async def _upload(self, reply: ReplyHeader, start: int) -> None:
         """Send the reply's header, then its bytes in pieces from offset `start`; stop if a newer upload has begun."""
         assert self._store is not None
+        if self._uploading is not asyncio.current_task():  # the server has settled the reply, and its file is deleted
+            return
         start = min(start, reply.bytes)
         with suppress(ServerUnreachable):
             try:
