@@ -86,7 +86,7 @@ class Passes:
         self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
         self.place = transport.begin_clock()
-        self.draws = ValidationDraws(script, self.place.seed)
+        self.draws = ValidationDraws(script, self.place.seed, transport.warn)
         self.report = TimeReport(self._clock, transport)
         is_on_cpu = all(each.is_cpu for each in script.model.parameters())
         self.report.shares_cpu = is_on_cpu and count_local_ranks(1) > transport.shards

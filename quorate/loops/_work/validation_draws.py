@@ -9,23 +9,18 @@ when it leaves the branch or the iteration that has called `eval()`, and for the
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from traceback import walk_stack
 from types import FrameType
 
-from quorate.core.global_generators import states
 from quorate.core.library_files import is_library_file
 from quorate.core.prng import Rand
+from quorate.loops._work.late_draws import LateDraws, describe_generators
 from quorate.loops._work.lines import LineWatch
 from quorate.loops._work.source import LoopCode
 from quorate.loops._work.validation_code import ValidationCode
 from quorate.loops.script._module_calls import NextCall
 from quorate.loops.script._watched import WatchedScript
-
-
-def _describe_generators() -> object:
-    """Return a value that changes with each draw from a global generator."""
-    of_torch, of_numpy, of_python = states()
-    return of_torch.numpy().tobytes(), of_numpy[1].tobytes(), of_numpy[2:], of_python
 
 
 class ValidationDraws:
@@ -35,7 +30,7 @@ class ValidationDraws:
         seed: One that is equal on all processes.
     """
 
-    def __init__(self, script: WatchedScript, seed: int) -> None:
+    def __init__(self, script: WatchedScript, seed: int, warn: Callable[[str], None]) -> None:
         self._clock = script.clock
         self._between_passes = script.between_passes
         self._seed = seed
@@ -46,6 +41,7 @@ class ValidationDraws:
         """The `for` statement of the last pass."""
         self._lines = LineWatch(self._begin_line)
         self._call = NextCall()
+        self._late = LateDraws(warn)
         self._codes: dict[FrameType, ValidationCode] = {}
         self._first_states: object = None
         self._began_at = 0  # the steps before the present validation
@@ -65,12 +61,14 @@ class ValidationDraws:
         """Give the process its own random numbers back, and expect no further validation."""
         if self._position is not None:
             self._between_passes.restore_generators()
+            self._late.report()
         self._position = None
         self.release_script()
 
     def release_script(self) -> None:
         """Stop following the script's lines."""
         self._lines.stop()
+        self._late.forget()
         self._call.cancel()
         self._codes = {}
         self._prepares_batch = False
@@ -81,6 +79,8 @@ class ValidationDraws:
         if self._position is None or trains_on:
             return
         if is_training:
+            self._late.end_line()
+            self._late.report()
             self._between_passes.restore_generators()
             self.release_script()
         elif not self._between_passes.has_seeded:
@@ -88,7 +88,7 @@ class ValidationDraws:
             self._seed_generators()
             frames = [each for each, _ in walk_stack(sys._getframe()) if not is_library_file(each.f_code.co_filename)]
             self._codes = {each: ValidationCode(each, self.loop) for each in frames}
-            self._first_states = _describe_generators()
+            self._first_states = describe_generators()
             self._began_at = self._clock.made
             self._lines.start(frames)
             self._call.wait()
@@ -102,12 +102,13 @@ class ValidationDraws:
 
     def _has_validated(self) -> bool:
         """Return False while the script has only set the mode."""
-        return self._call.has_come or self._prepares_batch or _describe_generators() != self._first_states
+        return self._call.has_come or self._prepares_batch or describe_generators() != self._first_states
 
     def _begin_line(self, frame: FrameType) -> None:
         if self._clock.made > self._began_at:  # a step has ended the validation
             self.release_script()
             return
+        self._late.end_line()
         code = self._codes[frame]
         has_left_block = code.leave_blocks(frame.f_lineno)
         prepares_batch = frame.f_lineno in code.batch_lines
@@ -119,4 +120,7 @@ class ValidationDraws:
             self._seed_generators()
         self._prepares_batch = prepares_batch
         if has_left_block:
+            self._late.report()
             self.release_script()
+        elif not prepares_batch:
+            self._late.begin_line(frame)

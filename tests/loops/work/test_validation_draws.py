@@ -136,12 +136,56 @@ def run(text, rank):
         run_script(FUNCTIONS + dedent(text), names)
         worker._script.between_passes.close()
     assert sys.gettrace() is None
-    return names["validations"], names["batches"]
+    return names["validations"], names["batches"], [each for each in worker.link.warnings if "draws random" in each]
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_validations_are_equal_and_all_training_batches_differ(name):
-    (validations, batches), (other_validations, other_batches) = (run(SCRIPTS[name], rank) for rank in range(2))
+    validations, batches, warnings = run(SCRIPTS[name], 0)
+    other_validations, other_batches, _ = run(SCRIPTS[name], 1)
     assert validations
     assert validations == other_validations
     assert all(own != other for own, other in zip(batches, other_batches, strict=True))
+    assert not warnings or name == "several validations before train()"
+
+
+HIDDEN_DRAW = """
+    state = {{"batch": draw()}}
+    def prepare():
+        state["batch"] = draw()
+    for index in split(range(30)):
+        if index % 10 == 0:
+            evaluate()
+            {first}
+            {second}
+        train_on(state["batch"])
+"""
+
+
+@pytest.mark.parametrize("last", ["model.train()", "pass"])
+def test_a_draw_in_a_function_after_the_validation_gets_a_warning_with_its_line(last):
+    text = HIDDEN_DRAW.format(first="prepare()", second=last)
+    line = (FUNCTIONS + dedent(text)).lstrip().splitlines().index("        prepare()") + 1
+    (warning,) = run(text, 0)[2]
+    assert warning.startswith(f"line {line} draws random numbers")
+
+
+def test_following_that_warning_ends_it_and_gives_different_batches():
+    text = HIDDEN_DRAW.format(first="model.train()", second="prepare()")
+    _, batches, warnings = run(text, 0)
+    assert not warnings
+    assert set(batches).isdisjoint(run(text, 1)[1])
+
+
+def test_sampling_from_the_model_gets_no_warning():
+    text = """
+        for index in split(range(30)):
+            if index % 10 == 0:
+                model.eval()
+                for _ in range(3):
+                    model(torch.ones(1))
+                    validations.append(draw())
+                model.train()
+            train_on(draw())
+    """
+    assert not run(text, 0)[2]
