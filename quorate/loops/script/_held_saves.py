@@ -2,7 +2,7 @@
 
 A script that saves its best model so far would replace that file by the first epoch's model, and reach the best one
 again only later. So each new version of an earlier file is written beside it, and only the last one takes its place.
-Whoever reads or moves the file before then gets what the script has saved, so the script notices no difference.
+The script reads its new version from there. If it uses the file in another way, that version takes its place at once.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from functools import cache, wraps
 from pathlib import Path
 from typing import Any
 
+import safetensors.torch
 import torch
 
 from quorate.loops.script._hooks import replace_attributes
@@ -28,6 +29,14 @@ _HOLDERS: set[HeldSaves] = set()  # of all threads
 _REPLACED = ExitStack()
 _USES_OF_FILES = frozenset(("open", "os.rename", "os.remove", "os.link"))
 _STARTS_OF_PROGRAMS = frozenset(("subprocess.Popen", "os.system"))
+_LIMITS = (
+    "this party repeats the epochs that its run has behind it. Until it has caught up, its earlier files stay as they"
+    " are, unless compiled code other than `torch.save` and safetensors writes them, as in h5py"
+)
+_RELEASED = (
+    "this script repeats the epochs that its run has behind it, and moves `{path}`, appends to it, or starts a program"
+    " that may read it. That file therefore has an early epoch's version until the script has caught up, so let it"
+)
 _DELETED = (
     "this script repeats the epochs that its run has behind it, and deletes `{path}`, which an earlier process has"
     " saved. If that was its best model, the script saves it again when it comes to that epoch, so let it catch up"
@@ -43,10 +52,12 @@ class HeldSaves:
 
     Args:
         warn: Shows a warning.
+        log: Shows a line.
     """
 
-    def __init__(self, warn: Callable[[str], None]) -> None:
+    def __init__(self, warn: Callable[[str], None], log: Callable[[str], None]) -> None:
         self._warn = warn
+        self._log = log
         self._written: dict[Path, Path] = {}
         self._own: set[Path] = set()  # files that this process has made
         self._has_warned = False
@@ -55,6 +66,8 @@ class HeldSaves:
         """Hold back each save that would replace a file of an earlier process."""
         if not _HOLDERS:
             _replace_functions()
+        if self not in _HOLDERS:
+            self._log(_LIMITS)
         _HOLDERS.add(self)
         _HOLDING.set(self)
 
@@ -74,6 +87,11 @@ class HeldSaves:
         self._written[path].parent.mkdir(exist_ok=True)
         return self._written[path]
 
+    def locate(self, file: Any) -> Any:
+        """Return where to read what the script has last saved to a file."""
+        path = _resolve(file) if self._written else None
+        return str(self._written[path]) if path in self._written else file
+
     def note_event(self, event: str, arguments: tuple[Any, ...]) -> None:
         """Write the files that the script is about to use, given an audit event of Python."""
         paths = []
@@ -83,6 +101,8 @@ class HeldSaves:
             paths = [each for each in map(_resolve, arguments[:2]) if each in self._written]
         for path in paths:
             self._release(path, keeps=True)
+            if event != "os.remove":
+                self._warn(_RELEASED.format(path=path.name))
         deleted = _resolve(arguments[0]) if event == "os.remove" and not self._has_warned else None
         if deleted is not None and self._is_earlier(deleted):
             self._has_warned = True
@@ -117,6 +137,11 @@ def _redirect(file: Any) -> Any:
     return file if held is None else held.redirect(file)
 
 
+def _locate(file: Any) -> Any:
+    held = _HOLDING.get()
+    return file if held is None else held.locate(file)
+
+
 def _wrap_save(save: Callable[..., None]) -> Callable[..., None]:
     @wraps(save)
     def save_or_hold(obj: Any, f: Any, *args: Any, **kwargs: Any) -> None:
@@ -125,10 +150,21 @@ def _wrap_save(save: Callable[..., None]) -> Callable[..., None]:
     return save_or_hold
 
 
+def _wrap_load(load: Callable[..., Any]) -> Callable[..., Any]:
+    def load_held(f: Any, *args: Any, **kwargs: Any) -> Any:
+        return load(_locate(f), *args, **kwargs)
+
+    return load_held
+
+
 def _wrap_open(open_file: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(open_file)
     def open_or_hold(file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        return open_file(_redirect(file) if "w" in mode else file, mode, *args, **kwargs)
+        if "w" in mode:
+            file = _redirect(file)
+        elif "r" in mode:
+            file = _locate(file)
+        return open_file(file, mode, *args, **kwargs)
 
     return open_or_hold
 
@@ -155,7 +191,11 @@ def _add_audit_hook() -> None:
 def _replace_functions() -> None:
     """Follow the ways to replace a file, until `_REPLACED` is closed."""
     _add_audit_hook()
-    _REPLACED.enter_context(replace_attributes(torch, save=_wrap_save(torch.save)))
+    _REPLACED.enter_context(replace_attributes(torch, save=_wrap_save(torch.save), load=_wrap_load(torch.load)))
+    # Its functions look these up when they are called, so that also holds for those that the script has imported.
+    tensors: Any = safetensors.torch
+    write = _wrap_save(tensors.serialize_file)
+    _REPLACED.enter_context(replace_attributes(tensors, serialize_file=write, safe_open=_wrap_load(tensors.safe_open)))
     _REPLACED.enter_context(replace_attributes(os, rename=_wrap_rename(os.rename), replace=_wrap_rename(os.replace)))
     for module in (builtins, io):  # `pathlib` calls the second one
         _REPLACED.enter_context(replace_attributes(module, open=_wrap_open(module.open)))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 
 from quorate.core.errors import QuorateWarning
 from quorate.loops._script_warnings import warn_in_script
@@ -17,7 +18,7 @@ from quorate.loops.script._held_saves import HeldSaves
 def held(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     torch.save("before", "best.pt")
-    held = HeldSaves(warn_in_script)
+    held = HeldSaves(warn_in_script, print)
     held.begin()
     yield held
     held.end(keeps=False)
@@ -57,10 +58,34 @@ def test_only_the_last_version_replaces_a_file(held, tmp_path, save, keeps, expe
     assert sorted(each.name for each in tmp_path.iterdir()) == ["best.pt", "other.pt"]
 
 
-@pytest.mark.parametrize("copy", [shutil.copyfile, shutil.move, lambda a, b: torch.save(torch.load(a), b)])
-def test_a_script_that_uses_its_file_gets_what_it_has_saved(held, copy):
-    torch.save("first", "best.pt")
+@pytest.mark.parametrize(
+    "copy",
+    [
+        shutil.copyfile,
+        lambda a, b: torch.save(torch.load(a), b),
+        lambda a, b: torch.save(torch.load(a, mmap=True), b),
+        lambda a, b: Path(b).write_bytes(Path(a).read_bytes()),
+    ],
+)
+def test_a_script_reads_what_it_has_saved_while_the_file_stays(held, copy):
+    torch.save(torch.ones(3), "best.pt")
     copy("best.pt", "copy.pt")
+    assert load_elsewhere("copy.pt").tolist() == [1, 1, 1]
+    assert load_elsewhere("best.pt") == "before"
+
+
+def test_safetensors_are_held_and_read_back(held):
+    save_file({"weight": torch.ones(2)}, "best.pt")
+    assert load_file("best.pt")["weight"].tolist() == [1, 1]
+    assert load_elsewhere("best.pt") == "before"
+    held.end(keeps=True)
+    assert load_file("best.pt")["weight"].tolist() == [1, 1]
+
+
+def test_moving_a_held_file_moves_its_new_version_with_a_warning(held):
+    torch.save("first", "best.pt")
+    with pytest.warns(QuorateWarning, match="moves `best.pt`"):
+        shutil.move("best.pt", "copy.pt")
     assert load_elsewhere("copy.pt") == "first"
 
 

@@ -93,7 +93,7 @@ class FederatedParty(ServerSums):
         self._exchanges: list[_Exchange] = []
         self._scalers: list[Any] = []
         self._has_begun_step = False
-        self.validator = Validator(self, script, parts, team, transport.warn)
+        self.validator = Validator(self, script, parts, team, transport.warn, transport.log)
         self.get_position = lambda: self.validator.position
         self._gain = 1.0
 

@@ -54,7 +54,13 @@ class Validator:
     """
 
     def __init__(
-        self, sums: ServerSums, script: WatchedScript, parts: ModelParts, team: Team, warn: Callable[[str], None]
+        self,
+        sums: ServerSums,
+        script: WatchedScript,
+        parts: ModelParts,
+        team: Team,
+        warn: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._sums = sums
         self._script = script
@@ -71,7 +77,7 @@ class Validator:
         self._shown: tuple[int, tuple[float, ...]] = (-1, ())  # the version and the fingerprint of the server's model
         self._best: dict[tuple[str, bool], float] = {}  # of the results that the script has got
         self._knows_best = True
-        self._saves = HeldSaves(warn)
+        self._saves = HeldSaves(warn, log)
         self._has_personal_layers = False
         self.is_latecomer = False
         """Whether the run had made steps before this process came."""

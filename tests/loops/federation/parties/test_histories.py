@@ -188,3 +188,4 @@ def test_all_parties_end_with_one_model_and_right_metrics(seed, monkeypatch, tmp
         history.validating.check_agreement()
     if server is not None:
         server.check(world, history.validating.list_secrets())
+        server.check_steps(history.rows)

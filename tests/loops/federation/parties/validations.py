@@ -164,12 +164,14 @@ class Validating:
 
 
 class CuriousServer:
-    """Keeps all that a masked run's servers can read of counts and validations, and ignores which of it is valid."""
+    """Keeps all that a masked run's servers can read of counts, steps and validations, whether it is valid or not."""
 
     def __init__(self, monkeypatch):
         self.numbers = set()
         self.counted = set()
         """The number of parties in each count."""
+        self.steps = []
+        """For each sum of gradients, its number of terms, and the numbers that depend on the parties' weights."""
         add, open_sum = Adder.add, Unmasking.open_sum
         topics = {}
 
@@ -181,10 +183,12 @@ class CuriousServer:
 
         def open_and_keep(unmasking, uploads, *arguments):
             opened = yield from open_sum(unmasking, uploads, *arguments)
-            topic, _ = topics.get(id(next(iter(uploads.values()), None)), (None, None))
+            topic, received = topics.get(id(next(iter(uploads.values()), None)), (None, None))
             if isinstance(opened, Opened) and topic == "count":
                 self.counted.add(len(opened.workers))
                 self.numbers.update(decode_numbers(opened.words[0]).tolist())
+            if isinstance(opened, Opened) and topic == "step" and received.term.entries:
+                self.steps.append((len(opened.workers), decode_numbers(opened.words[0])[:3].tolist()))
             if isinstance(opened, Opened) and topic == "tally":
                 self._read_words(opened.words[0].tolist())
             return opened
@@ -214,3 +218,12 @@ class CuriousServer:
         differences = held[:, None] - held
         assert not [each for each in secrets if (differences - each).abs().min() < 1e-9]
         assert len(self.counted) <= 1
+
+    def check_steps(self, sizes):
+        """No sum of a step shows a party's share of the rows, neither with that party nor without it."""
+        weights = [len(sizes) * each / sum(sizes) for each in sizes]
+        secrets = [each for weight in weights if weight % 1 for each in (weight, len(sizes) - weight)]
+        for terms, numbers in self.steps:
+            assert terms >= 3
+            assert numbers[0] == terms
+            assert not [each for each in secrets for number in numbers if abs(number - each) < 1e-7]
