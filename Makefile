@@ -68,13 +68,14 @@ test: $(READY)
 
 test-all: test test-integration test-flower test-release test-bounds
 
-# These tests wait for the processes that they start, so three share two cores.
+# These tests wait for the processes that they start, so three share two cores. They include one of seven parts of the
+# slow tests, which the commit chooses unless PART names it.
 test-integration: $(READY) $(VENV)/.openfhe
-	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(FLOWER_TESTS:%=--ignore %)
+	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier rest $(PART:%=--part %) $(FLOWER_TESTS:%=--ignore %)
 
-# The long tests for which CI has no time.
+# All slow tests, or one part of them: make test-release PART=3
 test-release: $(READY) $(VENV)/.openfhe
-	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier release $(FLOWER_TESTS:%=--ignore %)
+	$(TESTING) $(BIN)/pytest $(PYTEST_FLAGS) -n 3 --dist worksteal --tier release $(PART:%=--part %) $(FLOWER_TESTS:%=--ignore %)
 
 # tests/gpu on the real GPUs of this machine; the other targets run these tests on emulated ones.
 test-gpu: $(READY)

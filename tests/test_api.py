@@ -29,6 +29,7 @@ def blobs():
     return quorate.Task(lambda: nn.Linear(4, 3), nn.functional.cross_entropy, data, data)
 
 
+@pytest.mark.integration
 def test_a_run_is_an_object_with_the_results_of_its_folder(tmp_path):
     made = quorate.run("first_run", simulate=2, program=SHORT, record={"evaluate": 4}, out=tmp_path / "run")
     held = run_folder.read(tmp_path / "run")
@@ -42,6 +43,7 @@ def test_a_run_is_an_object_with_the_results_of_its_folder(tmp_path):
     assert "<svg" in made._repr_html_()
 
 
+@pytest.mark.integration
 def test_python_and_the_command_line_give_the_same_parameters(tmp_path):
     path = write_recipe(tmp_path)
     recipe = quorate.runs.recipe.recipe.load(path)
@@ -49,6 +51,7 @@ def test_python_and_the_command_line_give_the_same_parameters(tmp_path):
     assert quorate.simulate(path, 3, out=tmp_path / "other").result["parameters_sha256"] == expected
 
 
+@pytest.mark.integration
 def test_a_task_needs_no_recipe(tmp_path):
     made = quorate.run(blobs(), simulate=2, program=SHORT, out=tmp_path / "run")
     assert made.result["steps"] == 12
@@ -57,6 +60,7 @@ def test_a_task_needs_no_recipe(tmp_path):
     assert run_folder.read(tmp_path / "named")["task"] == "tests.test_api:blobs"
 
 
+@pytest.mark.slow
 def test_loading_an_in_memory_task_from_another_process_explains_why_it_fails(tmp_path):
     quorate.run(blobs(), simulate=2, program=SHORT, out=tmp_path / "run")
     code = f"import quorate; quorate.load({str(tmp_path / 'run')!r}).model"
@@ -64,6 +68,7 @@ def test_loading_an_in_memory_task_from_another_process_explains_why_it_fails(tm
     assert "was an object in the memory of the program that started it" in ended.stderr
 
 
+@pytest.mark.slow
 def test_recipes_are_compared_and_swept_by_several_seeds(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = {"simulate": 2, "program": SHORT, "processes": 1}
@@ -105,6 +110,7 @@ def test_the_package_lists_its_public_names():
         _ = quorate.runn
 
 
+@pytest.mark.integration
 def test_a_function_is_called_at_each_evaluation(tmp_path):
     found = []
     quorate.run(

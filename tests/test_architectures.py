@@ -31,6 +31,7 @@ def test_eight_recipes_differ_only_in_their_program():
     assert all(table == tables[0] for table in tables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)
 def test_each_learns_on_the_described_cluster(path, tmp_path):
     recipe = runs.load_recipe(short(path, tmp_path, 120), None, None, CLUSTER)
@@ -43,6 +44,7 @@ def test_each_learns_on_the_described_cluster(path, tmp_path):
     assert done["bytes"] > 0
 
 
+@pytest.mark.slow
 def test_recipes_are_compared_by_time_and_traffic_to_a_target(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     recipes = [short(path, tmp_path, 25) for path in READY]

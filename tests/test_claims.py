@@ -18,6 +18,7 @@ from benchmarks.claims.communication import gaussiank_points_lost
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("shared_tensors")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "verdict"),
     [
@@ -36,6 +37,7 @@ def test_quick_form_meets_its_criterion(name, verdict):
     assert CLAIMS[name].judge(outcome) == verdict
 
 
+@pytest.mark.slow
 @pytest.mark.data("mnist/train-images-idx3-ubyte.gz")
 @pytest.mark.usefixtures("data_folder")
 def test_fedavg_needs_no_more_rounds_than_published():
@@ -43,17 +45,20 @@ def test_fedavg_needs_no_more_rounds_than_published():
     assert outcome.holds, outcome
 
 
+@pytest.mark.slow
 def test_bounded_staleness_helps_against_random_delays_but_not_against_an_always_slow_worker():
     outcome = CLAIMS["staleness"].measure(True)
     assert outcome.holds, outcome
     assert outcome.condition == "on the simulator, if delays are temporary"
 
 
+@pytest.mark.slow
 def test_gaussiank_loses_less_than_two_points():
     """This keeps the gap to uncompressed training from growing. It does not test the paper's claim."""
     assert gaussiank_points_lost() < 2
 
 
+@pytest.mark.slow
 def test_split_inference_is_forecast_to_beat_the_best_single_machine_with_int8():
     outcome = CLAIMS["split_inference"].measure(True)
     assert outcome.holds, outcome

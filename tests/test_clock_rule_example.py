@@ -33,6 +33,7 @@ def make_training():
     return Training(task, iid, WORKERS, Rand(0))
 
 
+@pytest.mark.integration
 def test_the_plain_loop_has_the_factors_of_the_product():
     training = make_training()
     factors = []
@@ -62,6 +63,7 @@ def test_the_plain_loop_has_the_factors_of_the_product():
         assert found == pytest.approx((gain, stretch), rel=1e-4)
 
 
+@pytest.mark.integration
 def test_the_example_is_short_and_ends_sooner_with_as_good_a_model(capsys):
     with torch.random.fork_rng():
         EXAMPLE["main"]()

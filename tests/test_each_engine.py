@@ -63,6 +63,7 @@ def train_plainly(task_file):
     return dict(model.state_dict())
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 @pytest.mark.parametrize("copied", [pytest.param("commands", marks=pytest.mark.engine_run), "none"])
 @pytest.mark.parametrize("engine", ENGINES)

@@ -12,6 +12,7 @@ from tests.commands import READY, call, metrics, result, write_recipe
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.parametrize(
     ("ready", "size", "changes"),
@@ -65,6 +66,7 @@ def test_the_command_line_gives_the_same_bits_on_either_engine(monkeypatch, capf
     assert all((one[name] == other[name]).all() for name in one)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", READY)
 def test_the_interval_of_checkpoints_changes_no_bit(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, ready=ready))
@@ -73,6 +75,7 @@ def test_the_interval_of_checkpoints_changes_no_bit(ready, tmp_path):
     assert one["parameters_sha256"] == other["parameters_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 def test_parameters_that_two_stages_share_have_the_same_bits_on_real_workers(tmp_path):
     (tmp_path / "own.py").write_text("from tests.programs.pipelines import transformer as task\n")

@@ -24,6 +24,7 @@ def run(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
+@pytest.mark.integration
 def test_a_user_defined_task_is_learned(tmp_path):
     for name in ("own_task.py", "own_task.toml"):
         shutil.copy(EXAMPLES / name, tmp_path)
@@ -33,6 +34,7 @@ def test_a_user_defined_task_is_learned(tmp_path):
     assert float(found[1]) >= 0.95
 
 
+@pytest.mark.integration
 def test_a_user_defined_algorithm_runs_and_with_no_weight_is_federated_averaging(tmp_path):
     shutil.copy(EXAMPLES / "own_algorithm.py", tmp_path)
     own = (EXAMPLES / "own_algorithm.toml").read_text()
@@ -59,11 +61,13 @@ def on_two_processes(words: list[str], folder: Path) -> None:
     assert all(float(accuracy) > 0.9 for _, accuracy, _ in ranks)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_user_defined_loop_trains_one_model_on_two_processes(tmp_path):
     on_two_processes([str(EXAMPLES / "own_loop.py")], tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("buckets", [[], ["several"]])
 def test_a_ddp_script_gains_a_codec_by_two_changed_lines(buckets, tmp_path):
@@ -72,6 +76,7 @@ def test_a_ddp_script_gains_a_codec_by_two_changed_lines(buckets, tmp_path):
     assert [line[-3:] for line in marked] == ["# 1", "# 2"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_private_prediction_example_reveals_classes_to_rank_0_only(tmp_path):
     script = str(EXAMPLES / "private_prediction.py")
@@ -81,6 +86,7 @@ def test_private_prediction_example_reveals_classes_to_rank_0_only(tmp_path):
     assert float(accuracy) > 0.85
 
 
+@pytest.mark.slow
 def test_a_plain_loop_leaves_a_proof_that_is_accepted(tmp_path):
     run([str(EXAMPLES / "proof.py")], tmp_path)
     checked = ["-m", "quorate", "proof", "verify", "proof", f"{EXAMPLES / 'proof.py'}:agreed", "--nonce", "c0ffee"]
@@ -92,6 +98,7 @@ def test_examples_are_short():
         assert len(path.read_text().splitlines()) <= 40, path.name
 
 
+@pytest.mark.slow
 def test_camera_example_predicts_with_and_without_the_cloud(tmp_path):
     printed = run([str(EXAMPLES / "camera.py")], tmp_path)
     assert (printed.count("│ cloud "), printed.count("│ device ")) == (8, 8)

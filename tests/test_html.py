@@ -43,6 +43,7 @@ class Parsed(HTMLParser):
         self.text += "" if self.cdata_elem else data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_names_of_users_are_escaped(page, tmp_path):
     plain_name, parsed = "_plain_name", []
@@ -77,6 +78,7 @@ def test_tags_in_strings_are_found(source):
     assert find_tags(source)
 
 
+@pytest.mark.integration
 def test_no_tag_is_built_from_strings():
     sources = {str(path.relative_to(ROOT)): path.read_text() for path in ROOT.rglob("*.py")}
     found = {file: lines for file, source in sources.items() if TAG.search(source) and (lines := find_tags(source))}

@@ -131,6 +131,7 @@ def test_files_are_found():
     )
 
 
+@pytest.mark.integration
 def test_benchmarks_recipes_and_examples_import_modules_that_are_there():
     files = [path for each in ("benchmarks", "examples", "recipes") for path in (ROOT.parent / each).rglob("*.py")]
     missing = []
@@ -144,6 +145,7 @@ def test_benchmarks_recipes_and_examples_import_modules_that_are_there():
     assert not missing
 
 
+@pytest.mark.integration
 def test_programs_use_no_engine_clock_or_global_rng():
     forbidden = ("quorate.engines", "asyncio", "time", "random", "threading", "torch.distributed", "numpy")
     assert offenders("programs/", forbidden) == []
@@ -153,6 +155,7 @@ def test_programs_use_no_engine_clock_or_global_rng():
     ] == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("prefixes", "forbidden"),
     [
@@ -217,6 +220,7 @@ def test_the_report_reads_folders_only():
     assert [each for each in strange if each[1] not in ("quorate", "quorate.core")] == []
 
 
+@pytest.mark.integration
 def test_async_functions_appear_only_in_allowed_modules():
     found = [
         file
@@ -226,10 +230,12 @@ def test_async_functions_appear_only_in_allowed_modules():
     assert [file for file in found if not file.startswith(MAY_WAIT)] == []
 
 
+@pytest.mark.integration
 def test_only_federations_across_machines_run_an_event_loop():
     assert [each for each in offenders("", ("asyncio",)) if not each[0].startswith(MAY_LOOP)] == []
 
 
+@pytest.mark.integration
 def test_global_torch_rng_is_seeded_only_in_allowed_modules():
     seeding = {"torch.manual_seed", "torch.random.manual_seed", "torch.seed", "torch.set_rng_state"}
     seeding |= {"torch.random.fork_rng", "torch.default_generator.manual_seed"}
@@ -242,6 +248,7 @@ def test_every_module_has_a_docstring():
     ] == []
 
 
+@pytest.mark.integration
 def test_nothing_is_unpickled_or_evaluated():
     # Between a process and those that it has started itself, over a pair of sockets or a pipe without a name.
     assert offenders("", ("pickle", "cloudpickle", "dill", "marshal", "shelve")) == [
@@ -287,11 +294,13 @@ def test_applications_do_not_import_one_another():
     assert [(file, to) for file, own, to in found if own != to and {own, to} <= set(APPLICATIONS)] == []
 
 
+@pytest.mark.integration
 def test_the_package_imports_no_module_by_an_old_path():
     found = {(file, module) for file, tree in parse_package().items() for module in imported(tree)}
     assert sorted(each for each in found if each[1].startswith("quorate.") and find_new_path(each[1])) == []
 
 
+@pytest.mark.integration
 def test_there_are_no_import_cycles():
     """Annotations and `import_module` count, too; `from package import module` is one of the module."""
     modules = {
@@ -418,6 +427,7 @@ def test_serving_and_placing_name_no_task():
     assert {file for file, _ in found} == {"serving/endpoint/tasks/language_model.py"}
 
 
+@pytest.mark.integration
 def test_recorder_and_program_are_constructed_only_in_open_run():
     calling = ("RunRecorder", "Program")
     found = {
@@ -429,6 +439,7 @@ def test_recorder_and_program_are_constructed_only_in_open_run():
     assert found == {("runs/open_run.py", name) for name in calling}
 
 
+@pytest.mark.integration
 def test_a_plain_simulation_loads_few_files(tmp_path):
     script = (
         "import sys; from pathlib import Path; from quorate.runs import run; print(*sys.modules)\n"

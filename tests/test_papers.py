@@ -14,6 +14,7 @@ READY = sorted((RECIPES / "papers").glob("*.toml"))
 PAPERS = {name: list(paths) for name, paths in groupby(READY, lambda path: "_".join(path.stem.split("_")[:2]))}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("paper", PAPERS)
 def test_the_recipes_of_a_paper_have_the_same_task_machines_and_attack(paper):
     recipes = [load(path) for path in PAPERS[paper]]

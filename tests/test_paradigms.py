@@ -21,6 +21,7 @@ def test_task_partition_seed_and_machines_are_the_same():
         assert all(table[key] == tables[0][key] for table in tables), key
 
 
+@pytest.mark.integration
 def test_the_same_ten_participants_have_the_same_samples():
     trainings = [(recipe := load(path)).training(recipe.workers, None) for path in READY]
     assert {len(training.shards) for training in trainings} == {10}
@@ -28,6 +29,7 @@ def test_the_same_ten_participants_have_the_same_samples():
         assert all(torch.equal(shard, shards[0]) for shard in shards)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)
 def test_all_recipes_train_for_the_same_number_of_epochs(path):
     recipe = load(path)

@@ -32,6 +32,7 @@ def short(name: str) -> str:
     return tomli_w.dumps(whole)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize("name", NAMES)
@@ -42,6 +43,7 @@ def test_a_script_is_trained_by_a_recipe_on_all_engines(tmp_path, name):
     assert results[0]["metrics"] == pytest.approx(results[1]["metrics"])
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("name", NAMES)
 def test_a_script_s_own_loop_runs_on_two_processes_with_two_lines_more(tmp_path, name):

@@ -26,6 +26,7 @@ def test_each_takes_as_many_samples_in_a_step():
     assert {each["batch"] * (1 if each["name"] == "pipeline" else 4) for each in programs.values()} == {32}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 def test_a_pipeline_takes_less_time_than_data_parallelism_with_the_same_codec(tmp_path):
     folder, seconds = write(tmp_path, A="To be, or not to be. " * 200), dict[str, float]()

@@ -18,23 +18,19 @@ TESTS = """
 import pytest
 
 def test_quick(): pass
-def test_listed(): pass
-@pytest.mark.parametrize("size", [1, 1000])
-def test_sizes(size): pass
+@pytest.mark.integration
+def test_longer(): pass
 @pytest.mark.processes
 def test_process(): pass
 @pytest.mark.processes
 @pytest.mark.engine_run
 def test_engine(): pass
 @pytest.mark.slow
-def test_slow(): pass
-@pytest.mark.slow
-def test_long(): pass
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(40))
 def test_seeds(seed): pass
-@pytest.mark.release
-def test_marked(): pass
+@pytest.mark.promise
+@pytest.mark.parametrize("size", [1, pytest.param(1000, marks=pytest.mark.slow)])
+def test_promise(size): pass
 def test_gpu(): pytest.skip("needs a GPU")
 @pytest.mark.xfail
 def test_known(): assert False
@@ -47,9 +43,6 @@ def project(tmp_path):
     shutil.copy(tiers.__file__, tmp_path / "conftest.py")
     (tmp_path / "pytest.ini").write_text("[pytest]\n")
     (tmp_path / "test_a.py").write_text(TESTS)
-    (tmp_path / "integration.txt").write_text("# header\ntest_a.py::test_listed\ntest_a.py::test_sizes[1000]\n")
-    listed = ("long", "seeds", "seeds[7]", "quick")
-    (tmp_path / "release.txt").write_text("".join(f"test_a.py::test_{each}\n" for each in listed))
     (tmp_path / "allowed_skips.toml").write_text(ALLOWED)
     return tmp_path
 
@@ -60,18 +53,32 @@ def run_pytest(folder, *words):
     return done.returncode, done.stdout
 
 
+def collect(folder, *words):
+    return set(re.findall(r"^test_a.py::test_(\S+)$", run_pytest(folder, "--collect-only", "-q", *words)[1], re.M))
+
+
 @pytest.mark.processes
-@pytest.mark.parametrize(
-    ("tier", "expected"),
-    [
-        ("quick", {"quick", "sizes[1]", "engine", "gpu", "known"}),
-        ("rest", {"listed", "sizes[1000]", "process", "slow", "seeds[0]"}),
-        ("release", {"long", "marked", *(f"seeds[{seed}]" for seed in range(1, 8))}),
-    ],
-)
-def test_each_test_is_in_one_tier(project, tier, expected):
-    _, out = run_pytest(project, "--tier", tier, "--collect-only", "-q")
-    assert set(re.findall(r"^test_a.py::test_(\S+)$", out, re.MULTILINE)) == expected
+def test_each_test_is_in_one_tier_and_each_slow_one_in_one_part(project):
+    slow = {f"seeds[{seed}]" for seed in range(40)}
+    always = {"longer", "process", "promise[1]", "promise[1000]"}
+    assert collect(project, "--tier", "quick") == {"quick", "engine", "gpu", "known"}
+    assert collect(project, "--tier", "release") == slow
+    third = {each for each in slow if tiers.find_part(f"test_a.py::test_{each}") == 3}
+    assert 0 < len(third) < 15
+    assert collect(project, "--tier", "release", "--part", "3") == third
+    assert collect(project, "--tier", "rest", "--part", "3") == always | third
+    assert {tiers.find_part(each) for each in slow} == set(range(1, 8))
+
+
+@pytest.mark.processes
+def test_the_commit_chooses_the_part_and_the_run_says_how_to_repeat_it(project):
+    git = ["git", "-c", "user.name=Test", "-c", "user.email=test@example.org"]
+    subprocess.run([*git, "init", "--quiet"], cwd=project, check=True)
+    subprocess.run([*git, "commit", "--quiet", "--allow-empty", "--message", "First"], cwd=project, check=True)
+    part = int(subprocess.check_output([*git, "rev-parse", "HEAD"], cwd=project), 16) % 7 + 1
+    _, out = run_pytest(project, "--tier", "rest", "-n", "1", "-v")
+    assert f"make test-release PART={part}" in out
+    assert {tiers.find_part(each) for each in re.findall(r"PASSED (\S+seeds\S+)", out)} == {part}
 
 
 @pytest.mark.processes
@@ -83,20 +90,6 @@ def test_a_skip_that_is_not_listed_fails_the_run(project, workers):
     status, out = run_pytest(project, "--strict-skips", "-n", workers)
     assert status == 1
     assert "\ntest_b.py: needs absent\ntest_c.py::test_gpu: needs a GPU\nhint:" in out
-
-
-def test_slow_functions_and_single_slow_cases_are_listed():
-    seconds = {"a": 0.01, "b": 2.0, "c[1]": 0.01, "c[2]": 0.01, "c[3]": 2.0, "d[1]": 0.01, "d[2]": 2.0}
-    seconds |= {f"e[{number}]": 0.1 for number in range(100)}
-    assert list(tiers.select_integration_tests(seconds)) == ["b", "c[3]", "d", "e"]
-
-
-@pytest.mark.parametrize("path", [tiers.INTEGRATION, tiers.RELEASE], ids=lambda path: path.stem)
-def test_the_listed_tests_exist(path):
-    names = {tuple(tiers.function_id(test).split("::")) for test in tiers.read_list(path)}
-    sources = {file: (ROOT / file).read_text() for file, *_ in names if (ROOT / file).is_file()}
-    gone = sorted("::".join(name) for name in names if f"def {name[-1]}(" not in sources.get(name[0], ""))
-    assert gone == [], f"rename or remove these lines of tests/{path.name}"
 
 
 def test_each_allowed_skip_has_a_reason():

@@ -60,6 +60,7 @@ def test_nothing_is_recommended_without_evidence(attacked, words):
     assert "Take" not in found["sentence"]
 
 
+@pytest.mark.integration
 def test_defences_that_are_no_better_than_averaging_are_rarely_recommended():
     random = np.random.default_rng(0)
     tables = [{name: random.normal(0.6, 0.05, 3).tolist() for name in ("mean", *"abcd")} for _ in range(60)]

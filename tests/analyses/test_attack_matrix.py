@@ -45,6 +45,7 @@ def recipe(text=RECIPE):
     return parse(text, "tried", Path())
 
 
+@pytest.mark.slow
 def test_has_a_cell_for_every_attack_and_every_robust_rule_with_a_sufficient_breakdown_point():
     cells, skipped = attack_matrix.plan(recipe())
     defences = list(dict.fromkeys(cell.defence for cell in cells))
@@ -61,6 +62,7 @@ def test_has_a_cell_for_every_attack_and_every_robust_rule_with_a_sufficient_bre
     assert [each["name"] for each in own.tables["pre_aggregator"]] == ["norm_clipping"]
 
 
+@pytest.mark.slow
 def test_federations_have_client_attacks_too():
     text = RECIPE.replace('name = "synchronous_sgd"\nsteps = 3', 'name = "federated"\nrounds = 3\ncohort = 6')
     cells, _ = attack_matrix.plan(recipe(text), defences=["median"])
@@ -77,6 +79,7 @@ def test_a_partition_with_an_invalid_number_is_refused():
         attack_matrix.plan(recipe(), partitions=["dirichlet x"])
 
 
+@pytest.mark.slow
 def test_an_interrupted_matrix_is_continued(tmp_path):
     cells, _ = attack_matrix.plan(recipe(), ["sign_flip", "not_finite"], ["median"], ["iid"])
     assert len(cells) == 9
@@ -92,6 +95,7 @@ def test_an_interrupted_matrix_is_continued(tmp_path):
     assert sorted(kept) == sorted(cell.key for cell in cells)
 
 
+@pytest.mark.slow
 def test_the_command_prints_a_table_and_writes_a_report(tmp_path):
     path = tmp_path / "tried.toml"
     path.write_text(RECIPE)
@@ -108,6 +112,7 @@ def test_the_command_prints_a_table_and_writes_a_report(tmp_path):
     assert {"median", "mean"} < tables["iid"]["sign_flip"].keys()
 
 
+@pytest.mark.slow
 def test_a_backdoor_has_a_success_rate(tmp_path):
     cells, _ = attack_matrix.plan(recipe(RECIPE.replace("steps = 3", "steps = 60")), ["backdoor"], ["monna"], ["iid"])
     rows = attack_matrix.run(cells, tmp_path, None, 1, lambda *_: None)["iid"]
@@ -161,7 +166,7 @@ def regression(tmp_path):
     return lambda *more: CliRunner().invoke(app, [*words, *more])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_regression_is_judged_in_the_direction_of_its_metric(regression, tmp_path):
     assert "higher or lower values of the metric `closeness`" in str(regression().exception)
     assert not (tmp_path / "out").exists()
@@ -175,7 +180,7 @@ def test_a_regression_is_judged_in_the_direction_of_its_metric(regression, tmp_p
     assert "Take `median`: its closeness is" in " ".join(regression("--mode", "max").output.split())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_runs_are_reused_with_a_notice_until_the_code_changes(regression, tmp_path):
     options = "--metric", "loss", "--seeds", "1"
     assert "Reused" not in regression(*options).output
@@ -198,6 +203,7 @@ def test_runs_that_version_0_3_has_stored_are_not_reused(tmp_path):
     assert table["iid"]["no attack"]["mean"]["accuracy"] < 1
 
 
+@pytest.mark.integration
 def test_a_part_that_only_this_process_knows_is_attacked_too(tmp_path):
     def halve(updates, weights=None):
         return updates.mean(0) / 2

@@ -136,6 +136,7 @@ def sweep(recipe=None, **options):
     return outcome.reused, [outcome.result[name] for name in ("parameters_sha256", "loss", "clock_seconds")]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_after_each_change_of_one_input_the_result_is_that_of_a_fresh_run(monkeypatch):
     draws = random.Random(0)
@@ -159,6 +160,7 @@ def run_cells(text):
     return build_recipe(names["task"], {**SMALL, "aggregator": names["rule"]})
 
 
+@pytest.mark.slow
 def test_after_each_change_of_a_notebook_the_result_is_that_of_a_fresh_run():
     text, (_, before) = NOTEBOOK, sweep(run_cells(NOTEBOOK))
     for cell in random.Random(0).sample(CELLS, len(CELLS)):
@@ -282,6 +284,7 @@ def write_reading_project(reader, at_import):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("reader", "at_import"),
     [*((each, "None") for each in READERS), ("variable", "read()"), ("polars", "read()"), ("listing", "read()")],

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from quorate.analyses.privacy_audit import audit as auditing
 from quorate.runs import run as runs
 from quorate.runs.recipe.recipe import load
 from tests.commands import call, write_recipe
 
 
+@pytest.mark.integration
 def test_interrupted_audits_are_continued_by_the_runs(tmp_path, monkeypatch, capsys):
     def interrupted(played, progress):
         raise KeyboardInterrupt
@@ -21,6 +24,7 @@ def test_interrupted_audits_are_continued_by_the_runs(tmp_path, monkeypatch, cap
     assert capsys.readouterr().err.endswith("stopped; `quorate compare run --leakage` continues the audits\n")
 
 
+@pytest.mark.slow
 def test_compare_audits_runs_and_says_which_it_cannot_audit(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("quorate.analyses.privacy_audit.attacks._SHADOWS", 0)

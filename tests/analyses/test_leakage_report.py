@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from quorate.analyses.leakage_report import TITLES, Leakage, build_table_cells, notes
 from quorate.core.units import NOTHING
 from quorate.runs.report.page import write_report
@@ -25,6 +27,7 @@ def test_the_best_attack_is_the_one_furthest_above_guessing():
     assert Leakage.from_findings([]) == Leakage()
 
 
+@pytest.mark.integration
 def test_a_run_that_was_not_audited_has_dashes_and_a_reason(tmp_path):
     folders = [write_run(tmp_path / name) for name in ("a", "b")]
     records, found = (

@@ -16,6 +16,7 @@ from tests.commands import write_recipe
 MACHINE = Machine(host="a", seconds_per_sample=1e-4, uplink=1e6, downlink=2e6, latency=0.01)
 
 
+@pytest.mark.integration
 def test_the_first_comment_names_time_task_and_machines(tmp_path):
     recipe = load(write_recipe(tmp_path))
     written = format_cluster_file(recipe, [MACHINE, MACHINE.model_copy(update={"host": "b\nuplink = 3"})])
@@ -48,6 +49,7 @@ def test_a_file_that_cannot_be_written_is_refused_before_anything_is_measured(tm
     assert refused(tmp_path / "a.toml") == f"can't write to `{tmp_path / 'a.toml'}`: permission denied"
 
 
+@pytest.mark.integration
 def test_a_party_s_columns_cannot_be_timed_alone():
     with pytest.raises(RecipeError, match="`vertical_split_learning` splits each sample across machines"):
         measure(load(Path("vertical_split_learning")), SimpleNamespace(size=3, rank=0), None)

@@ -6,9 +6,12 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+import pytest
+
 from quorate.analyses.used_files import is_unchanged, record_files
 
 
+@pytest.mark.integration
 def test_files_that_a_computation_has_written_itself_are_not_its_inputs(tmp_path):
     with record_files("") as files:
         with tempfile.TemporaryDirectory(dir=tmp_path) as folder:

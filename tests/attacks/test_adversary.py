@@ -34,6 +34,7 @@ class Numbered(Attack):
         return view.known.mean(0) + 100 * (1 + view.index)
 
 
+@pytest.mark.integration
 @given(f=st.integers(0, 6), size=st.integers(7, 20), step=st.integers(0, 50), resample_each_step=st.booleans())
 def test_f_byzantine_ranks_are_chosen_whether_or_not_trainers_is_given(f, size, step, resample_each_step):
     adversary = Adversary(SignFlip(), RAND, f, resample_each_step=resample_each_step, trainers=size)
@@ -69,6 +70,7 @@ def test_a_byzantine_worker_forges_its_update_before_sending_and_honest_ones_do_
     assert torch.dot(forged, update) < 0
 
 
+@pytest.mark.integration
 def test_an_omniscient_adversary_knows_the_honest_updates_only():
     updates = list(randn(5, 3))
     forged, present = Adversary(Numbered(), RAND, 2).inject(updates, range(5), at(), mean)

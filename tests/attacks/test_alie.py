@@ -13,6 +13,7 @@ from quorate.core.errors import RecipeError
 from tests.attacks.lab import one
 
 
+@pytest.mark.integration
 @given(n=st.integers(5, 20), d=st.integers(1, 6), z=st.floats(-3, 3), seed=st.integers(0, 999))
 @settings(deadline=None)
 def test_agrees_with_the_definition(n, d, z, seed):

@@ -19,6 +19,7 @@ def test_client_attacks_are_discovered():
     assert {type(each).__name__ for each in ATTACKS} >= {"FewerSteps", "FreeRider", "Replay"}
 
 
+@pytest.mark.slow
 @of_algorithms
 @of_attacks
 def test_replies_have_the_form_of_honest_ones(attack, algorithm):
@@ -32,6 +33,7 @@ def test_replies_have_the_form_of_honest_ones(attack, algorithm):
         assert attacked.personal(MALICIOUS).isfinite().all()
 
 
+@pytest.mark.integration
 @of_attacks
 def test_only_the_malicious_client_sends_another_update(attack):
     attacked, honest = federation(attack), federation(None)
@@ -44,6 +46,7 @@ def test_only_the_malicious_client_sends_another_update(attack):
     assert not torch.equal(forged.message("update")[0], expected.message("update")[0])
 
 
+@pytest.mark.integration
 @of_attacks
 def test_is_a_function_without_side_effects(attack):
     made = federation(attack)
@@ -60,6 +63,7 @@ def test_is_a_function_without_side_effects(attack):
         assert all(torch.equal(tensor, flatten(each.memory)[name]) for name, tensor in flatten(kept).items())
 
 
+@pytest.mark.integration
 @of_attacks
 def test_an_attack_costs_less_than_honest_training(attack):
     attacked, honest = federation(attack), federation(None)

@@ -15,6 +15,7 @@ def test_sends_nothing_from_its_step_on():
         assert forged is None or torch.equal(forged, one().own)
 
 
+@pytest.mark.integration
 def test_updates_are_missing_with_the_given_probability():
     missing = [[Crash(probability=0.3).forge(view) is None for view in views(step=step)] for step in range(600)]
     shares = torch.tensor(missing).double().mean(dim=0)

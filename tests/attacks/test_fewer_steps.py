@@ -8,6 +8,7 @@ from quorate.core.errors import RecipeError
 from tests.attacks.malicious_client import MALICIOUS, federation
 
 
+@pytest.mark.integration
 def test_sends_the_update_of_an_honest_client_with_fewer_steps_and_reports_all():
     steps = int(federation(None).round()[MALICIOUS].numbers["steps"])
     fewer = -(-steps // 4)

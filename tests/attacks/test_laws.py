@@ -53,6 +53,7 @@ def test_components_are_discovered():
     assert {"sign_flip", "not_finite", "label_flip", "crash"} <= set(NAMES)
 
 
+@pytest.mark.slow
 @law
 def test_keeps_shape_dtype_and_finiteness_and_changes_no_argument(name, n_f, d, known, seed):
     for attack in examples(name):
@@ -71,6 +72,7 @@ def test_keeps_shape_dtype_and_finiteness_and_changes_no_argument(name, n_f, d, 
                 assert torch.equal(view.last, last)
 
 
+@pytest.mark.slow
 @law
 def test_is_a_function_of_the_view(name, n_f, d, known, seed):
     for attack in examples(name):
@@ -78,6 +80,7 @@ def test_is_a_function_of_the_view(name, n_f, d, known, seed):
             assert all(same(a, b) for a, b in zip(messages(attack, view), messages(attack, again), strict=True))
 
 
+@pytest.mark.slow
 @law
 def test_colluders_send_identical_updates_if_the_attack_declares_it(name, n_f, d, known, seed):
     for attack in examples(name):
@@ -96,6 +99,7 @@ def test_colluders_of_other_attacks_differ_in_some_round(name):
         assert any(not same(first, second) for first, second in pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), 1e38, -3e38, 0.0, 1e-42])
 def test_honest_updates_with_extreme_or_non_finite_entries_do_not_stop_it(name, bad):
@@ -108,6 +112,7 @@ def test_honest_updates_with_extreme_or_non_finite_entries_do_not_stop_it(name, 
                     assert forged.isfinite().all()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_forged_updates_are_on_the_device_of_the_honest_ones(name, device):

@@ -33,6 +33,7 @@ def harm(aggregator, view, forged):
     return float((aggregator(updates) - view.known.mean(dim=0)).norm())
 
 
+@pytest.mark.slow
 @searched
 @drawn(radius=st.floats(8, 60), seed=st.integers(0, 99))
 @settings(deadline=None, max_examples=25)

@@ -19,6 +19,7 @@ def slow_choice(known):
     return int((centred @ direction).abs().argmax())
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(5, 12),
     d=st.integers(2, 8),

@@ -9,6 +9,7 @@ from quorate.attacks.min_max import EXAMPLES, MinMax
 from tests.attacks.lab import one
 
 
+@pytest.mark.integration
 @given(n=st.integers(4, 10), seed=st.integers(0, 999), attack=st.sampled_from(EXAMPLES))
 @settings(deadline=None, max_examples=25)
 def test_reaches_the_largest_distance_of_honest_updates_exactly(n, seed, attack):

@@ -10,6 +10,7 @@ from quorate.attacks.min_sum import EXAMPLES, MinSum
 from tests.attacks.lab import one
 
 
+@pytest.mark.integration
 @given(n=st.integers(4, 10), seed=st.integers(0, 999), attack=st.sampled_from(EXAMPLES))
 @settings(deadline=None, max_examples=25)
 def test_reaches_the_largest_sum_of_squared_distances_exactly(n, seed, attack):

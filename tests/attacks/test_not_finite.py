@@ -11,6 +11,7 @@ from quorate.exchange.aggregators.mean import mean
 from tests.attacks.lab import one, views
 
 
+@pytest.mark.integration
 @given(value=st.sampled_from(["nan", "inf", "-inf"]), share=st.floats(0.001, 1.0), d=st.integers(1, 50))
 @settings(deadline=None)
 def test_a_share_of_the_entries_at_least_one_is_replaced(value, share, d):

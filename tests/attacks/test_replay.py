@@ -8,6 +8,7 @@ from quorate.core.errors import RecipeError
 from tests.attacks.malicious_client import MALICIOUS, federation
 
 
+@pytest.mark.integration
 def test_is_honest_once_and_then_sends_the_same_update_times_the_scale():
     clients, honest = federation(Replay(0.5)), federation(None).round()[MALICIOUS]
     first, second, third = (clients.round()[MALICIOUS] for _ in range(3))

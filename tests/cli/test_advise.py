@@ -2,11 +2,14 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from quorate.analyses.advice import search
 from tests.analyses.advice.few import TARGET, few
 from tests.commands import call, refusal
 
 
+@pytest.mark.slow
 def test_advise_ranks_strategies_and_writes_recipe_and_report(monkeypatch, capsys, tmp_path):
     recipe = few(monkeypatch, tmp_path, task={"name": "digits", "hidden": 8})
     assert call(monkeypatch, "advise", recipe, "--cluster", "one_slow", "--target", "accuracy=0.5", "--json") == 0
@@ -22,6 +25,7 @@ def test_advise_ranks_strategies_and_writes_recipe_and_report(monkeypatch, capsy
     assert call(monkeypatch, "check", tmp_path / "advised.toml") == 0
 
 
+@pytest.mark.integration
 def test_an_interrupted_search_says_how_it_continues(monkeypatch, capsys, tmp_path):
     recipe = few(monkeypatch, tmp_path)
 
@@ -33,6 +37,7 @@ def test_an_interrupted_search_says_how_it_continues(monkeypatch, capsys, tmp_pa
     assert capsys.readouterr().err == "stopped; the same command continues from the results in `advice`\n"
 
 
+@pytest.mark.integration
 def test_mistakes_are_refused_with_a_hint(monkeypatch, capsys, tmp_path):
     recipe = few(monkeypatch, tmp_path)
     assert "did you mean `energy`?" in refusal(monkeypatch, capsys, "advise", recipe, "--least", "enrgy")

@@ -19,6 +19,7 @@ def forged(tmp_path_factory):
     return serve(tmp_path_factory.mktemp("served") / "run", dropped)
 
 
+@pytest.mark.integration
 def test_prints_the_extent_of_the_audit_and_the_affected_client(forged, tmp_path):
     found = CliRunner().invoke(APP, [str(forged), "--json"])
     assert found.exit_code == 1

@@ -29,6 +29,7 @@ def refused(monkeypatch, capsys):
     return partial(refusal, monkeypatch, capsys)
 
 
+@pytest.mark.integration
 def test_a_folder_that_cannot_be_written_is_refused(refused, tmp_path):
     recipe, file = write_recipe(tmp_path), tmp_path / "file"
     file.write_text("")
@@ -37,6 +38,7 @@ def test_a_folder_that_cannot_be_written_is_refused(refused, tmp_path):
         assert err == f"can't write to `{out}`: {reason}\nhint: name another folder with --out"
 
 
+@pytest.mark.integration
 def test_a_run_is_never_overwritten(refused, monkeypatch, tmp_path):
     recipe, out = write_recipe(tmp_path), tmp_path / "run"
     assert call(monkeypatch, "run", recipe, "--simulate", 2, "--out", out) == 0
@@ -60,6 +62,7 @@ def test_a_missing_package_is_named_with_the_extra_that_installs_it(refused, mon
     )
 
 
+@pytest.mark.integration
 def test_resume_refuses_an_invalid_run_folder(refused, tmp_path):
     assert refused("resume", tmp_path) == f"`{tmp_path}` is not a run folder: it has no run.json"
     assert refused("resume", tmp_path / "none") == f"`{tmp_path / 'none'}` is not a run folder: it has no run.json"
@@ -102,6 +105,7 @@ class Interrupting:
         self._stop(completed, {})
 
 
+@pytest.mark.integration
 def test_an_interrupted_run_is_resumed(interrupted, monkeypatch, capsys, tmp_path):
     assert run_folder.read(interrupted)["status"] == "stopped"
     assert call(monkeypatch, "resume", interrupted, "--json") == 0
@@ -112,6 +116,7 @@ def test_an_interrupted_run_is_resumed(interrupted, monkeypatch, capsys, tmp_pat
     assert resumed["parameters_sha256"] == result(capsys.readouterr().out)["parameters_sha256"]
 
 
+@pytest.mark.integration
 def test_a_finished_run_gives_its_result_again(interrupted, monkeypatch, capsys):
     assert call(monkeypatch, "resume", interrupted, "--json") == 0
     first = capsys.readouterr().out
@@ -122,6 +127,7 @@ def test_a_finished_run_gives_its_result_again(interrupted, monkeypatch, capsys)
     assert result(out) == result(first)
 
 
+@pytest.mark.integration
 def test_truncated_checkpoint_is_named_in_the_error(interrupted, refused, monkeypatch):
     path = interrupted / "checkpoints" / "step-00000012.0-of-1.safetensors"
     os.truncate(path, path.stat().st_size - 100)
@@ -133,17 +139,20 @@ def test_truncated_checkpoint_is_named_in_the_error(interrupted, refused, monkey
     assert run_folder.read(interrupted)["result"]["steps"] == 20
 
 
+@pytest.mark.integration
 def test_a_run_without_its_recipe_is_refused(interrupted, refused):
     path = interrupted / "recipe.toml"
     path.unlink()
     assert refused("resume", interrupted) == (f"`{path}` can't be read: [Errno 2] No such file or directory: '{path}'")
 
 
+@pytest.mark.integration
 def test_locked_run_folder_is_not_resumed(interrupted, refused):
     with run_folder.lock_folder(interrupted):
         assert refused("resume", interrupted) == f"`{interrupted}` is in use by a running process"
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_finished_run_has_its_result_report_and_recipe(monkeypatch, capsys, tmp_path):
     out = tmp_path / "run"
@@ -170,6 +179,7 @@ def test_finished_run_has_its_result_report_and_recipe(monkeypatch, capsys, tmp_
     assert load(out / "recipe.toml").to_toml() == (out / "recipe.toml").read_text()
 
 
+@pytest.mark.integration
 def test_tensorboard_reads_the_events(monkeypatch, tmp_path):
     out = tmp_path / "run"
     assert call(monkeypatch, "run", write_recipe(tmp_path), "--simulate", 2, "--out", out) == 0
@@ -202,6 +212,7 @@ def test_the_help_fits_into_80_columns_and_has_each_command_in_its_group(monkeyp
     }
 
 
+@pytest.mark.integration
 def test_the_help_imports_no_command():
     code = "import sys; from quorate.cli import main; sys.argv = ['quorate', '--help']\n"
     code += "try: main()\nfinally: print(*sys.modules, file=sys.stderr)"
@@ -231,6 +242,7 @@ def test_the_version_is_printed(monkeypatch, capsys):
     assert capsys.readouterr().out == f"quorate {quorate.__version__}\n"
 
 
+@pytest.mark.integration
 def test_every_command_has_a_help_page(monkeypatch, capsys):
     for name in declared_commands():
         assert call(monkeypatch, name, "--help") == 0
@@ -242,6 +254,7 @@ def test_an_unknown_command_is_refused_with_a_suggestion(monkeypatch, capsys):
     assert capsys.readouterr().err == "error: unknown command `rum`\nhint: did you mean `run`?\n"
 
 
+@pytest.mark.slow
 def test_output_on_a_full_disk_is_an_error_of_one_line(tmp_path):
     with open("/dev/full", "w") as full:
         command = [sys.executable, "-m", "quorate", "list"]
@@ -249,12 +262,14 @@ def test_output_on_a_full_disk_is_an_error_of_one_line(tmp_path):
     assert (ended.returncode, ended.stderr) == (1, "error: the output can't be written: No space left on device\n")
 
 
+@pytest.mark.integration
 def test_a_path_after_an_equals_sign_may_begin_with_the_home_folder(monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", str(tmp_path))
     assert call(monkeypatch, "run", write_recipe(tmp_path), "--simulate", 2, "--out=~/run") == 0
     assert (tmp_path / "run" / "run.json").exists()
 
 
+@pytest.mark.integration
 def test_ascii_terminal_causes_no_encoding_error(tmp_path):
     env = os.environ | {"PYTHONIOENCODING": "ascii"}
     command = [sys.executable, "-m", "quorate", "check", "first_run", "--details"]
@@ -262,6 +277,7 @@ def test_ascii_terminal_causes_no_encoding_error(tmp_path):
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
+@pytest.mark.slow
 def test_closed_output_pipe_causes_no_error(tmp_path):
     ended = subprocess.run(
         f"{sys.executable} -m quorate list | head -n 1", shell=True, cwd=tmp_path, capture_output=True, timeout=60

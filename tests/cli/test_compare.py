@@ -20,6 +20,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.mark.integration
 def test_compare_puts_recipes_and_runs_side_by_side(monkeypatch, capsys, tmp_path):
     monkeypatch.chdir(tmp_path)
     one, other = write_recipe(tmp_path), write_recipe(tmp_path, ready="gossip")
@@ -34,6 +35,7 @@ def test_compare_puts_recipes_and_runs_side_by_side(monkeypatch, capsys, tmp_pat
     assert told[1]["parameters_sha256"] != told[0]["parameters_sha256"]
 
 
+@pytest.mark.slow
 def test_recipes_are_compared_by_several_seeds_each_with_its_own_settings(monkeypatch, capsys, tmp_path):
     one, other = write_recipe(tmp_path), write_recipe(tmp_path, ready="local_sgd")
     words = ["--seeds", 2, "--tune", "optimizer.lr=0.01,0.2", "--tuning-seeds", 1, "--simulate", 2, "--processes", 1]
@@ -47,6 +49,7 @@ def test_recipes_are_compared_by_several_seeds_each_with_its_own_settings(monkey
     assert r"$\pm$" in (tmp_path / "t.tex").read_text()
 
 
+@pytest.mark.slow
 def test_a_sweep_has_a_row_for_each_run(monkeypatch, capsys, tmp_path):
     words = ["optimizer.lr=0.1,0.2", "--seeds", 2, "--simulate", 2, "--processes", 1, "--table", "t.csv"]
     assert call(monkeypatch, "sweep", write_recipe(tmp_path), *words) == 0
@@ -61,6 +64,7 @@ def test_a_sweep_has_a_row_for_each_run(monkeypatch, capsys, tmp_path):
     assert set(name_methods([load(each) for each in frame["run"]])) == {"lr=0.1", "lr=0.2"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "says"),
     [
@@ -80,6 +84,7 @@ def test_what_cannot_be_compared_is_refused_before_anything_runs(words, says, mo
     assert not TRIALS.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_interrupted_sweep_continues_and_has_the_same_table(tmp_path):
     recipe = write_task(tmp_path, 12)

@@ -33,6 +33,7 @@ def test_all_commands_of_the_help_are_offered(complete):
     assert set(complete("")) == {name for name, each in declared_commands().items() if each.group is not None}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("line", "offered"),
     [

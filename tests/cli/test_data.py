@@ -1,11 +1,14 @@
 import json
 import tomllib
 
+import pytest
+
 from tests.commands import call, refusal
 
 TABLE = "id;age;sick\n" + "".join(f"{row + 1};{20 + row % 40},5;{'yes' if row % 3 else 'no'}\n" for row in range(40))
 
 
+@pytest.mark.integration
 def test_a_table_is_shown_as_it_is_read(tmp_path, monkeypatch, capsys):
     (tmp_path / "patients.csv").write_text(f"Patients of 2024;;\n{TABLE}")
     assert call(monkeypatch, "data", tmp_path / "patients.csv", "--json") == 0
@@ -22,6 +25,7 @@ def test_a_table_is_shown_as_it_is_read(tmp_path, monkeypatch, capsys):
     }
 
 
+@pytest.mark.integration
 def test_people_correct_how_a_table_is_read(tmp_path, monkeypatch, capsys):
     (tmp_path / "patients.csv").write_text(TABLE)
     assert call(monkeypatch, "data", tmp_path / "patients.csv", "--write") == 0

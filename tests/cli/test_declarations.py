@@ -4,10 +4,13 @@ import ast
 from importlib import import_module
 from pathlib import Path
 
+import pytest
+
 from quorate import cli
 from quorate.cli.declarations import GROUPS, declared_commands
 
 
+@pytest.mark.integration
 def test_each_declaration_in_the_source_is_one_command():
     trees = {path.stem: ast.parse(path.read_text()) for path in Path(cli.__file__).parent.glob("*.py")}
     written = [

@@ -44,6 +44,7 @@ def test_init_prints_the_server_s_addresses_and_the_next_command(monkeypatch, ca
     assert f"next: quorate federation invite {tmp_path / 'new'} NAME" in text
 
 
+@pytest.mark.integration
 def test_invite_prints_how_to_transfer_the_bundle_and_the_fingerprint_that_show_prints(monkeypatch, capsys, folder):
     text = output(monkeypatch, capsys, "federation", "invite", folder, "two")
     bundle = folder / "invitations" / "two.json"
@@ -56,6 +57,7 @@ def test_invite_prints_how_to_transfer_the_bundle_and_the_fingerprint_that_show_
     assert "PRIVATE" not in text + shown
 
 
+@pytest.mark.integration
 def test_a_request_is_signed_when_the_operator_has_confirmed_its_fingerprint(monkeypatch, capsys, folder, tmp_path):
     monkeypatch.chdir(tmp_path)
     requested = output(monkeypatch, capsys, "federation", "request", "two").splitlines()
@@ -72,6 +74,7 @@ def test_a_request_is_signed_when_the_operator_has_confirmed_its_fingerprint(mon
     assert output(monkeypatch, capsys, "federation", "show", "two.json").splitlines()[-1] == signed[-1]
 
 
+@pytest.mark.integration
 def test_list_shows_clients_and_their_state(monkeypatch, capsys, folder):
     output(monkeypatch, capsys, "federation", "invite", folder, "two")
     assert "client `two` (1) is revoked" in output(monkeypatch, capsys, "federation", "revoke", folder, "two")
@@ -81,6 +84,7 @@ def test_list_shows_clients_and_their_state(monkeypatch, capsys, folder):
     assert [each["state"] for each in listed["clients"]] == ["invited", "revoked"]
 
 
+@pytest.mark.integration
 def test_list_names_the_runs_in_which_a_client_took_part(monkeypatch, capsys, folder, tmp_path):
     runs = tmp_path / "runs"
     for name, identity in (("ours", folder), ("other", tmp_path)):
@@ -95,6 +99,7 @@ def test_list_names_the_runs_in_which_a_client_took_part(monkeypatch, capsys, fo
     assert [each["rounds"] for each in listed["runs"]] == [{"0": 2}]
 
 
+@pytest.mark.integration
 def test_renew_prints_how_to_replace_bundles_with_the_old_address(monkeypatch, capsys, folder):
     text = output(monkeypatch, capsys, "federation", "renew", folder, "--host", "new.example.org")
     assert "new.example.org:9092" in text
@@ -104,6 +109,7 @@ def test_renew_prints_how_to_replace_bundles_with_the_old_address(monkeypatch, c
     assert client_registry.read(folder).clients[0].name == "one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -136,6 +142,7 @@ def test_mistakes_are_explained(monkeypatch, capsys, folder, words, message):
     assert message in refusal(monkeypatch, capsys, "federation", *(str(word).format(folder=folder) for word in words))
 
 
+@pytest.mark.integration
 def test_a_damaged_bundle_and_one_that_others_can_read_are_refused(monkeypatch, capsys, folder, tmp_path):
     bundle = folder / "invitations" / "one.json"
     bundle.write_bytes(bundle.read_bytes()[:300])
@@ -151,6 +158,7 @@ def test_missing_packages_are_named(monkeypatch, capsys, tmp_path):
     assert f"hint: {install_command('federation')}" in message
 
 
+@pytest.mark.slow
 def test_the_simulator_needs_neither_grpc_nor_certificates(monkeypatch, capsys, tmp_path):
     for name in [each for each in sys.modules if each.split(".")[0] in ("grpc", "cryptography")]:
         monkeypatch.delitem(sys.modules, name)
@@ -179,6 +187,7 @@ def test_elastic_runs_and_torchrun_are_refused(monkeypatch, capsys, tmp_path):
     assert "whose clients connect with certificates of their own\nhint: quorate run" in text
 
 
+@pytest.mark.integration
 def test_a_client_exits_when_the_server_is_unreachable_for_too_long(monkeypatch, capsys, folder, tmp_path):
     bundle = folder / "invitations" / "one.json"
     recipe = tmp_path / "digits.toml"
@@ -200,6 +209,7 @@ def test_a_client_that_ends_does_not_wait_for_an_update_that_nobody_needs(monkey
     assert statuses == [1]
 
 
+@pytest.mark.integration
 def test_the_auditor_of_a_script_refuses_a_seed(monkeypatch, capsys, folder):
     words = [folder / "invitations" / "one.json", "train.py:training", "--clients", "clients.toml", "--seed", 0]
     message = refusal(monkeypatch, capsys, "federation", "auditor", *words)

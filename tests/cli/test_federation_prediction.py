@@ -21,6 +21,7 @@ def bundles(tmp_path_factory):
     return folder
 
 
+@pytest.mark.integration
 def test_the_client_gets_a_class_per_line_and_others_none(bundles, tmp_path, monkeypatch, capsys):
     taken = []
 
@@ -43,6 +44,7 @@ def test_the_client_gets_a_class_per_line_and_others_none(bundles, tmp_path, mon
     assert capsys.readouterr().out == ""
 
 
+@pytest.mark.integration
 def test_mistakes_are_explained_before_anything_is_sent(bundles, monkeypatch, capsys):
     def said(*words):
         return refusal(monkeypatch, capsys, "federation", *words)

@@ -1,10 +1,13 @@
 import json
 
+import pytest
+
 import quorate
 from tests.commands import call, refusal
 from tests.tasks.language.models import trained
 
 
+@pytest.mark.integration
 def test_prompts_are_continued_without_the_texts_of_the_training(monkeypatch, capsys, tmp_path):
     run = trained(tmp_path)
     (tmp_path / "a.txt").unlink()
@@ -20,6 +23,7 @@ def test_prompts_are_continued_without_the_texts_of_the_training(monkeypatch, ca
     assert "sees only the last of" in err
 
 
+@pytest.mark.integration
 def test_generate_refuses_a_run_without_a_language_model(monkeypatch, capsys, tmp_path):
     run = quorate.run("first_run", program={"name": "synchronous_sgd", "steps": 2}, out=tmp_path / "run").folder
     assert "trained `digits`, which does not generate text" in refusal(monkeypatch, capsys, "generate", run, "Once")

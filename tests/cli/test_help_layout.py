@@ -25,6 +25,7 @@ def show_help(name):
     return result.output
 
 
+@pytest.mark.integration
 def test_every_command_has_examples_that_its_parser_accepts():
     commands = dict(walk(typer.main.get_command(application())))
     assert commands.keys() == EXAMPLES.keys()
@@ -33,6 +34,7 @@ def test_every_command_has_examples_that_its_parser_accepts():
             command.make_context(name, shlex.split(words)).close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["run", "federation join", "proof verify"])
 def test_help_shows_examples_and_no_value_for_a_switch(name):
     text = show_help(name)

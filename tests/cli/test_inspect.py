@@ -12,6 +12,7 @@ from tests.cli.broken_recipes import CASES, TASKS
 from tests.commands import READY, RECIPES, call, refusal, stop_at, write_recipe
 
 
+@pytest.mark.integration
 def test_check_prints_communication_forecast_and_energy(monkeypatch, capsys):
     assert call(monkeypatch, "check", RECIPES / "first_run.toml", "--workers", 3, "--details") == 0
     out = capsys.readouterr().out
@@ -23,12 +24,14 @@ def test_check_prints_communication_forecast_and_energy(monkeypatch, capsys):
     assert any(row.startswith("energy ") and row.endswith(" CO2, modelled") for row in rows)
 
 
+@pytest.mark.slow
 def test_check_names_codecs_as_recipes_do(monkeypatch, capsys):
     assert call(monkeypatch, "check", RECIPES / "compressed" / "top_k.toml") == 0
     rows = {" ".join(line.split()) for line in capsys.readouterr().out.splitlines()}
     assert "codec error_feedback(top_k(ratio=0.01), warm_up=40)" in rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", [*READY, "pipeline", "federated/fed_avg"])
 def test_every_ready_recipe_passes_the_check_on_one_screen(ready, monkeypatch, capsys):
     assert call(monkeypatch, "check", RECIPES / f"{ready}.toml") == 0
@@ -57,6 +60,7 @@ made, path, flat = model(), "data.csv", (torch.ones(40, 2), torch.ones(40))
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "status", "says"),
     [
@@ -86,6 +90,7 @@ def test_check_refuses_a_script_that_cannot_be_trained_but_needs_no_data(
     assert (": ok" in out) == (status == 0)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize(("recipe", "says"), CASES, ids=[says for _, says in CASES])
 def test_check_and_run_fail_with_the_same_message(recipe, says, monkeypatch, capsys, tmp_path):
@@ -108,6 +113,7 @@ def test_check_needs_no_data_folder_for_a_user_defined_task(monkeypatch, capsys,
     )
 
 
+@pytest.mark.integration
 def test_list_gives_every_part_and_recipe_a_line(monkeypatch, capsys):
     monkeypatch.chdir(RECIPES.parent)
     assert call(monkeypatch, "list") == 0
@@ -122,6 +128,7 @@ def test_list_gives_every_part_and_recipe_a_line(monkeypatch, capsys):
         assert f"\n  {ready} " in out
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_report_draws_the_pictures_again(monkeypatch, capsys, tmp_path):
     run = tmp_path / "run"
@@ -133,6 +140,7 @@ def test_report_draws_the_pictures_again(monkeypatch, capsys, tmp_path):
     assert capsys.readouterr().out.endswith(f"report: {path}\n")
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_report_shows_a_run_that_was_stopped(monkeypatch, tmp_path):
     run = tmp_path / "run"
@@ -147,6 +155,7 @@ def test_report_refuses_a_folder_without_run_json(monkeypatch, capsys, tmp_path)
     assert err.startswith(f"`{tmp_path}` is not a run folder: it has no run.json")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "lines"),
     [
@@ -163,6 +172,7 @@ def test_list_explains_the_settings_of_a_part(name, lines, monkeypatch, capsys):
     assert set(lines) <= {" ".join(line.split()) for line in capsys.readouterr().out.splitlines()}
 
 
+@pytest.mark.integration
 def test_every_setting_of_every_part_is_explained():
     """Settings whose name says all may go without a line; at least nine of ten have one."""
     rows = [
@@ -174,6 +184,7 @@ def test_every_setting_of_every_part_is_explained():
     assert sum(bool(row.text) for row in rows) > 0.9 * len(rows)
 
 
+@pytest.mark.integration
 def test_list_refuses_an_unknown_name(monkeypatch, capsys):
     assert call(monkeypatch, "list", "top_kk") == 1
     assert "did you mean `top_k`?" in capsys.readouterr().err

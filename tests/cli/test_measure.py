@@ -16,6 +16,7 @@ def refused(monkeypatch, capsys):
     return partial(refusal, monkeypatch, capsys)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 def test_processes_of_this_machine_are_measured(monkeypatch, capsys, tmp_path):
     recipe, out = write_recipe(tmp_path), tmp_path / "ours.toml"
@@ -32,6 +33,7 @@ def test_processes_of_this_machine_are_measured(monkeypatch, capsys, tmp_path):
             assert machine[key] > 0
 
 
+@pytest.mark.slow
 def test_ranks_of_torchrun_write_one_file(tmp_path):
     recipe, out = write_recipe(tmp_path), tmp_path / "ours.toml"
     written = as_torchrun("quorate", 2, tmp_path, words=[("measure", recipe, "--out", out)] * 2)
@@ -39,6 +41,7 @@ def test_ranks_of_torchrun_write_one_file(tmp_path):
     assert load_cluster(out, 2).transport == "gloo"
 
 
+@pytest.mark.integration
 def test_mistakes_are_refused_before_any_process_starts(refused, tmp_path):
     recipe = write_recipe(tmp_path)
     assert refused("measure", recipe) == (

@@ -20,6 +20,7 @@ def refused(monkeypatch, capsys):
     return partial(refusal, monkeypatch, capsys)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
@@ -151,6 +152,7 @@ def test_wrong_usage_ends_with_status_2(words, monkeypatch, capsys):
     assert f"hint: `quorate {words[0]} --help`" in err or words == ["walk"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("url", ["s3://bucket/run", "az://bucket"])
 def test_a_url_is_no_run_folder(url, refused, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
@@ -201,6 +203,7 @@ def test_invalid_toml_error_names_line_and_column(refused, tmp_path):
 IMAGES = "train-images-idx3-ubyte"
 
 
+@pytest.mark.integration
 def test_missing_or_damaged_data_is_named(refused, monkeypatch, tmp_path):
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     recipe = write_recipe(tmp_path, {"task": {"name": "mnist"}})
@@ -267,6 +270,7 @@ number = 5
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "says"),
     [
@@ -313,6 +317,7 @@ def test_errors_in_a_user_task_are_reported(name, says, refused, monkeypatch, tm
         assert err == says.format(folder=tmp_path, cwd=tmp_path.parent)
 
 
+@pytest.mark.integration
 def test_a_loss_that_is_not_finite_stops_the_run_and_keeps_the_checkpoint(refused, tmp_path):
     (tmp_path / "own.py").write_text(OWN)
     recipe, out = write_recipe(tmp_path, {"task": {"name": "own.py:infinite"}}), tmp_path / "run"

@@ -26,6 +26,7 @@ def files(tmp_path, monkeypatch):
     Path("hard.csv").hardlink_to("new.csv")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "line",
     [

@@ -22,6 +22,7 @@ def proven(tmp_path_factory):
     return folder
 
 
+@pytest.mark.slow
 def test_an_interrupted_recording_names_the_commands_that_complete_the_proof(proven, monkeypatch, capsys, tmp_path):
     def interrupted(folder, *_):
         raise KeyboardInterrupt
@@ -38,6 +39,7 @@ def test_an_interrupted_recording_names_the_commands_that_complete_the_proof(pro
     assert (run / "proof" / "claim.json").exists()
 
 
+@pytest.mark.integration
 def test_a_proof_is_shown_and_accepted(proven, monkeypatch, capsys):
     recipe, proof = proven / "first_run.toml", proven / "run" / "proof"
     assert call(monkeypatch, "proof", "show", proof) == 0
@@ -50,6 +52,7 @@ def test_a_proof_is_shown_and_accepted(proven, monkeypatch, capsys):
     assert "accepted: 4 of 4 segments, 100.0% of the training, recomputed and compared bit by bit" in output
 
 
+@pytest.mark.integration
 def test_another_training_is_refused_with_the_reason(proven, monkeypatch, capsys, tmp_path):
     proof = proven / "run" / "proof"
     assert call(monkeypatch, "proof", "verify", proof, proven / "first_run.toml", "--size", 2, "--nonce", "0f") == 1
@@ -60,6 +63,7 @@ def test_another_training_is_refused_with_the_reason(proven, monkeypatch, capsys
     assert wrong == ['`optimizer` is {"name": "sgd", "lr": 0.2, "momentum": 0.9}, not {"name": "sgd", "lr": 0.7}']
 
 
+@pytest.mark.integration
 def test_a_run_s_model_that_is_not_the_proven_one_is_refused(proven, monkeypatch, capsys, tmp_path):
     shutil.copytree(proven / "run", tmp_path / "run")
     model = tmp_path / "run" / "parameters.safetensors"
@@ -71,6 +75,7 @@ def test_a_run_s_model_that_is_not_the_proven_one_is_refused(proven, monkeypatch
     assert "parameters.safetensors` is not the proven one" in capsys.readouterr().out.replace("\n", "")
 
 
+@pytest.mark.integration
 def test_a_response_to_a_challenge_is_verified_elsewhere(proven, monkeypatch, capsys, tmp_path):
     recipe, proof, ask = proven / "first_run.toml", proven / "run" / "proof", tmp_path / "challenge.json"
     shutil.copy(proof / "claim.json", tmp_path)
@@ -85,12 +90,14 @@ def test_a_response_to_a_challenge_is_verified_elsewhere(proven, monkeypatch, ca
     assert "--claim --challenge" in refusal(monkeypatch, capsys, "proof", "verify", proof, recipe, "--claim", claim)
 
 
+@pytest.mark.integration
 def test_two_proofs_are_compared(proven, monkeypatch, capsys):
     proof = proven / "run" / "proof"
     assert call(monkeypatch, "proof", "dispute", proof, proof, proven / "first_run.toml", "--size", 2) == 0
     assert "the results are equal" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_tolerance_is_measured_and_written(monkeypatch, capsys, tmp_path):
     out = tmp_path / "tolerance.json"
     assert call(monkeypatch, "proof", "calibrate", f"{EXAMPLE}:agreed", "--every", 2, "--parts", 2, "--out", out) == 0
@@ -98,6 +105,7 @@ def test_a_tolerance_is_measured_and_written(monkeypatch, capsys, tmp_path):
     assert "with other seeds" in capsys.readouterr().out
 
 
+@pytest.mark.integration
 def test_a_folder_without_a_proof_is_refused_with_the_right_one(proven, monkeypatch, capsys, tmp_path):
     recipe, run = proven / "first_run.toml", proven / "run"
     said = refusal(monkeypatch, capsys, "proof", "verify", run, recipe)
@@ -110,6 +118,7 @@ def test_a_folder_without_a_proof_is_refused_with_the_right_one(proven, monkeypa
     )
 
 
+@pytest.mark.integration
 def test_proofs_of_another_training_are_refused(proven, monkeypatch, capsys, tmp_path):
     proof, other = proven / "run" / "proof", write_recipe(tmp_path, {"optimizer": {"name": "sgd", "lr": 0.7}})
     assert call(monkeypatch, "proof", "challenge", proof, "--out", tmp_path / "ask.json") == 0

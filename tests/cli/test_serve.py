@@ -32,6 +32,7 @@ def test_a_mistake_gets_a_hint(monkeypatch, capsys, tmp_path, words, message):
     assert message in refusal(monkeypatch, capsys, "serve", tmp_path / "none", *words)
 
 
+@pytest.mark.integration
 def test_it_answers_until_it_is_stopped(tmp_path):
     run = quorate.run("first_run", program={"name": "synchronous_sgd", "steps": 2}, out=tmp_path / "run").folder
     with started("serve", run, "--http", "127.0.0.1:0") as process:

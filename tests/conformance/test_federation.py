@@ -247,7 +247,7 @@ TABLE = {"name": "table", "file": "t?.csv", "test_file": "held?.csv", "target": 
 FEDERATIONS = [*((name, secure) for secure in (False, True) for name in CLASSES), *((name, False) for name in TARGETS)]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("target", "secure"), FEDERATIONS if ALL_CASES else FEDERATIONS[:1])
 def test_sites_with_every_kind_of_column_train_as_the_simulation_of_their_pooled_rows(
     tmp_path, identities, target, secure
@@ -286,7 +286,7 @@ def test_sites_with_every_kind_of_column_train_as_the_simulation_of_their_pooled
     assert result["parameters_sha256"] == simulated["parameters_sha256"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_sites_without_a_common_input_are_refused(tmp_path, identities):
     write_tables(tmp_path, {"x": draw_sites(OTHERS["constant"]), "y": draw_sites(one_of(["a", "b"]))})
     with pytest.raises(
@@ -311,6 +311,7 @@ def test_sites_with_other_classes_of_texts_need_only_their_names_in_the_recipe(t
     assert [rows.classes[each] for each in final_model.outputs(final, rows.x).argmax(1)] == list(labels[1])
 
 
+@pytest.mark.integration
 def test_a_site_may_have_other_listed_classes_than_the_test_data_of_the_server(tmp_path):
     labels = draw_sites(one_of(["a", "b"], ["a", "c"]))
     write_tables(tmp_path, {"text": [[f"on {each}" for each in own] for own in labels], "label": labels})
@@ -346,7 +347,7 @@ OWN_DATA = ["images", "language_model", "script", "text"]
 """With `table`, whose sites settle their encoding first, the tasks for data of one's own."""
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*OWN_DATA, *sample(sorted(TASKS.keys() - {"table", *OWN_DATA, *NOT_FEDERATED}), 3)])
 def test_a_task_gives_the_bits_of_its_simulation(tmp_path, identities, data, name):
     (tmp_path / "conforming_script.py").write_text(SCRIPT)

@@ -63,6 +63,7 @@ TYPES = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("dtype", "low", "high", "channels"), TYPES)
 @pytest.mark.parametrize("deflate", [False, True])
 def test_tiff_files_keep_their_depth_on_one_scale(tmp_path, dtype, low, high, channels, deflate):
@@ -74,6 +75,7 @@ def test_tiff_files_keep_their_depth_on_one_scale(tmp_path, dtype, low, high, ch
     assert np.abs(shares(task) - (exact - exact.min()) / np.ptp(exact)).max() < 1e-6
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("channels", [1, 2, 3, 4])
 def test_png_files_keep_their_16_bits_and_are_white_where_transparent(tmp_path, channels):
     values = draw("uint16", 0, 4095, channels)
@@ -88,6 +90,7 @@ def test_png_files_keep_their_16_bits_and_are_white_where_transparent(tmp_path, 
     assert np.abs(grey - (expected * [0.299, 0.587, 0.114]).sum(axis=-1)).max() < 1e-6
 
 
+@pytest.mark.integration
 def test_clipped_non_finite_and_unreadable_pixels_are_counted(tmp_path):
     values = draw("float32", 0, 10)
     values[1, 0, :3, 0] = np.nan, np.inf, -np.inf
@@ -128,6 +131,7 @@ def test_a_note_says_that_only_the_first_frame_is_used(tmp_path):
     assert task.notes[1] == "only the first frame is used of 1 image with several: `1.tif`"
 
 
+@pytest.mark.integration
 def test_a_run_predicts_with_the_scale_of_its_training_and_a_federation_needs_one_in_the_recipe(
     tmp_path, without_reports
 ):
@@ -226,7 +230,7 @@ def save_pictures(folder):
     return found
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_inputs_are_the_pixel_values_of_the_processor_at_any_depth(tmp_path, family):
     processor, pictures = save_model(tmp_path / "base", family), save_pictures(tmp_path)
@@ -260,7 +264,7 @@ def test_a_processor_whose_outputs_differ_in_shape_gets_squares(tmp_path, settin
     assert "middle square" in task.notes[-1]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["vit", "resnet", "dinov2", "clip"])
 def test_a_checkpoint_in_bfloat16_is_trained_in_float32(tmp_path, family, without_reports):
     save_model(tmp_path / "base", family, weights=True)
@@ -274,6 +278,7 @@ def test_a_checkpoint_in_bfloat16_is_trained_in_float32(tmp_path, family, withou
     assert quorate.load(tmp_path / "run").predict(tmp_path / "all") == before  # the run has its own processor
 
 
+@pytest.mark.integration
 def test_sites_of_version_0_3_are_refused_only_if_they_would_prepare_images_in_another_way(tmp_path):
     def settings(**task):
         return fingerprints(resolve(RECIPE | {"task": {"name": "images", **task}}, "recipe", tmp_path)).keys()

@@ -342,7 +342,7 @@ def test_metrics_of_numbers_equal_those_of_scikit_learn():
     assert log_loss(output, BITS) == pytest.approx(sklearn.log_loss(BITS, output.double().sigmoid()))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["synchronous_sgd", "pipeline", "sharded_sgd"])
 def test_a_run_reports_the_metrics_of_its_final_model(program, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

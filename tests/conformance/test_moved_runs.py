@@ -161,6 +161,7 @@ def move_run(name, folder):
     return Moved(name, (folder / "run").rename(folder / "elsewhere" / "moved"), inputs, x, expected, module, client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_a_moved_run_predicts_as_before(name, tmp_path, monkeypatch, capsys):
     moved = move_run(name, tmp_path)

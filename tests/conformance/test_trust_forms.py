@@ -159,6 +159,7 @@ def compare_leakage(form, recipe, plain, monkeypatch):
             assert found[key] == pytest.approx(value, rel=0.1 if form == "bfloat16" else 1e-3), key
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("feature", "form"),
     QUICK + [pytest.param(*each, marks=pytest.mark.integration) for each in CELLS if each not in QUICK],

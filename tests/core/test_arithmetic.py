@@ -4,9 +4,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from quorate.core.arithmetic import arithmetic_class
 
 
+@pytest.mark.slow
 def test_arithmetic_class_depends_on_the_cpu_instruction_set():
     code = "from quorate.core.arithmetic import arithmetic_class; print(arithmetic_class())"
 

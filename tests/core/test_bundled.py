@@ -42,6 +42,7 @@ def test_a_missing_file_is_refused_without_a_list_of_all_recipes():
         bundled.file_or_ready("recipe", Path("my/own.toml"))
 
 
+@pytest.mark.integration
 def test_a_built_package_holds_them(tmp_path, monkeypatch):
     checkout = tmp_path / "checkout"
     checkout.mkdir()

@@ -48,6 +48,7 @@ def put(folder, step, writers=1, value=0.0):
         write(folder, step, writer, writers, {"a": torch.tensor([value])}, {writer: {"b": torch.tensor([value])}}, {})
 
 
+@pytest.mark.integration
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=50)
 @given(shared=branches, own=st.lists(branches, min_size=1, max_size=3), step=st.integers(0, 10**8 - 1))
 def test_a_written_checkpoint_is_read_again(shared, own, step, tmp_path):
@@ -62,6 +63,7 @@ def test_a_written_checkpoint_is_read_again(shared, own, step, tmp_path):
         assert equal(held.own.get(rank, {}), tree)
 
 
+@pytest.mark.integration
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=20)
 @given(shared=branches, own=st.lists(branches, min_size=2, max_size=3))
 def test_writers_write_their_own_ranks_and_the_first_one_the_shared_state(shared, own, tmp_path):
@@ -165,6 +167,7 @@ def damaged(path, content) -> str:
     return error.value.problem
 
 
+@pytest.mark.integration
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None, max_examples=40)
 @given(share=st.floats(0, 0.999))
 def test_a_file_cut_short_is_refused(share, tmp_path):

@@ -96,6 +96,7 @@ def test_later_node_override_takes_precedence():
     assert [cluster.machine_value(rank, "seconds_per_sample") for rank in (0, 2)] == [100e-6, 1e-3]
 
 
+@pytest.mark.integration
 @given(name=st.sampled_from(["lognormal", "exponential", "uniform"]), seed=st.integers(0, 2**62))
 def test_draws_are_repeatable_and_not_negative(name, seed):
     distribution = Distribution(name=name, median=2.0, low=1.0, high=3.0)
@@ -103,6 +104,7 @@ def test_draws_are_repeatable_and_not_negative(name, seed):
     assert name != "uniform" or 1.0 <= distribution.draw(Rand(seed)) <= 3.0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["lognormal", "exponential", "uniform"])
 def test_sample_median_matches_the_configured_median(name):
     distribution = Distribution(name=name, median=2.0, sigma=0.5, low=1.0, high=3.0)

@@ -35,6 +35,7 @@ def test_suggestion_names_a_close_match_or_lists_known_names(given_name, known, 
     assert suggestion(given_name, known) == expected
 
 
+@pytest.mark.integration
 @given(known=st.sets(st.text("abcdefgh_", min_size=1), min_size=1), data=st.data())
 @settings(deadline=None)
 def test_a_known_name_suggests_itself_whatever_the_order(known, data):

@@ -135,6 +135,7 @@ def test_files_of_settings_are_read_up_to_their_limit(tmp_path, monkeypatch):
     os.close(reading)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("text", "says"),
     [

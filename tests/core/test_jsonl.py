@@ -65,6 +65,7 @@ def test_an_incomplete_last_line_is_skipped(tmp_path):
     assert read_lines(tmp_path / "a") == [{"step": 1}]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("drop_torn", [False, True])
 @pytest.mark.parametrize("seed", range(3))
 def test_a_file_that_is_cut_at_any_byte_keeps_its_whole_lines_and_all_later_ones(tmp_path, seed, drop_torn):

@@ -25,6 +25,7 @@ FREED = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_freed_tensors_take_no_memory():
     done = subprocess.run([sys.executable, "-c", textwrap.dedent(FREED)], capture_output=True, text=True, check=True)
@@ -47,6 +48,7 @@ REUSED = """
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="glibc")
 def test_the_next_tensor_reuses_memory():
     done = subprocess.run([sys.executable, "-c", textwrap.dedent(REUSED)], capture_output=True, text=True, check=True)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -10,6 +11,7 @@ names = st.lists(st.integers(-(10**9), 10**9) | st.text(max_size=5), max_size=4)
 seeds = st.integers(0, 2**62)
 
 
+@pytest.mark.integration
 @given(seed=seeds, path=names)
 @settings(deadline=None)
 def test_equal_arguments_give_equal_draws_and_the_global_generator_is_untouched(seed, path):
@@ -19,6 +21,7 @@ def test_equal_arguments_give_equal_draws_and_the_global_generator_is_untouched(
     assert torch.equal(torch.get_rng_state(), before)
 
 
+@pytest.mark.slow
 @given(seed=seeds, one=names, other=names)
 @settings(deadline=None)
 def test_different_purposes_are_different_streams(seed, one, other):
@@ -33,6 +36,7 @@ def test_streams_are_the_same_on_every_machine_and_in_every_release():
     assert Rand(7).fold("batch", 3, 0).seed == 7728859323665089886
 
 
+@pytest.mark.integration
 @given(seed=seeds, step=st.integers(0, 10**6), rank=st.integers(0, 98), other=st.integers(0, 98))
 @settings(deadline=None)
 def test_shared_stream_depends_on_step_and_own_stream_also_on_rank(seed, step, rank, other):

@@ -43,6 +43,7 @@ def assert_equal(one, other):
     assert all(torch.equal(one[name], other[name]) and one[name].dtype == other[name].dtype for name in one)
 
 
+@pytest.mark.integration
 @given(tree=trees)
 def test_joined_inverts_split_also_after_saving(tree):
     own = {"exchange": made(tree), "parameters": randn(LAYOUT.numel)}

@@ -3,6 +3,7 @@ from __future__ import annotations
 import sys
 import threading
 
+import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from quorate.core.tensorboard_events import TensorBoardEvents
@@ -26,6 +27,7 @@ def test_steps_after_a_checkpoint_are_hidden_once_the_run_continues_from_there(t
     assert losses(tmp_path) == [(1, 0.5), (2, 4.0)]
 
 
+@pytest.mark.integration
 def test_it_can_be_closed_after_an_interruption_at_any_place(tmp_path):
     def interrupted(line):
         events, passed = TensorBoardEvents(tmp_path / str(line), 0), 0

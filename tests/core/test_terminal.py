@@ -1,5 +1,7 @@
 import unicodedata
 
+import pytest
+
 from quorate.core.errors import DataError, QuorateWarning, format_error, suggestion
 from quorate.core.log import Problem, format_log_line, print_event
 from quorate.core.terminal import escape_controls
@@ -7,6 +9,7 @@ from quorate.core.terminal import escape_controls
 HOSTILE, SHOWN = "a\x1b[2J\x9b\r\b\u202eb", r"a\x1b[2J\x9b\r\x08\u202eb"
 
 
+@pytest.mark.integration
 def test_exactly_the_controls_of_unicode_are_escaped():
     directions = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
     for each in map(chr, range(0x10000)):

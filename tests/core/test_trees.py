@@ -16,12 +16,14 @@ trees = st.recursive(
 )
 
 
+@pytest.mark.integration
 @given(tree=trees)
 @settings(deadline=None)
 def test_nest_inverts_flatten(tree):
     assert nest(flatten(tree)) == tree
 
 
+@pytest.mark.integration
 @given(tree=trees)
 @settings(deadline=None)
 def test_leaves_come_in_one_order_whatever_the_order_of_insertion(tree):
@@ -32,6 +34,7 @@ def test_leaves_come_in_one_order_whatever_the_order_of_insertion(tree):
     assert list(flatten(tree).values()) == [tensor for _, tensor in leaves(tree)]
 
 
+@pytest.mark.integration
 @given(tree=trees)
 @settings(deadline=None)
 def test_map_tree_reaches_every_tensor_and_keeps_the_names(tree):

@@ -68,7 +68,7 @@ def test_shifted_count_waits_for_the_operator(outcome, waits):
     assert bool(list_unsafe_terms(task | {"time": "years"})) == waits
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_refusal_of_a_negative_count_ignores_the_filter_and_its_remedy_works(tmp_path):
     chance = np.random.default_rng(0)
     tables = [[{"age": 30 + row % 40, "y": chance.poisson(3)} for row in range(160)] for _ in range(3)]

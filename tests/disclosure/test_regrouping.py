@@ -23,7 +23,7 @@ def test_only_crossing_divisions_are_found(hosts, found):
     assert list(find_regrouped(divide((0, 1, 0)), divide(hosts), [0])) == found
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_second_grouping_does_not_run_without_the_operator(tmp_path):
     rows = [{"job": ("clerk", "farmer", "nurse")[row % 3], "died": row % 2, "row": row} for row in range(60)]
     federation = Federation(tmp_path, [rows] * 3)

@@ -131,7 +131,7 @@ def draw_visits(site):
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [{}, {"stay": {"min": 1}}], ids=["all rows", "a filter that leaves her out"])
 def test_group_counts_as_a_person_and_a_blank_one_as_nobody(tmp_path, rows):
     tables = [draw_visits(site) for site in range(3)]

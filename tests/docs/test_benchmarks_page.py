@@ -28,6 +28,7 @@ def is_module(name: str) -> bool:
     return path.is_dir() or path.with_suffix(".py").is_file()
 
 
+@pytest.mark.integration
 def test_the_pages_are_made_from_the_stored_results():
     stored = {path: path.read_text() for path in (page.DOCS / "benchmarks.md", *page.DOCS.glob("benchmarks/*.md"))}
     is_current = page.render_pages() == stored
@@ -154,6 +155,7 @@ def test_a_verdict_depends_on_the_kind_of_evidence(evidence, outcome, verdict):
     assert Claim("method", "statement", "run", lambda quick: outcome, evidence=evidence).judge(outcome) == verdict
 
 
+@pytest.mark.integration
 def test_each_benchmark_can_be_run_by_make_bench():
     assert {path.stem for path in RESULTS.glob("*.json")} <= set(run_all.benchmarks())
 
@@ -174,6 +176,7 @@ def test_stored_commands_run_the_benchmark_whose_results_they_are():
             assert shlex.split(run["command"])[:3] == ["python", "-m", module_name(SCRIPTS[path.stem])]
 
 
+@pytest.mark.integration
 def test_paths_and_modules_that_are_named_exist():
     patterns = (
         "*.md",
@@ -204,6 +207,7 @@ def test_files_that_scripts_open_beside_themselves_exist():
     assert [path for path in named if not path.exists()] == []
 
 
+@pytest.mark.integration
 def test_scripts_import_one_another_by_their_full_names():
     nodes = [node for text in TEXTS.values() for node in ast.walk(ast.parse(text))]
     imported = {each.name for node in nodes if isinstance(node, ast.Import) for each in node.names}

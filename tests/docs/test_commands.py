@@ -260,6 +260,7 @@ def usage(text: str) -> str:
     return ""
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_in_a_page_s_sentences_can_be_typed(page):
     text = PAGES[page]

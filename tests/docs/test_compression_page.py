@@ -57,6 +57,7 @@ def test_every_codec_has_its_row():
     assert set(ROWS) == set(registry.names("codec")) - {"chain", "error_feedback"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", sorted(ROWS.keys() - {"adaptive"}))
 def test_bytes_and_sums_are_as_the_table_says(name):
     _, sent, summed, unbiased, _ = ROWS[name]

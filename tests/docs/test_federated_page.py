@@ -31,6 +31,7 @@ SHARED = 35 / 53  # of the parameters of `tests.tiny.mlp`
 STATE = {"none": 0, "control variate (d,)": 53, "gradient (d,)": 53, "model (d,)": 53, "last layers": 18}
 
 
+@pytest.mark.integration
 def test_the_script_of_a_hospital_reads_its_folder(tmp_path):
     shown = next(each for each in session(PAGE) if isinstance(each, File) and each.name == "hospital.py")
     (tmp_path / shown.name).write_text(shown.text)

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.docs.pages import list_written_pages
 
 ROOT = Path(__file__).parents[2]
@@ -16,6 +18,7 @@ FROM_ELSEWHERE = {
 """Names of other libraries, of made-up columns, and names that the code composes."""
 
 
+@pytest.mark.integration
 def test_names_with_underscores_occur_in_the_code_or_in_the_pages_examples():
     known = set(FROM_ELSEWHERE)
     for path in (*ROOT.glob("quorate/**/*.py"), *ROOT.glob("recipes/**/*.toml"), *ROOT.glob("examples/**/*.py")):

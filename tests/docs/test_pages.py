@@ -7,6 +7,7 @@ import pytest
 from tests.docs.pages import Command, File, commands, session
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
@@ -22,6 +23,7 @@ def test_a_script_is_split_as_a_shell_reads_it(text, expected):
     assert [each.text for each in commands(text)] == expected
 
 
+@pytest.mark.integration
 def test_a_command_without_an_end_is_an_error_with_its_line():
     with pytest.raises(ValueError, match="line 7: the command has no end"):
         list(commands("ls\necho 'a\n", 6))

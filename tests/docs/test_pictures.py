@@ -74,6 +74,7 @@ def test_a_missing_section_is_reported_with_those_that_exist():
         PICTURES["only"](report(), "Rows")
 
 
+@pytest.mark.integration
 @pytest.mark.skipif(BROWSER is None, reason="needs Chromium")
 def test_a_picture_shows_the_chart_alone(tmp_path):
     image = pytest.importorskip("PIL.Image", reason="needs `pip install pillow`")
@@ -87,6 +88,7 @@ def test_a_picture_shows_the_chart_alone(tmp_path):
     assert max((number, colour) for number, colour in colours if colour != (255, 255, 255))[1] == (255, 0, 0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "path", "expected"),
     [

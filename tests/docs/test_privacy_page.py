@@ -24,11 +24,13 @@ def checked(text, folder, monkeypatch, capsys):
     return [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
 
+@pytest.mark.integration
 def test_the_server_sees_only_sums(tmp_path, monkeypatch, capsys):
     lines = checked(HIDDEN, tmp_path, monkeypatch, capsys)
     assert "visible the sum of all updates only, to whoever aggregates" in lines
 
 
+@pytest.mark.integration
 def test_the_printed_epsilon_is_that_of_the_recipe(tmp_path, monkeypatch, capsys):
     pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
     printed = re.search(r"^epsilon  .*$", PAGE, re.MULTILINE)[0]

@@ -21,6 +21,7 @@ MODELS = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("layers", MODELS)
 def test_rounds_and_bytes_of_a_private_prediction_are_as_the_page_says(layers):
     said = re.search(

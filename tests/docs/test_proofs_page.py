@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from quorate.federated.round_log import excluded_clients
 from quorate.proofs.commitments import CLIENT_FILE
 from quorate.runs import run as runs
@@ -21,6 +23,7 @@ def block(language, text):
     return re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL)[0]
 
 
+@pytest.mark.integration
 def test_the_recipe_detects_its_malicious_clients_and_a_client_verifies_its_reply(
     tmp_path, monkeypatch, capsys, without_reports
 ):

@@ -24,6 +24,7 @@ OPTIONAL += ("tenseal", "zstandard")
 """Packages without which the pages are the same."""
 
 
+@pytest.mark.integration
 def test_pages_are_current():
     without = f"import runpy, sys; sys.modules.update(dict.fromkeys({OPTIONAL})); sys.argv = ['', '--check']"
     command = [sys.executable, "-c", f"{without}; runpy.run_path('docs/generator', run_name='__main__')"]
@@ -81,6 +82,7 @@ def commands(group, name):
             yield f"{name} {key}", command
 
 
+@pytest.mark.integration
 def test_commands_and_options_are_those_of_the_command_line():
     page = (REFERENCE / "commands.md").read_text()
     described, expected = {}, {}
@@ -113,11 +115,13 @@ def folder(tmp_path_factory):
         return quorate.run(recipe, out=tmp_path_factory.mktemp("reference") / "run").folder
 
 
+@pytest.mark.integration
 def test_files_of_a_run_are_described(folder):
     page = (REFERENCE / "files.md").read_text()
     assert [each.name for each in folder.iterdir() if f"`{each.name}{'/' * each.is_dir()}`" not in page] == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "name",
     ["run.json", "trace.json", "clients.json", "rounds.jsonl", "commitments.jsonl", "said.jsonl", "privacy.jsonl"],

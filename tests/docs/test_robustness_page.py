@@ -24,6 +24,7 @@ def test_the_table_has_all_attacks():
     assert sorted(named) == sorted(registry.names("attack"))
 
 
+@pytest.mark.integration
 def test_the_recipe_is_valid(tmp_path, monkeypatch, capsys):
     file = tmp_path / "recipe.toml"
     file.write_text(WHOLE)

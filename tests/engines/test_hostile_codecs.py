@@ -34,6 +34,7 @@ def expecting(worker, like=LIKE, tag=TAG):
     return lambda: worker.mailbox.take(1, tag, like, SOON)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "error"),
     [
@@ -58,6 +59,7 @@ def test_forged_numbers_of_rows_are_refused_and_cost_no_memory(monkeypatch, rows
             tracemalloc.stop()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tag", [0, -2, (1 << 20) + 1, 1 << 62])
 def test_forged_tags_are_refused(monkeypatch, tag):
     with a_worker_and_a_forger(monkeypatch) as (worker, forger):
@@ -67,6 +69,7 @@ def test_forged_tags_are_refused(monkeypatch, tag):
             take()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("known", [True, False])
 def test_forged_signatures_are_refused(monkeypatch, known):
     """An unknown one, and that of another message that the program expects."""
@@ -109,6 +112,7 @@ def test_an_early_message_is_checked_against_its_own_receive(monkeypatch):
         sent()
 
 
+@pytest.mark.integration
 def test_an_announced_payload_that_never_arrives_ends_the_connection_in_time(monkeypatch):
     with a_worker_and_a_forger(monkeypatch, timeout=1.0) as (worker, forger):
         take = expecting(worker)
@@ -119,6 +123,7 @@ def test_an_announced_payload_that_never_arrives_ends_the_connection_in_time(mon
         assert time.monotonic() - began < 60
 
 
+@pytest.mark.integration
 def test_memory_for_announced_payloads_is_at_most_twice_that_of_the_expected_ones(monkeypatch):
     with a_worker_and_a_forger(monkeypatch, timeout=1.0) as (worker, forger):
         take = expecting(worker)
@@ -132,6 +137,7 @@ def test_memory_for_announced_payloads_is_at_most_twice_that_of_the_expected_one
             tracemalloc.stop()
 
 
+@pytest.mark.integration
 def test_a_payload_shorter_than_announced_is_a_message_of_other_values(monkeypatch):
     """gloo does not report how many bytes arrived; the codec checks the values."""
     like = Ragged((torch.empty(100_000, device="meta"),))
@@ -144,6 +150,7 @@ def test_a_payload_shorter_than_announced_is_a_message_of_other_values(monkeypat
         assert torch.equal(received[:10_000], torch.zeros(10_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_headers_of_random_bytes_are_refused(monkeypatch, seed):
     chance = random.Random(seed)
@@ -157,6 +164,7 @@ def test_headers_of_random_bytes_are_refused(monkeypatch, seed):
             take()
 
 
+@pytest.mark.integration
 def test_numbers_of_rows_beyond_the_tensors_are_ignored(monkeypatch):
     like = Ragged((torch.empty(10, device="meta"),))
     with a_worker_and_a_forger(monkeypatch) as (worker, forger):
@@ -169,6 +177,7 @@ def test_numbers_of_rows_beyond_the_tensors_are_ignored(monkeypatch):
         assert take()[1] == ()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stuck", ["idle", "unexpected message", "missing payload"])
 def test_a_worker_closes_in_time_whatever_its_peer_does(monkeypatch, stuck):
     with a_worker_and_a_forger(monkeypatch, timeout=60.0, close_timeout=1.0) as (worker, forger):
@@ -189,6 +198,7 @@ def test_a_worker_closes_in_time_whatever_its_peer_does(monkeypatch, stuck):
 hostile = given(d=st.integers(1, 3000), seed=st.integers(0, 10**6), share=st.sampled_from([0.0, 0.3, 1.0]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 @hostile
 @settings(max_examples=15, deadline=None)

@@ -14,6 +14,7 @@ from quorate.engines.trace import Trace, Transfer
 messages = st.lists(st.tuples(st.integers(0, 3), st.integers(0, 3), st.integers(0, 100)), max_size=20)
 
 
+@pytest.mark.integration
 @given(sent=messages, collectives=st.lists(st.integers(0, 50), max_size=5))
 def test_senders_links_and_receivers_have_the_same_total(sent, collectives):
     trace = Trace(4, transfers=True)

@@ -30,6 +30,7 @@ def passes(draw):
     return StepProfile(tuple(ready), ready[-1] + draw(seconds), draw(seconds), table)
 
 
+@pytest.mark.integration
 @given(passes(), links)
 def test_no_single_candidate_is_quicker_by_more_than_the_fraction(given_pass, link):
     taken = given_pass.step(plan(given_pass, link), link)
@@ -37,6 +38,7 @@ def test_no_single_candidate_is_quicker_by_more_than_the_fraction(given_pass, li
     assert taken <= 1.05 * max(given_pass.compute, best) * (1 + 1e-9)
 
 
+@pytest.mark.integration
 @given(passes(), links)
 def test_no_bucket_is_lossier_than_needed(given_pass, link):
     found = plan(given_pass, link)
@@ -46,12 +48,14 @@ def test_no_bucket_is_lossier_than_needed(given_pass, link):
             assert given_pass.step(changed, link) > 1.05 * given_pass.compute
 
 
+@pytest.mark.integration
 @given(passes(), links)
 def test_where_messages_overlap_with_computation_nothing_is_compressed(given_pass, link):
     patient = replace(given_pass, rest=1e6)
     assert plan(patient, link) == (0,) * len(given_pass.ready)
 
 
+@pytest.mark.integration
 @given(passes(), links, st.floats(1, 100))
 def test_a_faster_link_makes_no_plan_slower(given_pass, link, faster):
     better = LinkModel(link.size, link.rate * faster, link.all_reduce / faster, link.all_gather / faster)

@@ -20,6 +20,7 @@ from tests.exchange.codecs.laws import NAMES, of_name
 BLOCKWISE = [codec for name in NAMES for codec in of_name(name) if get_independent_block(codec)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", [*BLOCKWISE, *map(ErrorFeedback, BLOCKWISE)], ids=str)
 def test_buckets_have_the_bits_of_the_whole_update(codec, monkeypatch):
     monkeypatch.setattr(_buckets, "ENTRIES_PER_WORKER", 1)

@@ -46,6 +46,7 @@ def test_longer_compute_time_never_selects_a_lossier_codec(candidates, link, com
     assert place(choose(candidates, link, compute * more)) <= place(choose(candidates, link, compute))
 
 
+@pytest.mark.integration
 @given(ladders, links, seconds, st.floats(1, 1e3), st.floats(1e-3, 1), st.floats(1e-3, 1))
 def test_faster_link_never_selects_a_lossier_codec_if_communication_is_negligible(
     candidates, link, compute, rate, all_reduce, all_gather
@@ -58,6 +59,7 @@ def test_faster_link_never_selects_a_lossier_codec_if_communication_is_negligibl
     assert place(choose(candidates, faster, compute)) <= place(slow)
 
 
+@pytest.mark.integration
 @given(st.lists(st.floats(1, 1e9), min_size=1, max_size=6), links, seconds, st.floats(1, 1e3))
 def test_faster_link_never_selects_a_lossier_gathered_codec(found, link, compute, faster):
     ladder = {str(rank): CodecCost((size,), 0.0, 0.0, False) for rank, size in enumerate(sorted(found, reverse=True))}
@@ -65,11 +67,13 @@ def test_faster_link_never_selects_a_lossier_gathered_codec(found, link, compute
     assert place(choose(ladder, replace(link, rate=link.rate * faster), compute)) <= place(slow)
 
 
+@pytest.mark.integration
 @given(ladders, links)
 def test_where_communication_takes_no_time_the_least_lossy_is_chosen(candidates, link):
     assert place(choose(candidates, link, 1e9)) == 0
 
 
+@pytest.mark.integration
 @given(ladders, seconds)
 def test_a_single_worker_sends_nothing(candidates, compute):
     free = {name: replace(cost, encode=0.0, decode=0.0) for name, cost in candidates.items()}
@@ -77,6 +81,7 @@ def test_a_single_worker_sends_nothing(candidates, compute):
     assert (place(choice), choice.because) == (0, "a single worker sends nothing")
 
 
+@pytest.mark.integration
 @given(ladders, links, seconds)
 def test_choice_round_trips_through_json(candidates, link, compute):
     choice = (

@@ -48,6 +48,7 @@ def refused(monkeypatch, capsys, tmp_path):
     )
 
 
+@pytest.mark.integration
 def test_bytes_and_seconds_of_a_sparse_collective(checked):
     lines = checked(codec=[FEEDBACK, {"name": "top_k", "ratio": 0.01}], cluster=SLOW, workers=4)
     counts = [(round(size / 4), max(1, round(size / 400))) for size in SIZES]
@@ -64,6 +65,7 @@ def test_bytes_and_seconds_of_a_sparse_collective(checked):
     assert "uncompressed 61.2 ms 180 ms 12.1 s" in lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "wanted", "hint"),
     [
@@ -83,6 +85,7 @@ def test_a_hint_where_compression_makes_an_exchange_slower(changes, wanted, hint
         assert not [line for line in better if "update of 10.0 MB takes longer" in line]
 
 
+@pytest.mark.slow
 def test_values_of_a_chain_are_decoded_before_they_are_summed(checked):
     chain = [FEEDBACK, {"name": "top_k"}, {"name": "int8"}]
     routes = {
@@ -93,6 +96,7 @@ def test_values_of_a_chain_are_decoded_before_they_are_summed(checked):
     assert "`tree`, with decoded values; dropped entries go into the workers' residuals " in routes["tree"]
 
 
+@pytest.mark.integration
 def test_messages_of_varying_length_are_measured_on_a_normal_update(checked):
     cost = message_cost(Exchange(ErrorFeedback(SampledK(0.01))), 10e6, 4)
     assert not cost.exact
@@ -100,6 +104,7 @@ def test_messages_of_varying_length_are_measured_on_a_normal_update(checked):
     assert any(line.startswith("a worker sends, about") for line in checked(codec=[{"name": "sampled_k"}]))
 
 
+@pytest.mark.integration
 def test_all_collectives_of_a_codec_are_counted(checked):
     lines = checked(codec=[{"name": "power_sgd"}], cluster=SLOW, workers=4)
     assert any(line.endswith("updates are summed by all-reduces of the codec's own messages") for line in lines)
@@ -108,12 +113,14 @@ def test_all_collectives_of_a_codec_are_counted(checked):
     assert any(line.startswith("direct 20.") for line in lines)  # two all-reduces of 10 ms
 
 
+@pytest.mark.integration
 def test_no_bytes_are_printed_for_uncompressed_updates(checked):
     lines = checked()
     assert not [line for line in lines if line.startswith(("a worker sends", "uncompressed", "hint"))]
     assert "all-reduce backend" in lines
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["gather", "ring"])
 @pytest.mark.parametrize("codec", [TopK(0.01), SampledK(0.05), Chain((TopK(0.05), Int8()))])
 def test_the_simulator_takes_the_seconds_that_were_predicted(way, codec):
@@ -132,6 +139,7 @@ def test_the_simulator_takes_the_seconds_that_were_predicted(way, codec):
     assert took == pytest.approx(shown, rel=0.15)
 
 
+@pytest.mark.integration
 def test_incompatible_codecs_and_collectives_are_refused(refused):
     sparse = partial(refused, sparse_collective={"name": "tree"})
     assert sparse(codec=[{"name": "top_k"}]).endswith(

@@ -56,6 +56,7 @@ def meet(exchange: Exchange, updates: list[Tensor], weights: tuple[float, ...] |
     return simulate(program, size, **simulator)
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 6), d=st.integers(1, 9), seed=st.integers(0, 999), weighted=st.booleans())
 @settings(deadline=None)
 def test_all_routes_give_the_weighted_mean_to_every_worker(n, d, seed, weighted):
@@ -129,6 +130,7 @@ def summed_by(codec):
             yield name, Exchange(codec, sparse_collective=sparse)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_a_codec_that_is_not_summable_is_never_summed(name, monkeypatch):
     """What is summed on its way, if anything, is an update of full length that was decoded before."""
@@ -193,6 +195,7 @@ def test_messages_of_other_lengths_than_declared_are_refused():
         meet(Exchange(Swelling()), list(randn(2, 5)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [2, 5, MAX_FULL_MESH, MAX_FULL_MESH + 1])
 def test_few_workers_gather_directly(size):
     links = Cluster(seconds_per_sample=0.0, uplink=1e3, downlink=1e3, latency=0.5)
@@ -297,6 +300,7 @@ def laid_out_with_buffers(exchange: Exchange, d: int, buffers: int) -> Exchange:
     return exchange.laid_out(Layout(places, d + buffers, torch.float32, buffers))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 def test_buffers_are_averaged_without_a_further_round_of_communication(name):
     """The exchange takes as long as one without them, but for their bytes, and the codec does not change them."""

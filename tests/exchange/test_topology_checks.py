@@ -96,6 +96,7 @@ def changed(folder, topology, program="gossip", workers=8):
     return write_recipe(folder, changes, "gossip")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "message"),
     [
@@ -180,6 +181,7 @@ def test_refuses_settings_without_a_graph(topology, workers, message, refused):
     assert refused(topology, workers=workers) == message
 
 
+@pytest.mark.slow
 def test_push_sum_needs_a_strongly_connected_graph_only(refused, monkeypatch, capsys, tmp_path):
     assert refused({"name": "own.py:one_way"}, "push_sum", 3) == (
         "topology `one_way` is not strongly connected, it has 3 components: rank 0; rank 1; rank 2"
@@ -196,6 +198,7 @@ def test_another_number_of_workers_is_checked_too(refused, monkeypatch, capsys, 
         assert refusal(monkeypatch, capsys, command, recipe, flag, 9).startswith("a torus of 9 workers can't have")
 
 
+@pytest.mark.integration
 def test_check_prints_the_summary(monkeypatch, capsys, tmp_path):
     (tmp_path / "own.py").write_text(OWN)
     monkeypatch.setenv("COLUMNS", "200")
@@ -209,6 +212,7 @@ def test_check_prints_the_summary(monkeypatch, capsys, tmp_path):
     assert "topology turning(speed=2), with a period of 16 steps" in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", ["torus_gossip", "push_sum"])
 def test_ready_recipes_run(ready, monkeypatch, capsys, tmp_path):
     assert call(monkeypatch, "check", RECIPES / f"{ready}.toml", "--details") == 0
@@ -216,6 +220,7 @@ def test_ready_recipes_run(ready, monkeypatch, capsys, tmp_path):
     assert call(monkeypatch, "run", write_recipe(tmp_path, ready=ready), "--out", tmp_path / "run") == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("topology", "size", "lines"),
     [
@@ -262,6 +267,7 @@ def test_of_a_graph_without_a_period_the_first_steps_are_analysed():
     assert lines["topology"] == "wandering, of which the first 32 steps are analysed"
 
 
+@pytest.mark.integration
 def test_a_gap_that_is_not_found_is_reported():
     def dented(rank, size, step):
         return regular(rank, [(rank - 1) % size, *([3] if rank == 9 else [])])

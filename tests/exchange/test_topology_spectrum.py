@@ -63,6 +63,7 @@ def bridged(rank, size, step):
     return metropolis(rank, peers(rank), lambda peer: len(peers(peer)) - 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [3, 5, 10, 100, 1000])
 def test_the_gap_of_a_ring(size):
     rest = [abs(1 + 2 * math.cos(2 * math.pi * k / size)) / 3 for k in range(1, size)]
@@ -80,6 +81,7 @@ def test_the_gap_of_a_large_torus():
     assert spectral_gap(torus, 1000) == pytest.approx((2 - 2 * math.cos(2 * math.pi / 40)) / 5, rel=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [ring, path, chord, bridged, one_peer_exponential, directed_ring, complete])
 def test_sparse_and_dense_solvers_agree(topology, monkeypatch):
     sparse = spectral_gap(topology, 502)
@@ -104,11 +106,13 @@ def test_the_gap_is_0_if_disconnected_and_1_for_one_worker():
     assert spectral_gap(ring, 1) == spectral_gap(complete, 5) == 1
 
 
+@pytest.mark.integration
 def test_a_gap_that_is_not_found_is_an_error():
     with pytest.raises(RuntimeError, match="No convergence"):
         spectral_gap(chord, 1600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(registry.names("topology")))
 def test_the_gap_of_a_thousand_workers_is_found(name):
     topology = registry.build("topology", {"name": name})

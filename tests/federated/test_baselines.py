@@ -59,6 +59,7 @@ def test_a_client_that_fails_does_not_stop_the_others():
     assert [isinstance(each, QuorateError) for each in found] == [False, True, False]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("samples", "rounds"), [(0, 3), (7, 3), (333, 50), (1200, 2)])
 def test_centralised_training_takes_as_many_gradients(samples, rounds):
     made = training()

@@ -39,6 +39,7 @@ def trained(folder, **tables):
     return runs.simulate(recipe, 5, folder / "run")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize(
     "tables",
@@ -58,6 +59,7 @@ def test_running_statistics_are_averaged(tmp_path, tables):
     assert torch.allclose(mean, torch.full((4,), 5.0), atol=0.4)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 def test_clients_may_keep_their_own(tmp_path):
     trained(tmp_path, buffers={"name": "local"})

@@ -55,6 +55,7 @@ def run(tmp_path, lr=0.1, rounds=30, more="", stopping=""):
     return run_folder.read(where), lines, rounds
 
 
+@pytest.mark.integration
 def test_a_training_ends_when_its_clients_measure_no_better_model(tmp_path):
     facts, lines, rounds = run(tmp_path, lr=1e-9)
     assert len(rounds) == 4
@@ -64,6 +65,7 @@ def test_a_training_ends_when_its_clients_measure_no_better_model(tmp_path):
     assert 0 <= lines[-1]["clients_accuracy"] <= 1
 
 
+@pytest.mark.integration
 def test_the_result_is_the_model_that_clients_have_measured_best(tmp_path):
     facts, lines, _ = run(tmp_path, rounds=12, lr=0.5)
     best = max(lines[-1]["last_clients_accuracy"], *(line["clients_accuracy"] for line in lines))
@@ -100,6 +102,7 @@ def test_a_site_holds_out_whole_people():
     assert torch.equal(of_rows, split_validation(shard, 0.2, 0, Rand(0))[1])
 
 
+@pytest.mark.integration
 def test_secure_aggregation_hides_single_measures_and_gives_the_same_mean(tmp_path):
     open_, hidden = run(tmp_path, rounds=3), run(tmp_path, rounds=3, more="[privacy]\nsecure_aggregation = true\n")
     for one, other in zip(open_[1], hidden[1], strict=True):

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import io
 
+import pytest
 from rich.console import Console
 
 from quorate.core.cluster import Cluster, Exceptional
@@ -50,6 +51,7 @@ def test_the_slowest_client_is_shown():
     assert text_of(bound(federated, cohort=5), cluster=slow) != text_of(bound(federated, cohort=5))
 
 
+@pytest.mark.integration
 def test_the_check_command_prints_it(monkeypatch, capsys):
     assert call(monkeypatch, "check", "recipes/federated/stragglers.toml", "--details") == 0
     out = " ".join(capsys.readouterr().out.split())

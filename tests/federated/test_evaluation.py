@@ -47,6 +47,7 @@ def test_a_client_whose_data_are_the_test_data_has_their_accuracy():
     assert value == pytest.approx(made.evaluate(parameters)["accuracy"], abs=1e-12)
 
 
+@pytest.mark.integration
 @given(seed=st.integers(0, 1000), n=st.integers(1, 60))
 def test_class_accuracies_are_weighted_by_the_shares_of_labels(seed, n):
     made = training()

@@ -35,7 +35,7 @@ class Overflowing(FedAvg):
         return outcome
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

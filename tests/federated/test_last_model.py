@@ -33,6 +33,7 @@ def train(folder, lr, more=""):
     return where, load_file(where / "parameters.safetensors")["weight"].item()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("lr", "expected", "more"), [(0.1, 0.6, ""), (1.1, 0.0, ""), (0.1, 0.6, SECURE)])
 def test_the_last_model_is_the_result_only_if_it_is_better(tmp_path, lr, expected, more):
     where, weight = train(tmp_path, lr, more)

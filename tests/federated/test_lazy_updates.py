@@ -85,6 +85,7 @@ def test_a_tensor_can_be_written():
     torch.testing.assert_close(made.parameters(0) * 3, wanted)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.integers(0, 1), st.integers(0, 2), st.floats(-2, 2)), max_size=8))
 @settings(deadline=None, max_examples=30)
 def test_an_update_sum_is_the_weighted_sum(chosen):

@@ -9,6 +9,7 @@ from tests.conformance.federated.models import build_tables, simulate
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("without_reports")]
 
 
+@pytest.mark.slow
 def test_dropout_in_simulated_dp_sgd_follows_from_the_seed(tmp_path):
     tables = build_tables(["dropout"], privacy={"example_clip_norm": 1.0, "example_noise_multiplier": 1.0})
     digests = set()

@@ -73,7 +73,7 @@ def test_a_measure_is_undefined_if_the_model_has_diverged_or_all_rows_are_alike(
     assert all(map(math.isnan, pool(Variable("y", ("a", "b")), output, y).values()))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("privacy", [{}, {"secure_aggregation": True}])
 def test_a_federation_selects_by_the_pooled_auc_to_which_a_site_with_one_class_contributes(tmp_path, privacy):
     from sklearn.metrics import roc_auc_score

@@ -17,6 +17,7 @@ from quorate.privacy.differential.ledger import Ledger
 pytest.importorskip("dp_accounting", reason="needs `pip install -e '.[differential-privacy]'`")
 
 
+@pytest.mark.integration
 def test_a_client_with_a_lower_limit_leaves_before_it_is_passed(tmp_path):
     settings = PrivacySettings(clip_norm=1.0, noise_multiplier=2.0, max_epsilon=8.0)
     with Ledger(tmp_path / "ledger") as ledger:

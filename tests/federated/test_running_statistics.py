@@ -36,6 +36,7 @@ class WithSummary(FedAvg):
         return outcome._replace(updates={**outcome.updates, "summary": torch.ones(20)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -58,6 +59,7 @@ def test_codec_leaves_running_statistics_exact(tmp_path, changes):
         torch.testing.assert_close(found[name], reference.x[name])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [

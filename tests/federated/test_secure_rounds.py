@@ -18,6 +18,7 @@ from quorate.runs.recipe.recipe import parse
 from tests.engines.federation_lab import RECIPE, create_identities, lab, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "events"),
     [

@@ -34,7 +34,7 @@ def test_each_copy_of_a_training_row_counts_as_a_match():
     assert exceeds_chance(train, new_rows + copies)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [TRAINING, REGRESSION], ids=["training", "regression"])
 @pytest.mark.parametrize(
     ("files", "first", "design"),

@@ -134,7 +134,7 @@ def federate(folder: Path, chosen, sizes, script):
     return read_lines(folder / "run" / "rounds.jsonl")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [{"cohort": 3, "quorum": 3}, {"name": "fed_buff", "concurrency": 3, "buffer": 3}])
 def test_a_large_client_that_connects_late_keeps_its_weight(tmp_path, monkeypatch, program):
     chosen = recipe(program=program | {"rounds": 1, "gathering": 0.0}, privacy=HOLDERS)
@@ -155,7 +155,7 @@ def test_a_large_client_that_connects_late_keeps_its_weight(tmp_path, monkeypatc
     torch.testing.assert_close(trained(tmp_path / "run"), averaged([(21, 22, 400)]), rtol=0, atol=1e-6)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "algorithm"),
     [
@@ -184,7 +184,7 @@ def test_a_round_restarts_if_it_needs_a_client_that_is_too_large(tmp_path, monke
     torch.testing.assert_close(trained(tmp_path / "run"), averaged([(21, 22, 400)]), rtol=0, atol=1e-6)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_capped_update_of_an_older_client_is_rejected(tmp_path, monkeypatch):
     def capped(protected, numbers, request):
         return 1.0 if numbers["samples"] == 23 else numbers["samples"] / request.numbers[UNIT]

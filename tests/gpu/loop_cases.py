@@ -125,6 +125,7 @@ def case_programs_equal_plain_pytorch(folder):
         assert_close(run_loop("cuda", program, **settings), train_plainly("synchronous_sgd", get_size()), program)
 
 
+@pytest.mark.slow
 def case_other_programs_and_codecs_give_what_they_give_on_cpus(folder):
     join_nccl()
     sites = {"ranks": [[0], list(range(1, get_size()))]}
@@ -142,6 +143,7 @@ def case_other_programs_and_codecs_give_what_they_give_on_cpus(folder):
         assert_close(found, run_loop("cpu", program, **settings), (program, settings), CODEC_TOLERANCE)
 
 
+@pytest.mark.slow
 def case_several_buckets_give_what_plain_pytorch_gives(folder):
     """The model has 5 MB, and buckets of their usual size."""
     rank = join_nccl()
@@ -190,6 +192,7 @@ def case_a_step_in_a_cuda_graph_is_refused(folder):
             optimizer.step()
 
 
+@pytest.mark.slow
 def case_streaming_gives_what_it_gives_on_cpus(folder):
     join_nccl()
     for settings in ({}, {"codec": "int2", "overlap": 2, "lookahead": 1}, {"codec": "int8", "offload": True}):
@@ -226,6 +229,7 @@ def stream_with_habits(place, steps=range(STEPS), state=None, **settings):
     return torch.cat([flatten(model), model[1].running_var.cpu()]), state
 
 
+@pytest.mark.slow
 def case_fused_streams_give_what_they_give_on_cpus_and_resume(folder):
     join_nccl()
     for settings in (
@@ -356,6 +360,7 @@ def case_sparse_unused_and_cpu_parameters_get_the_mean_gradient(folder):
     assert_close(flatten(model), torch.full((3 * size + 1,), -1 / size), "one step")
 
 
+@pytest.mark.slow
 def case_the_example_learns_and_resumes(folder):
     join_nccl()
     folder.mkdir(exist_ok=True)

@@ -16,7 +16,7 @@ from tests.gpu.machine import IS_REAL, use_gpus
 pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_all_checks_pass_on_two_gpus(monkeypatch):
     use_gpus(monkeypatch, 2)
     launch = check.launch
@@ -31,6 +31,7 @@ def test_all_checks_pass_on_two_gpus(monkeypatch):
     assert [each.state for each in report.findings] == ["ok"] * 10, report.format()
 
 
+@pytest.mark.integration
 def test_a_wrong_kernel_is_found(monkeypatch):
     from quorate.exchange.encoding.kernels import _changes
 

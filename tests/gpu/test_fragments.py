@@ -77,6 +77,7 @@ def test_a_model_may_have_several_dtypes(parts):
         torch.testing.assert_close(parameter.data.float().cpu(), torch.full(parameter.shape, 3.0))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("scatters", [False, True])
 def test_a_route_waits_for_the_copy_before_it_sends(parts, scatters):
     def start_hops(messages, combine, like, lane, wait):

@@ -27,6 +27,7 @@ def test_own_loops_train_on_three_gpus(tmp_path, tiers):
     launch("loop_cases", 3, tmp_path, tiers)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("module", "gpus"), LAUNCHES)
 def test_all_cases_pass_on_gpus(module, gpus, tmp_path):

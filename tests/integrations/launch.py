@@ -27,7 +27,7 @@ import torch.distributed as dist
 
 from quorate.core.errors import QuorateWarning
 from tests import copies
-from tests.tiers import RELEASE, read_integration_list, read_list
+from tests.tiers import find_tier
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
@@ -38,7 +38,7 @@ _LAUNCHES = {
     "quick": pytest.param(["quick"], marks=pytest.mark.engine_run, id="quick"),
     "rest": pytest.param(["rest"], id="rest"),
     "ci": pytest.param(["quick", "rest"], id="ci"),  # for a module that `make test` does not launch
-    "release": pytest.param(["release"], marks=pytest.mark.release, id="release"),
+    "release": pytest.param(["release"], marks=pytest.mark.slow, id="release"),
 }
 _DILOCO = '"diloco", period=8'
 _SHORTER = {
@@ -50,23 +50,20 @@ _SHORTER = {
 """Replacements that shorten the examples; a synchronisation still follows the first checkpoint."""
 
 
-def list_cases(module: str, package: str) -> list[str]:
-    """Return the names of a module's cases, without importing it."""
+def list_cases(module: str, package: str) -> dict[str, str]:
+    """Return the name of each case of a module with the tier that its markers give it, without importing it."""
     tree = ast.parse((ROOT / "tests" / package.replace(".", "/") / f"{module}.py").read_text())
-    names = [each.name for each in tree.body if isinstance(each, ast.FunctionDef)]
-    return [name.removeprefix("case_") for name in names if name.startswith("case_")]
+    cases = {}
+    for each in tree.body:
+        if isinstance(each, ast.FunctionDef) and each.name.startswith("case_"):
+            markers = [ast.unparse(decorator).removeprefix("pytest.mark.") for decorator in each.decorator_list]
+            cases[each.name.removeprefix("case_")] = find_tier(markers)
+    return cases
 
 
 def in_tiers(*launches: str) -> pytest.MarkDecorator:
     """Return a decorator that divides a module's cases among launches; the test passes `tiers` to the module."""
     return pytest.mark.parametrize("tiers", [_LAUNCHES[each] for each in launches])
-
-
-def find_tier(case: str) -> str:
-    """Return the tier of a case, given as `PATH::case_NAME`."""
-    if case in read_list(RELEASE):
-        return "release"
-    return "rest" if case in read_integration_list() else "quick"
 
 
 def require_cases_pass(
@@ -84,13 +81,10 @@ def require_cases_pass(
         prefix: The words before the command.
         package: The package of the module in `tests`.
         ranks: The number of processes.
-        tiers: Run only the cases of these tiers. `release.txt` and `integration.txt` list the slower ones.
+        tiers: Run only the cases of these tiers. A case has the markers that a test would have.
         variables: Additional environment variables.
     """
-    names = list_cases(module, package)
-    if tiers is not None:
-        file = f"tests/{package.replace('.', '/')}/{module}.py"
-        names = [name for name in names if find_tier(f"{file}::case_{name}") in tiers]
+    names = [name for name, tier in list_cases(module, package).items() if tiers is None or tier in tiers]
     assert names, f"{module} has no cases in {tiers}"
     command = [*prefix, sys.executable, "-m", f"tests.{package}.{module}", str(folder), *(names if tiers else ())]
     environment = os.environ | OFFLINE | {"OMP_NUM_THREADS": "1", "CASE_RANKS": str(ranks)} | variables

@@ -31,6 +31,7 @@ def test_importing_the_package_imports_no_framework():
     assert not {"lightning", "transformers", "trl", "accelerate", "ray"} & set(loaded)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_cases_of_ray_train_pass_on_two_workers(tmp_path):
     if subprocess.run(["env", *ISOLATED, "true"], capture_output=True, check=False).returncode:

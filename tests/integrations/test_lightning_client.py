@@ -58,6 +58,7 @@ def test_three_lines_are_added_to_an_ordinary_script():
     assert "lightning_task" not in ast.unparse(ordinary)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_real_federation_with_secure_aggregation_equals_the_simulation_and_a_loop_by_hand(lightning, tmp_path):
     shutil.copy(EXAMPLE, tmp_path)
@@ -145,6 +146,7 @@ def flat(model):
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("configure", [alone, lists, plateau, two])
 def test_a_round_is_lightnings_own_fit(lightning, configure, tmp_path, capfd, monkeypatch):
     loaders = DataLoader(DATA, 8, shuffle=True), DataLoader(DATA, 12)

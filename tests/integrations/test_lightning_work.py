@@ -119,6 +119,7 @@ def fit(splits, loader=LOADER, is_manual=False, has_plateau=False, prepare=lambd
     return module
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "options",
     [

@@ -49,6 +49,7 @@ class Stream(IterableDataset):
         return iter(ROWS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("data", [ROWS, Stream()])
 def test_fewer_steps_give_the_logs_and_saves_of_a_plain_trainer(distributed, tmp_path, data):
     plain = make_trainer(tmp_path, data)

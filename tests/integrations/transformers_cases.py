@@ -89,6 +89,7 @@ def case_the_trainer_example_learns_and_resumes_in_the_middle_of_a_period(folder
     assert_close(example.train(folder / "resumed", str(folder / "whole" / "checkpoint-10")).model, whole.model)
 
 
+@pytest.mark.slow
 def case_the_trl_example_with_synchronous_sgd_equals_ddp(folder):
     ddp = load_example("trl_lora", None).train(folder / "ddp")
     ours = load_example("trl_lora", '"synchronous_sgd"').train(folder / "ours")
@@ -108,6 +109,7 @@ def case_the_trl_example_trains_float32_adapters_only_and_resumes(folder):
     assert_close(example.train(folder / "resumed", str(folder / "whole" / "checkpoint-10")).model, whole.model)
 
 
+@pytest.mark.slow
 def case_the_qlora_example_ends_sooner_on_two_nodes(folder):
     if not dist.is_initialized():
         dist.init_process_group("gloo")

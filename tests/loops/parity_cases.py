@@ -59,6 +59,7 @@ def require_same(name, in_group, in_federation):
     torch.testing.assert_close(in_group.result, in_federation.result, rtol=0, atol=1e-12, msg=lambda text: name + text)
 
 
+@pytest.mark.integration
 def case_habits_have_the_same_results_and_warnings(folder):
     def run(habit, rank, distribute, pause):
         return habit(habits.Host(partial(distribute, steps=habits.STEPS, **LOCAL | {"period": 20}), pause))

@@ -59,6 +59,7 @@ def case_all_generators_differ_within_the_loop_and_are_equal_afterwards(folder):
     assert torch.equal(after, draw())
 
 
+@pytest.mark.integration
 def case_the_habits_of_scripts_end_as_in_plain_pytorch(folder):
     join()
     for habit in habits.ALL:

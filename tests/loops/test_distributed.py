@@ -131,6 +131,7 @@ with open(os.environ["SCRIPT"] + os.environ["RANK"], "w") as file:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_batches_are_split_by_speed_and_each_sample_is_used_once_in_a_pass(tmp_path):
     (tmp_path / "script.py").write_text(SPLIT)
@@ -149,6 +150,7 @@ def test_without_other_processes_a_loader_stays_as_it_is():
     assert split_batches(loader) is loader
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_a_loop_is_a_good_guest_in_a_script_with_its_own_process_group(tmp_path):
     assert as_torchrun("tests.loops.guest_program", 2, tmp_path).count("passed") == 2
@@ -159,6 +161,7 @@ def test_two_sites_with_fsdp2_train_as_two_unsharded_workers(tmp_path):
     assert as_torchrun("tests.loops.sharded_program", 4, tmp_path).count("passed") == 4
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_buffers_loaded_weights_and_join_behave_as_with_ddp(tmp_path):
     assert as_torchrun("tests.loops.state_program", 3, tmp_path).count("passed") == 3
@@ -169,6 +172,7 @@ def test_loops_stream_fragments_as_plain_pytorch_does(tmp_path):
     require_cases_pass("streaming_cases", tmp_path, package="loops", ranks=3)
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 @in_tiers("quick", "rest")
 def test_scripts_end_with_the_right_files_rates_and_metrics(tmp_path, tiers):

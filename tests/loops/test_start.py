@@ -17,6 +17,7 @@ quorate.start(model, None)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("end", "status", "says"),

@@ -13,6 +13,7 @@ hosts = st.one_of(
 )
 
 
+@pytest.mark.integration
 @given(host=hosts, port=st.integers(1, 65535))
 def test_an_address_is_read_as_it_is_written(host, port):
     assert parse_address(format_address(host, port)) == (host, port)

@@ -29,6 +29,7 @@ def url(request):
         yield found
 
 
+@pytest.mark.integration
 def test_only_own_and_named_hosts_and_origins_are_answered(url):
     for status, headers in (
         (200, {}),

@@ -22,12 +22,14 @@ from quorate.network.identity.credentials import ClientIdentity, ServerIdentity
 from tests.engines.federation_lab import run
 
 
+@pytest.mark.integration
 def test_grpc_knows_every_option_by_its_name():
     library = importlib.util.find_spec("grpc._cython.cygrpc").origin
     content = Path(library).read_bytes()
     assert [name for name, _ in channel_options(FederationSettings()) if name.encode() not in content] == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("server", "client"), [(5, 0.1), (0.1, 5)])
 def test_a_side_may_ping_more_often_than_the_other_one(server, client):
     async def serve(_, context):

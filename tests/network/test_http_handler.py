@@ -39,6 +39,7 @@ def served(request, tmp_path_factory):
         yield found
 
 
+@pytest.mark.integration
 def test_head_is_answered_like_get_without_a_body(served):
     url, valid, _ = served
     for target in (valid, "/nothing"):

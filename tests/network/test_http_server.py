@@ -32,6 +32,7 @@ def test_connections_above_the_limit_receive_the_refusal():
         thread.join()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("elapsed", "complete"), [(60 + 31, True), (60 + 33, False)])
 def test_a_download_is_ended_when_it_is_slower_than_the_limit(tmp_path, monkeypatch, elapsed, complete):
     size, clock = 32 << 20, [0.0]  # more than the buffers of the sockets hold

@@ -33,6 +33,7 @@ messages = st.dictionaries(
 )
 
 
+@pytest.mark.integration
 @given(sent=messages, chunk=st.integers(1, 300))
 def test_the_chunks_of_messages_are_deserialized_to_the_messages(sent, chunk):
     blob = Blob(sent, chunk)

@@ -69,6 +69,7 @@ def test_a_site_is_installed_with_the_extras_that_recipes_need(file):
     assert all({"differential-privacy", "studies"} <= set(each.split(",")) for each in extras)
 
 
+@pytest.mark.integration
 def test_nothing_tells_users_to_install_the_package_by_its_name():
     """The name is not registered on PyPI, so anybody could publish a package under it."""
     patterns = ("README.md", "docs/**/*.md", "examples/**/*.md", "recipes/**/*.toml", "quorate/**/*.py")

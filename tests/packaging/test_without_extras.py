@@ -24,7 +24,7 @@ print(run.simulate(resolve(tables, "plain", Path()), 3, Path(sys.argv[1]))["step
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "missing"), [("", ["grpc", "cryptography", "tenseal", "zstandard"]), ("encrypted_proofs", ["grpc"])]
 )

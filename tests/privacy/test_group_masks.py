@@ -34,6 +34,7 @@ def test_all_members_agree_on_a_key_that_depends_on_each_secret():
     assert len(keys) == len(others) == len(keys | others) - 1 == 1
 
 
+@pytest.mark.integration
 @given(
     spoilt=st.lists(st.sampled_from(range(3)), min_size=1, max_size=3, unique=True),
     how=st.sampled_from(["zeros", "another secret", "swapped", "short", "none"]),
@@ -71,6 +72,7 @@ def test_an_invalid_key_of_a_group_is_refused():
         pair_keys(secret(0), 0, [public_key(secret(0)), bytes(KEY_BYTES)])
 
 
+@pytest.mark.integration
 @given(groups=st.integers(2, 6), dtype=st.sampled_from([torch.int8, torch.int16, torch.int32, torch.int64]))
 def test_masks_cancel_in_the_sum_of_all_groups_only(groups, dtype):
     words = (randn(groups, 40) * 20).to(dtype)

@@ -64,6 +64,7 @@ def among(attack: Attack, **more):
     return Exchange(adversary=Adversary(attack, MADE.rand, 2, MALICIOUS, knowledge="own", trainers=SIZE), **more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize("exchange", [Exchange(), Exchange(Qsgd())], ids=["plain", "coded"])
 def test_no_honest_client_is_excluded_and_audits_change_no_result(name, exchange, tmp_path):
@@ -73,6 +74,7 @@ def test_no_honest_client_is_excluded_and_audits_change_no_result(name, exchange
     assert torch.equal(found, simulate(with_algorithm(PROGRAMS[name]), exchange, **settings))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize("attack", [FewerSteps(), Replay(), Gaussian(1.0, relative=True)], ids=repr)
 def test_only_malicious_clients_are_excluded(name, attack, tmp_path):
@@ -85,6 +87,7 @@ def test_only_malicious_clients_are_excluded(name, attack, tmp_path):
         assert not [line for line in later if each["client"] in line["asked"] + line["accepted"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_resumed_run_equals_the_uninterrupted_one_and_exclusions_last(name, tmp_path):
     program, exchange = audited(name, 2, rounds=12), among(FewerSteps())
@@ -133,6 +136,7 @@ def test_a_malicious_client_is_replaced_in_its_round():
     assert [(client, malicious) for client, _, malicious in refused] == [(usual[0], True)]
 
 
+@pytest.mark.integration
 def test_the_expected_number_of_audits_is_the_setting(tmp_path):
     program = partial(with_algorithm(PROGRAMS["synchronous"]), audits=1, rounds=60, cohort=4, deadline=1e9)
     recorder = Checkpoints(tmp_path, Trace(SIZE + 1))

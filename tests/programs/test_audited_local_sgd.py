@@ -38,6 +38,7 @@ def run(size=5, *, adversary=None, memory=None, steps=STEPS, **more):
     return simulate(lambda node: program(node), size, recorder=memory or StepMetrics())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("size", "s", "check"), [(1, 0, 1.0), (3, 1, 1.0), (5, 2, 0.3)])
 def test_without_an_attack_it_is_local_sgd_and_no_worker_is_faulty(size, s, check):
     recorder, made = StepMetrics(), training(size=size)
@@ -50,6 +51,7 @@ def test_without_an_attack_it_is_local_sgd_and_no_worker_is_faulty(size, s, chec
     assert_same(ends, [ends[0]] * size)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", [SignFlip(), Constant(), LabelFlip()], ids=str)
 def test_where_every_period_is_checked_byzantine_workers_change_no_bit_and_are_excluded(attack):
     recorder = StepMetrics()
@@ -65,12 +67,14 @@ def test_recomputed_periods_are_counted_and_take_time():
     assert sum(trace.samples) == 2 * 3 * 6 * 3  # each period is done by its worker and by one that checks it
 
 
+@pytest.mark.integration
 def test_a_crashed_worker_is_not_faulty_and_others_do_its_periods():
     recorder = StepMetrics()
     assert_same(run(s=2, adversary=attacked_by(Crash(), (1, 4), start=4), memory=recorder), run(s=2))
     assert not recorder.kept[0, STEPS][0]["convictions"].any()
 
 
+@pytest.mark.integration
 def test_a_run_can_be_resumed_in_the_middle_of_a_period():
     whole = StepMetrics()
     ends = run(s=2, check=0.4, adversary=attacked_by(SignFlip(), (1,)), memory=whole)
@@ -91,6 +95,7 @@ def test_refuses_incompatible_settings():
         make_plan(program, 5, exchange=Exchange(TopK(0.1)))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_real_processes_under_attack_have_the_bits_of_the_simulation(tmp_path):

@@ -71,6 +71,7 @@ def run(machines, steps=48, memory=None, made=None, **more):
     return trace.seconds, ends[0], ways
 
 
+@pytest.mark.integration
 def test_on_a_fast_network_gradients_are_averaged_without_loss():
     seconds, _, ways = run(cluster(1.25e9, 1e-4))
     assert (ways[-1].alone, ways[-1].period, ways[-1].codec) == (-1, 1, "dense")
@@ -85,7 +86,7 @@ def test_strategy_state_round_trips_and_older_states_load():
     assert Way.from_state({"way": state["way"][:5], "forecast": state["forecast"][:2]}) == way
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_eight_workers_keep_synchronous_steps_where_two_stream():
     def choose(size, **more):
         return run(cluster(1.7 * LARGE, 0.02, speeds=[0.3 / 16] * size), 8, **more)[2][0]
@@ -95,6 +96,7 @@ def test_eight_workers_keep_synchronous_steps_where_two_stream():
     assert str(choose(8)).startswith("synchronous_sgd, int4, reduce_scatter; local steps")
 
 
+@pytest.mark.integration
 def test_as_loop_chooses_like_a_script():
     # As in a real loop: a stream from the first step, the fewest fragments that fit, and no worker that trains alone.
     ways = run(cluster(1e5, 1e-3), 12, as_loop=True)[2]
@@ -107,6 +109,7 @@ def test_as_loop_chooses_like_a_script():
     assert seconds == pytest.approx(8 * 16 * 1e-1, rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [4, 0.4, 0.04])
 def test_a_loop_sends_what_its_links_carry_and_nobody_waits(bits):
     step_seconds = 0.25
@@ -119,6 +122,7 @@ def test_a_loop_sends_what_its_links_carry_and_nobody_waits(bits):
     assert long[0] - short[0] <= (70 + way.interval) * step_seconds * 1.1
 
 
+@pytest.mark.slow
 def test_on_a_slow_network_less_is_sent():
     seconds, _, ways = run(cluster(4e5, 10e-3), 200)
     assert ways[-1].alone < 0
@@ -126,7 +130,7 @@ def test_on_a_slow_network_less_is_sent():
     assert 200 * 32e-3 / seconds > 1.2  # one machine's time for the same samples
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "first", "last"), [("adam", 1.42, 2.0), ("sgd", 1.0, 1.0)])
 def test_adaptive_optimizers_take_longer_local_steps_once_these_are_stable(monkeypatch, name, first, last):
     factors = []
@@ -156,14 +160,14 @@ def test_averages_are_not_delayed_if_the_optimizer_has_momentum(momentum, is_own
 SLOW_LINK = cluster(3e5, 1e-3)  # on which a step of 16 ms carries 4 bits of half of the model
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_fragments_stream_if_the_link_carries_no_more_and_no_step_waits():
     seconds, _, ways = run(SLOW_LINK, 200)
     assert all(each.streams and not each.gain for each in ways)
     assert seconds == pytest.approx(200 * 16e-3, rel=0.15)  # with measurements and checks
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [5, 32, 33])
 def test_a_streaming_run_resumes_exactly(step):
     whole = Memory()
@@ -172,6 +176,7 @@ def test_a_streaming_run_resumes_exactly(step):
     assert torch.equal(run(SLOW_LINK, 40, Memory(whole, step))[1], end)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("as_loop", [False, True])
 def test_an_optimizer_with_its_own_weights_exchanges_compressed_gradients(monkeypatch, as_loop):
     monkeypatch.setattr(Optimizer, "_tolerance", Tolerance(undoes_merges=True))
@@ -184,6 +189,7 @@ def test_an_optimizer_with_its_own_weights_exchanges_compressed_gradients(monkey
     assert fast.reason != OWN_WEIGHTS
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("as_loop", "streams"), [(True, True), (False, True), (False, False)])
 def test_an_optimizer_with_its_own_weights_leaves_the_local_steps_of_a_checkpoint(monkeypatch, as_loop, streams):
     monkeypatch.setattr("quorate.programs._auto.timings.can_stream", lambda _: streams)
@@ -244,7 +250,7 @@ def on_digits(partition, size):
     return Training(digits(hidden=16), partition, size, Rand(0))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_on_skewed_data_the_result_is_that_of_synchronous_sgd_and_the_reason_is_given():
     made, machines, sgd = on_digits(shards, 3), cluster(2e5, 20e-3, [6e-4] * 3), Optimizer("sgd", {"lr": 0.2})
     seconds, end, ways = run(machines, 64, made=made, optimizer=sgd)
@@ -282,7 +288,7 @@ def with_slow_link(rank):
     return Cluster(uplink=1e8, downlink=1e8, latency=1e-4, node=node)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("machines", "rank"),
     [(with_slow_link(0), 0), (with_slow_link(2), 2), (cluster(1e8, 1e-4, (1e-3, 0.2, 1e-3)), 1)],
@@ -305,7 +311,7 @@ def test_run_with_idle_machines_resumes_on_all_or_fewer():
     assert ways[-1].uses_all
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [0, 2])
 def test_checkpoints_change_nothing_while_some_machines_take_local_steps(slow):
     machines, whole = cluster(1e6, 20e-3, [0.2 if rank == slow else 1e-3 for rank in range(3)]), Memory()
@@ -338,6 +344,7 @@ def test_fastest_machine_trains_alone_if_communication_is_too_slow(fastest):
     assert seconds < 600 * 32e-3 + 8
 
 
+@pytest.mark.integration
 def test_machines_with_non_movable_data_are_never_left_out():
     made = Training(classes(model, n=400), by_size, 2, training().rand)
     _, _, ways = run(cluster(1e4, 0.2), made=made)
@@ -351,6 +358,7 @@ def test_strategy_changes_when_a_machine_slows_down():
     assert (ways[0].alone, ways[-1].alone) == (-1, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "step"), [(1e4, 20), (1.25e6, 7), (1.25e6, 32)])
 def test_a_resumed_run_continues_as_if_nothing_had_happened(rate, step):
     whole = Memory()
@@ -359,6 +367,7 @@ def test_a_resumed_run_continues_as_if_nothing_had_happened(rate, step):
     assert torch.equal(end, again)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rate", [1e4, 1.25e6])
 def test_the_model_of_a_step_is_that_of_the_workers_who_train(rate):
     memory, made = Kept(), training(classes(model, n=400), 2)
@@ -369,6 +378,7 @@ def test_the_model_of_a_step_is_that_of_the_workers_who_train(rate):
     torch.testing.assert_close(found(40, nest(memory.kept[0, 40][0]), own), end, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.integration
 def test_any_worker_can_continue_from_a_checkpoint_of_one_that_trains_alone():
     memory, machines = Memory(), cluster(1e4, speeds=(4e-3, 1e-3))
     _, _, ways = run(machines, 20, memory)
@@ -377,6 +387,7 @@ def test_any_worker_can_continue_from_a_checkpoint_of_one_that_trains_alone():
     assert all(torch.equal(each, other[name]) for name, each in one.items() if not name.startswith("choice"))
 
 
+@pytest.mark.integration
 def test_robust_aggregation_disables_single_machine_training():
     _, _, ways = run(cluster(1e4, speeds=(1e-3, 1e-3, 1e-3)), 20, exchange=Exchange(aggregator=partial(median, f=1)))
     assert {each.alone for each in ways} == {-1}

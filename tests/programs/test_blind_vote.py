@@ -47,6 +47,7 @@ def wide():
     return classes(lambda: torch.nn.Linear(400, 3), n=90, shape=(400,))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("unequal", [False, True])
 def test_it_is_synchronous_sgd_up_to_the_fixed_point_numbers(unequal):
     made = training(size=WORKERS, unequal=unequal)
@@ -62,6 +63,7 @@ def test_without_replicas_it_is_secure_aggregation():
     torch.testing.assert_close(ends[0], simulate(partial(program, batch=2), 3)[0], rtol=0, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forges", ["update", "upload"])
 @pytest.mark.parametrize("name", NAMES)
 def test_no_attack_changes_a_bit(name, forges):
@@ -70,6 +72,7 @@ def test_no_attack_changes_a_bit(name, forges):
         assert_same(run(adversary=attacked_by(attack), forges=forges), honest)
 
 
+@pytest.mark.integration
 def test_forged_updates_are_outvoted_and_named():
     found, recorder = {}, StepMetrics()
 
@@ -83,6 +86,7 @@ def test_forged_updates_are_outvoted_and_named():
     assert [recorder.metrics[step + 1]["faulty"] for step in range(STEPS)] == [5] * STEPS
 
 
+@pytest.mark.integration
 def test_a_worker_that_votes_honestly_and_sends_another_message_is_found():
     """In each step another worker of a majority is asked first; so each is within 2s + 1 steps."""
     found = set()
@@ -94,6 +98,7 @@ def test_a_worker_that_votes_honestly_and_sends_another_message_is_found():
     assert found == set(ONE_PER_GROUP)
 
 
+@pytest.mark.integration
 def test_two_byzantine_workers_in_a_group_of_three_stop_the_run():
     with pytest.raises(RunError, match=r"step 1.*group 1 \(ranks 3, 4, 5\) has no majority"):
         run(adversary=attacked_by(Crash(), (3, 5)))
@@ -101,6 +106,7 @@ def test_two_byzantine_workers_in_a_group_of_three_stop_the_run():
         run(adversary=attacked_by(Constant(), (3, 4, 5)), forges="upload")
 
 
+@pytest.mark.integration
 def test_a_group_of_five_withstands_two():
     adversary = attacked_by(Constant(), (0, 3, 6, 7, 10), workers=15)
     assert_same(run(s=2, adversary=adversary), run(s=2))
@@ -115,6 +121,7 @@ def crashing(*ranks, at=0.35):
     return simulate(program, size, cluster, may_leave=make_plan(program, size).may_leave)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0.1, 0.3, 0.33, 0.36, 0.39])
 def test_crashed_workers_change_no_bit_while_their_groups_have_a_majority(at):
     lost = (2, 3, 8, 10, 13)
@@ -123,11 +130,13 @@ def test_crashed_workers_change_no_bit_while_their_groups_have_a_majority(at):
     assert_same([end for end in ends if end is not None], crashing()[: -len(lost)])
 
 
+@pytest.mark.integration
 def test_a_group_that_has_lost_its_majority_stops_the_run():
     with pytest.raises(RunError, match=r"group 1 \(ranks 3, 4, 5\) has no majority"):
         crashing(3, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 2])
 def test_a_resumed_run_has_the_same_bits(step):
     whole = StepMetrics()
@@ -135,6 +144,7 @@ def test_a_resumed_run_has_the_same_bits(step):
     assert_same(run(memory=StepMetrics(whole, step), optimizer=ADAM), ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forges", ["update", "upload"])
 @pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(forges):
@@ -170,6 +180,7 @@ def plus_one(total):
     return total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victims", [range(WORKERS), (4,)])
 @pytest.mark.parametrize("change", [plus_one, lambda total: total[:-1], torch.zeros_like])
 def test_a_server_that_sends_a_wrong_sum_is_found(change, victims):
@@ -186,6 +197,7 @@ class WrongDigests(Wrapped):
         return self._node.send(dst, message, tag)
 
 
+@pytest.mark.integration
 def test_a_server_that_reports_other_digests_is_found():
     with pytest.raises(RunError, match=r"step 1.*rank 15, the server"):
         run(wrap=lambda node: WrongDigests(node) if node.rank == SERVER else node)
@@ -194,6 +206,7 @@ def test_a_server_that_reports_other_digests_is_found():
 # Screening.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", [Constant(), ReversedGradient(), Constant(-2.0)], ids=str)
 def test_groups_of_byzantine_workers_are_screened(attack):
     """The others' updates are weighted as if there were no further ones."""
@@ -208,11 +221,13 @@ def test_groups_of_byzantine_workers_are_screened(attack):
     assert float((ends[0] - honest[0]).norm()) < 0.6 * float(moved.norm())
 
 
+@pytest.mark.integration
 def test_screening_changes_no_bit_without_outliers():
     plain, screened = (run(made=training(wide(), WORKERS), batch="full", screen=screen) for screen in (None, 10.0))
     assert_same(plain, screened)
 
 
+@pytest.mark.integration
 def test_run_stops_if_too_few_groups_pass_the_screening():
     with pytest.raises(RunError, match=r"step 1: the updates of only \d of 5 groups pass the screening"):
         run(made=training(wide(), WORKERS), batch=1, screen=1.0001)
@@ -232,6 +247,7 @@ class ForgedSketches(Wrapped):
         return self._node.send(dst, message, tag)
 
 
+@pytest.mark.integration
 def test_a_forged_sketch_is_outvoted_and_that_of_a_whole_group_is_found():
     more = {"batch": "full", "screen": 10.0}
     ends = run(
@@ -277,6 +293,7 @@ def excess(words):
     return (statistic - 255) / (2 * 255) ** 0.5
 
 
+@pytest.mark.slow
 def test_the_server_can_decode_no_update_from_all_that_it_receives(monkeypatch):
     """Its transcript has one message a group and step: uniform bytes without a key from every other group."""
     received, keys, plain, steps = [], {}, {}, 20
@@ -323,6 +340,7 @@ def test_the_server_can_decode_no_update_from_all_that_it_receives(monkeypatch):
         assert abs(excess(torch.cat(without))) < 8
 
 
+@pytest.mark.integration
 def test_a_server_that_sends_different_sums_to_a_group_cannot_compare_their_inner_products(monkeypatch):
     received, plain, compute = [], [], exchange_module.inner_products
 
@@ -339,6 +357,7 @@ def test_a_server_that_sends_different_sums_to_a_group_cannot_compare_their_inne
     assert tuple((sent[3] - sent[4]).tolist()) not in known
 
 
+@pytest.mark.integration
 def test_equal_updates_look_different_in_every_step_and_run():
     """With a learning rate of 0, all batches of a step would give equal messages without masks."""
     received = []
@@ -392,6 +411,7 @@ def test_an_update_out_of_range_stops_the_run():
         encode_update(FixedPoint(32, 8.0, 5), torch.tensor([1.0, torch.nan]))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers", "without_reports")
 def test_simulated_and_real_workers_end_with_the_same_bits(tmp_path):
@@ -438,6 +458,7 @@ def blobs():
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers", "without_reports")
 def test_a_killed_worker_changes_no_bit(tmp_path):
@@ -460,5 +481,6 @@ def test_a_recipe_s_check_says_who_can_read_what(tmp_path):
     assert lines["server"].startswith("rank 15; it sees digests, masked updates and their sum")
 
 
+@pytest.mark.integration
 def test_the_base_attack_is_honest():
     assert_same(run(adversary=attacked_by(Attack())), run())

@@ -61,6 +61,7 @@ def same(resumed, whole, what=("parameters_sha256", "loss", "bytes", "clock_seco
     assert {name: resumed[name] for name in what} == {name: whole[name] for name in what}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ready", "kind", "step", "size"), STOPS)
 def test_a_resumed_simulation_is_like_an_uninterrupted_one(ready, kind, step, size, tmp_path):
     recipe = recipe_of(tmp_path, ready, kind, simulator={"paranoid": step == 6})
@@ -71,6 +72,7 @@ def test_a_resumed_simulation_is_like_an_uninterrupted_one(ready, kind, step, si
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
+@pytest.mark.slow
 def test_workers_of_different_speed_are_saved_as_of_one_step(tmp_path):
     """The fast ones are steps ahead when the slow one comes to a checkpoint, and have written to their residuals."""
     cluster = {"seconds_per_sample": {"name": "lognormal", "median": 1e-4, "sigma": 1.0, "drawn": "step"}}
@@ -84,6 +86,7 @@ def test_workers_of_different_speed_are_saved_as_of_one_step(tmp_path):
         same(runs.resume(tmp_path / f"{ready}-stopped"), whole, ("parameters_sha256", "loss", "clock_seconds"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.parametrize(
@@ -110,6 +113,7 @@ def test_real_workers_end_with_the_bits_of_simulated_ones_also_when_resumed(read
     assert all(resumed[name] == real[name] for name in ("parameters_sha256", "bytes", "loss"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_real_workers_of_downpour_train_with_a_codec_and_are_resumed(tmp_path):
@@ -124,6 +128,7 @@ def test_real_workers_of_downpour_train_with_a_codec_and_are_resumed(tmp_path):
     assert (resumed["steps"], resumed["bytes"], len(metrics(run))) == (20, real["bytes"], len(losses))
 
 
+@pytest.mark.integration
 def test_a_checkpoint_names_the_parameters_that_a_residual_is_about(tmp_path):
     recipe = recipe_of(tmp_path, "first_run", "momentum")
     runs.simulate(recipe, 2, tmp_path / "run")
@@ -142,6 +147,7 @@ def test_a_checkpoint_names_the_parameters_that_a_residual_is_about(tmp_path):
                     assert all(file.get_slice(each).get_shape() == shape for each in saved)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("other", [None, [TOP_K], REMEMBERING["momentum"]])
 def test_a_run_is_not_resumed_with_another_codec(other, monkeypatch, capsys, tmp_path):
     recipe = recipe_of(tmp_path, "first_run", "plain")

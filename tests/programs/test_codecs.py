@@ -48,6 +48,7 @@ def test_every_program_has_codecs_or_refuses_them():
     assert {name for name, _ in CODED} | REFUSE | ELSEWHERE == set(NAMES)
 
 
+@pytest.mark.slow
 @coded
 @pytest.mark.parametrize("size", [1, 2, 5])
 def test_all_workers_end_with_the_same_finite_parameters(name, kind, size):
@@ -58,6 +59,7 @@ def test_all_workers_end_with_the_same_finite_parameters(name, kind, size):
     assert_same(ends, [ends[0]] * size)
 
 
+@pytest.mark.slow
 @coded
 def test_what_is_committed_as_shared_is_equal_on_all_workers(name, kind):
     memory = Memory()
@@ -68,6 +70,7 @@ def test_what_is_committed_as_shared_is_equal_on_all_workers(name, kind):
         assert all(torch.equal(other[key], first[key]) for other in others for key in first)
 
 
+@pytest.mark.slow
 @coded
 @pytest.mark.parametrize("step", [1, 3, 5])
 def test_a_run_resumed_from_any_step_ends_with_the_same_bits(name, kind, step):
@@ -82,6 +85,7 @@ def test_a_run_resumed_from_any_step_ends_with_the_same_bits(name, kind, step):
     )
 
 
+@pytest.mark.slow
 @coded
 @pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(name, kind):
@@ -89,6 +93,7 @@ def test_gives_the_same_bits_with_aliasing_checks(name, kind):
     assert_same(simulate(program(name, training(size=4), CODED[name, kind]), 4, check_aliasing=True), ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "kind"), [each for each in CODED if each[0] not in ASYNCHRONOUS])
 def test_the_clock_does_not_change_the_parameters(name, kind):
     ends = simulate(program(name, training(size=4), CODED[name, kind]), 4)
@@ -97,6 +102,7 @@ def test_the_clock_does_not_change_the_parameters(name, kind):
     assert_same(simulate(program(name, training(size=4), CODED[name, kind]), 4, uneven), ends)
 
 
+@pytest.mark.slow
 @coded
 def test_learns(name, kind):
     """Two linearly separable classes: the loss falls by a third, though at most a fifth of the entries is sent."""
@@ -108,6 +114,7 @@ def test_learns(name, kind):
     assert last < first * 2 / 3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", sorted({name for name, _ in CODED} - {"gossip", "easgd"}))
 def test_messages_are_shorter(name):
     settings = {"optimizer": SGD} | ({"period": every} if name in ("local_sgd", "diloco", "downpour") else {})
@@ -119,6 +126,7 @@ def test_messages_are_shorter(name):
     assert sparse < (0.25 + pulls) * dense + (1000 if name == "downpour" else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd", "diloco"])
 @pytest.mark.parametrize("step", [2, 4])
 @pytest.mark.usefixtures("shared_tensors")
@@ -181,6 +189,7 @@ def test_the_plan_shows_the_consensus_step():
     assert "consensus step" not in dict(make_plan(partial(gossip, topology=ring), 4, exchange=Exchange()).summary)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [2, 3, 5])
 @pytest.mark.parametrize("codec", [TopK(0.2), ErrorFeedback(TopK(0.2))])
 def test_gossip_agrees_with_the_matrix_form_of_choco_sgd(size, codec):

@@ -51,6 +51,7 @@ def whole(made, parameters):
     return sum(loss for loss, _ in each) / SIZE, torch.stack([gradient for _, gradient in each]).mean(dim=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "settings"),
     [(synchronous_sgd, {}), (local_sgd, {"period": partial(every, tau=2)}), (parameter_server, {"staleness": 0})],
@@ -92,6 +93,7 @@ def apart(codec, consensus_step, steps=200):
     return float(spread[steps] / spread[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [TopK(0.1), TopK(0.3), ErrorFeedback(TopK(0.1))])
 def test_workers_agree_with_the_consensus_step_that_follows_from_the_codec(codec):
     assert apart(codec, None) < 1e-3

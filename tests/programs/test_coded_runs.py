@@ -44,6 +44,7 @@ def recipe_of(tmp_path, changes, **program):
     return load(write_recipe(tmp_path, {"program": program} | changes, ready))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, 6, 9])
 @pytest.mark.parametrize("attack", [ReversedGradient(), Constant(), NotFinite(), Gaussian()], ids=str)
 @pytest.mark.parametrize("s", [1, 2])
@@ -56,6 +57,7 @@ def test_forged_results_under_the_cyclic_code_change_rounding_only(attack, s, si
     assert recorder.kept[0, STEPS][0]["convictions"].tolist() == [STEPS * (rank in ranks) for rank in range(size)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forges", ["answer", "upload"])
 def test_the_cyclic_code_decodes_without_excluded_workers(forges):
     recorder = StepMetrics()
@@ -67,6 +69,7 @@ def test_the_cyclic_code_decodes_without_excluded_workers(forges):
     assert [recorder.metrics[step + 1]["excluded"] for step in range(STEPS)] == [0, 2, 2, 2, 2, 2]
 
 
+@pytest.mark.integration
 def test_more_byzantine_workers_than_the_cyclic_code_withstands_stop_the_run():
     with pytest.raises(RunError, match=r"step 1.*more than s = 1 of 9 results"):
         run(9, code=Cyclic(1), adversary=attacked_by(Gaussian(), (0, 4)))
@@ -108,6 +111,7 @@ def test_the_plan_is_summarized():
     }
 
 
+@pytest.mark.slow
 def test_five_byzantine_workers_change_no_bit(tmp_path):
     found = {}
     for name, changes in (("honest", HONEST), ("attacked", FIVE)):
@@ -118,6 +122,7 @@ def test_five_byzantine_workers_change_no_bit(tmp_path):
     assert [each["convicted"] for each in metrics(tmp_path / "attacked") if "convicted" in each] == [5.0] * 12
 
 
+@pytest.mark.slow
 def test_five_byzantine_workers_change_rounding_only_under_the_cyclic_code(tmp_path):
     ends = []
     for changes in (HONEST, FIVE):
@@ -128,6 +133,7 @@ def test_five_byzantine_workers_change_rounding_only_under_the_cyclic_code(tmp_p
         torch.testing.assert_close(ends[1][name], honest, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("size", "ranks", "program"), [(6, [1, 3], {}), (3, [0], {"forges": "upload"})])
@@ -143,6 +149,7 @@ def test_real_processes_under_attack_have_the_bits_of_simulated_honest_workers(s
     assert {each["excluded"] for each in other if "excluded" in each} == {len(ranks)}
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_committees_of_the_cyclic_code_have_the_bits_and_bytes_of_simulated_ones(tmp_path):
     changes = {"workers": 6, "code": {"name": "cyclic", "s": 1}, "adversary": {"ranks": [3]}}

@@ -44,6 +44,7 @@ def test_with_one_worker_it_is_synchronous_sgd():
     assert_same(run(1, code=Repetition(0), optimizer=ADAM, batch=5), alone)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [3, 7, "full"])
 def test_equals_one_worker_with_the_batches_of_all(batch):
     alone, _ = train(
@@ -55,6 +56,7 @@ def test_equals_one_worker_with_the_batches_of_all(batch):
         torch.testing.assert_close(ends[0], alone[0])
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("shared_tensors")
 def test_a_simulation_computes_the_gradient_of_each_batch_once():
     made, calls = training(size=9), []
@@ -70,6 +72,7 @@ def test_a_simulation_computes_the_gradient_of_each_batch_once():
     assert sorted(calls) == [("forward", number, step) for number in range(9) for step in range(STEPS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("digests", [True, False])
 @pytest.mark.parametrize("forges", ["gradients", "answer", "upload"])
 @pytest.mark.parametrize("attack", ATTACKS, ids=str)
@@ -91,6 +94,7 @@ def test_forged_results_change_no_bit(attack, forges, digests):
         assert faulty == set(ONE_PER_GROUP) if certain else faulty <= set(ONE_PER_GROUP)
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     seed=st.integers(0, 1000),
@@ -113,6 +117,7 @@ def test_up_to_s_byzantine_workers_per_group_change_no_bit(seed, s, attack, forg
     assert all(recorder.metrics[step]["convicted"] == 0 for step in range(1, start + 1))
 
 
+@pytest.mark.integration
 def test_other_workers_may_be_byzantine_in_every_step():
     adversary = Adversary(ReversedGradient(), Rand(0), 1, resample_each_step=True)
     recorder = StepMetrics()
@@ -123,6 +128,7 @@ def test_other_workers_may_be_byzantine_in_every_step():
     assert int((counts > 0).sum()) > 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("s", "ranks"), [(1, (3, 8)), (2, (1, 2, 7))])
 def test_a_worker_that_sends_another_result_than_it_voted_for_is_faulty_and_others_send_the_pieces(s, ranks):
     recorder, code, made = StepMetrics(), Repetition(s), training(size=10 if s == 2 else 9)
@@ -137,6 +143,7 @@ def test_a_worker_that_sends_another_result_than_it_voted_for_is_faulty_and_othe
     assert again >= STEPS * (size - 1) * 4 * len(ranks) * (d // code.r)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("s", "size"), [(0, 4), (1, 9), (2, 10)])
 def test_a_winning_result_is_sent_once(s, size):
     made, code = training(size=size), Repetition(s)
@@ -148,6 +155,7 @@ def test_a_winning_result_is_sent_once(s, size):
     assert trace.bytes == STEPS * others * each * size
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("digests", [True, False])
 def test_too_many_byzantine_workers_in_a_group_stop_the_run(digests):
     with pytest.raises(RunError, match=r"step 4.*group 1 \(ranks 3, 4, 5\) has no majority"):
@@ -159,6 +167,7 @@ def test_a_group_that_sends_no_copy_of_its_winning_result_stops_the_run():
         run(adversary=attacked_by(Constant(), (6, 7, 8)), forges="upload")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forges", ["gradients", "upload"])
 def test_detox_withstands_a_group_that_byzantine_workers_control(forges):
     recorder, code = StepMetrics(), Detox(2, aggregator="median")
@@ -168,6 +177,7 @@ def test_detox_withstands_a_group_that_byzantine_workers_control(forges):
     assert recorder.kept[0, STEPS][0]["convictions"].tolist()[3:5] == [STEPS * (forges == "upload")] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forges", ["gradients", "upload"])
 @pytest.mark.parametrize("digests", [True, False])
 def test_excluded_workers_take_no_part_in_later_steps(digests, forges):
@@ -187,6 +197,7 @@ def test_excluded_workers_take_no_part_in_later_steps(digests, forges):
         assert idle == [rank in first_of_group and step > 3 for step in range(1, STEPS + 1)]
 
 
+@pytest.mark.integration
 def test_a_byzantine_worker_beside_an_excluded_one_needs_a_larger_s():
     class Twice(Adversary):
         def byzantine(self, step, size):
@@ -199,6 +210,7 @@ def test_a_byzantine_worker_beside_an_excluded_one_needs_a_larger_s():
     assert_same(run(adversary=one), run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 3, 5])
 @pytest.mark.parametrize("exclude", [True, False])
 def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step, exclude):
@@ -209,6 +221,7 @@ def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step, exclude):
     assert rest.metrics == {key: value for key, value in whole.metrics.items() if key > step}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("forges", ["gradients", "answer", "upload"])
 @pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(forges):
@@ -228,6 +241,7 @@ class Recorded(Attack):
         return -view.own
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("knowledge", "rows"), [("own", 3), ("all", 9)])
 def test_colluders_know_their_own_gradients_or_all(knowledge, rows):
     views, made = [], training(size=9)
@@ -235,6 +249,7 @@ def test_colluders_know_their_own_gradients_or_all(knowledge, rows):
     assert views == [(rows, (made.layout.numel,), (2, 4))] * (STEPS * 2 * 3)
 
 
+@pytest.mark.integration
 def test_a_crashed_worker_is_not_faulty():
     recorder = StepMetrics()
     run(adversary=attacked_by(Crash()), memory=recorder, exclude=True)
@@ -256,6 +271,7 @@ class Malformed:
         return self._node.all_gather(message, like)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 95, 96, 97])
 def test_a_malformed_vote_is_faulty(length):
     recorder = StepMetrics()

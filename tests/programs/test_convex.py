@@ -63,6 +63,7 @@ def gap(program, ready, size: int, data: Path | None = None, **settings) -> floa
     return max(float((end - central).abs().max()) for end in ends)
 
 
+@pytest.mark.slow
 @TASKS
 @SIZES
 @pytest.mark.parametrize("program", [synchronous_sgd, parameter_server])
@@ -70,12 +71,14 @@ def test_distributed_descent_equals_centralised_descent(program, ready, size):
     assert gap(program, ready, size) <= 1e-9
 
 
+@pytest.mark.slow
 @TASKS
 @SIZES
 def test_local_steps_equal_it_if_workers_synchronise_after_each(ready, size):
     assert gap(local_sgd, ready, size, period=every) <= 1e-9
 
 
+@pytest.mark.slow
 @TASKS
 @SIZES
 @pytest.mark.parametrize("tau", [2, 10])
@@ -85,6 +88,7 @@ def test_local_steps_do_not_equal_it_if_workers_synchronise_less_often(ready, si
     assert difference > 1e-6
 
 
+@pytest.mark.integration
 @TASKS
 def test_unequal_shards_do_not_equal_it_if_weighted_equally(ready):
     made = training(task_of(ready, None), 5, unequal=True)
@@ -94,6 +98,7 @@ def test_unequal_shards_do_not_equal_it_if_weighted_equally(ready):
     assert (end - centralised(ready, None)).abs().max() > 1e-6
 
 
+@pytest.mark.slow
 @pytest.mark.data("libsvm/a9a", "libsvm/a9a.t")
 @TASKS
 @SIZES
@@ -101,6 +106,7 @@ def test_distributed_descent_equals_centralised_descent_on_a9a(ready, size, data
     assert gap(synchronous_sgd, ready, size, data_folder) <= 1e-9
 
 
+@pytest.mark.slow
 @pytest.mark.data("libsvm/a9a", "libsvm/a9a.t")
 @TASKS
 def test_local_steps_do_not_equal_it_on_a9a(ready, data_folder):

@@ -65,6 +65,7 @@ def replay_proof(tables):
     return digest_of_state(procedure.replay(procedure.begin(recipe.rand), 0, 2, recipe.rand, 1))
 
 
+@pytest.mark.slow
 @every("program")
 def test_copied_program_trains_the_same_bits(name):
     if not assert_copy_agrees(train, make_recipe(name, **UNUSED), "program"):
@@ -72,6 +73,7 @@ def test_copied_program_trains_the_same_bits(name):
     assert_copy_agrees(replay_proof, make_recipe(name), "program")
 
 
+@pytest.mark.slow
 @every("program")
 def test_copied_program_has_the_same_description_and_refusals(name):
     assert assert_copy_agrees(check, make_recipe(name), "program")
@@ -103,6 +105,7 @@ def test_lists_in_hints_agree_with_declarations(name):
     assert plan.sends_gradients is not None
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_copied_programs_train_and_resume_in_own_loop(folder):
     for name in IN_LOOPS:
@@ -142,6 +145,7 @@ def test_max_norm_is_refused_for_a_copy_and_warned_of_for_an_undeclared_program(
         check_parameters(undeclared, undeclared.training(2, None))
 
 
+@pytest.mark.slow
 @every("codec")
 def test_copied_codec_agrees(name):
     settings = registry.settings(registry.find("codec", name))
@@ -164,12 +168,14 @@ def test_changed_copy_of_identity_is_not_left_out():
     assert train(plain | {"codec": [{"name": "rounding.py:Identity"}]}) != train(plain)
 
 
+@pytest.mark.slow
 @every("aggregator")
 def test_copied_aggregator_has_the_same_description_and_refusals(name):
     for program in ("synchronous_sgd", "split_learning", "reactive_sgd"):
         assert_copy_agrees(check, make_recipe(program, workers=7, aggregator={"name": name}), "aggregator")
 
 
+@pytest.mark.slow
 @every("algorithm")
 def test_copied_algorithm_agrees(name):
     plain = {"algorithm": {"name": name}, "optimizer": {"name": "sgd", "lr": 0.1}}
@@ -186,6 +192,7 @@ def test_copied_selection_by_private_data_is_refused_with_noise(name):
         read(with_copy(tables, "selection"))
 
 
+@pytest.mark.slow
 @every("partition")
 def test_copied_partition_agrees(name):
     for program in ("regression", "volunteers"):

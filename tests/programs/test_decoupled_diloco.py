@@ -33,6 +33,7 @@ def exact(size=4, unequal=False):
     return training(classes(model, dtype=torch.float64), size, unequal=unequal)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unequal", [False, True])
 @pytest.mark.parametrize("steps", [12, 14])
 def test_if_all_are_in_time_it_is_diloco(unequal, steps):
@@ -74,6 +75,7 @@ def test_a_change_that_comes_after_the_grace_period_is_part_of_the_next_one():
     torch.testing.assert_close(carried, own[1]["local"] - exact(3).initial())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("quorum", [0, 1, 3])
 def test_the_run_continues_without_workers_that_fail(quorum):
     event = [{"kind": "crash", "at": 5.0, "ranks": [2]}, {"kind": "crash", "at": 6.5, "ranks": [3]}]
@@ -81,6 +83,7 @@ def test_the_run_continues_without_workers_that_fail(quorum):
     assert torch.equal(ends[0], ends[1])
 
 
+@pytest.mark.integration
 def test_codec_compresses_both_upload_and_download():
     _, plain = train(decoupled_diloco, training(size=4), **SETTINGS)
     codec = Exchange(ErrorFeedback(TopK(0.1)))
@@ -101,6 +104,7 @@ def test_invalid_settings_are_refused_before_the_run(wrong, says):
         make_plan(partial(decoupled_diloco, **(SETTINGS | wrong)), 4)
 
 
+@pytest.mark.integration
 def test_the_resumed_run_has_the_state_of_the_synchroniser():
     whole = Memory()
     codec = Exchange(ErrorFeedback(BinMeans(2, block=8)))

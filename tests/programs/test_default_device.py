@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
+import pytest
+
 import quorate.programs
 
 FOLDER = Path(quorate.programs.__file__).parent
@@ -35,6 +37,7 @@ def uses_default_device(node):
     return is_factory and all(each.arg not in ("device", None) for each in node.keywords)
 
 
+@pytest.mark.slow
 def test_the_programs_of_a_loop_name_the_device_of_each_new_tensor():
     trees = parse_loop_modules()
     assert FOLDER / "_auto" / "drift.py" in trees

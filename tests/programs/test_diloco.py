@@ -84,6 +84,7 @@ def slow_diloco(made, optimizer, outer, tau, steps, *, overlap=0, keep=0.5, frag
     return theta
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tau", [1, 2, 3])
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("unequal", [False, True])
@@ -96,6 +97,7 @@ def test_agrees_with_the_definition(tau, settings, unequal):
     torch.testing.assert_close(ends[0], slow, rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("unequal", [False, True])
 def test_with_a_plain_outer_step_it_is_local_sgd_and_with_period_one_synchronous_sgd(unequal):
     plain = {"optimizer": SGD, "steps": 8, "batch": 4}
@@ -109,6 +111,7 @@ def test_with_a_plain_outer_step_it_is_local_sgd_and_with_period_one_synchronous
     torch.testing.assert_close(ours[0], theirs[0], rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.parametrize("step", range(1, 8))
 def test_is_resumed_from_any_step_with_the_same_bits_whatever_is_in_transit(settings, step):
@@ -119,6 +122,7 @@ def test_is_resumed_from_any_step_with_the_same_bits_whatever_is_in_transit(sett
     assert_same(simulate(bound("diloco", training(size=SIZE), **more), SIZE), ends)  # nothing is saved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", SETTINGS)
 @pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks(settings):
@@ -151,6 +155,7 @@ def clock(recorder=None, **settings):
     return simulator.clock
 
 
+@pytest.mark.integration
 def test_the_clock_shows_what_overlaps():
     """All wait for the last synchronisation; of the 3 seconds of the others, `overlap` steps of a second are hidden."""
     assert [clock(overlap=overlap) for overlap in range(5)] == pytest.approx([21, 19, 17, 15, 15])

@@ -69,6 +69,7 @@ def make_recipe(task, program, **more):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("table", "program"),
     [

@@ -73,6 +73,7 @@ def test_asynchronous_workers_end_with_one_center():
     assert not torch.equal(ends[0], asynchronous(training(size=4), cluster=Cluster())[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", [3, 6])
 def test_an_asynchronous_run_is_resumed_from_a_checkpoint(step):
     """Clocks differ after a resumption, so speeds do not vary here."""

@@ -44,6 +44,7 @@ def prepare(name, changes, folder):
     return recipe.with_steps(training), training
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "changes"), [*((name, {}) for name in NAMES if name != "volunteers"), *VARIANTS])
 def test_last_step_completes_the_epochs(name, changes, folder, monkeypatch):
     recipe, training = prepare(name, changes, folder)

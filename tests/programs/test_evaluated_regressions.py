@@ -88,6 +88,7 @@ def assert_cox(found, terms):
     assert found.pooled.measures["concordance"].value == pytest.approx(np.mean(pairs), abs=1e-6)
 
 
+@pytest.mark.integration
 def test_a_formula_needs_only_its_own_columns(tmp_path):
     fit(tmp_path, {"formula": "died ~ age * ward + log(lab)"}, describe_by="sex")
     found = score(tmp_path, target="died")
@@ -97,6 +98,7 @@ def test_a_formula_needs_only_its_own_columns(tmp_path):
         score(tmp_path, formula="died ~ age")
 
 
+@pytest.mark.integration
 def test_a_merged_category_keeps_the_effect_of_its_host(tmp_path):
     old = OLD.copy()
     old.loc[20:21, "ward"] = "d"
@@ -105,6 +107,7 @@ def test_a_merged_category_keeps_the_effect_of_its_host(tmp_path):
     assert_logistic(found, "died ~ lab + ward", old.replace({"ward": {"d": "c"}}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "outcome"),
     [
@@ -119,16 +122,19 @@ def test_linear_errors_are_on_the_scale_of_the_formula(tmp_path, task, outcome):
     assert score(tmp_path, **task).pooled.measures["rmse"].value == pytest.approx(rmse, rel=1e-5)
 
 
+@pytest.mark.integration
 def test_a_cox_model_with_absolute_risks_gets_its_concordance(tmp_path):
     fit(tmp_path, {"target": "died", "time": "days", "predictors": ["lab", "ward"]}, risk_at=[100])
     assert_cox(score(tmp_path), "lab + ward")
 
 
+@pytest.mark.integration
 def test_a_copy_of_the_fitted_rows_is_pointed_out(tmp_path):
     fit(tmp_path, {"formula": "died ~ age"})
     assert "no external validation" in score(tmp_path, [OLD[::2], OLD[1::2]]).warnings[0]
 
 
+@pytest.mark.slow
 def test_clients_without_the_run_get_its_formula_from_the_server(tmp_path, monkeypatch):
     task = {"file": "new.csv", "target": "died", "weights": "regression"}
     of_client = make_recipe(tmp_path / "elsewhere", "evaluation", task)
@@ -145,6 +151,7 @@ def test_clients_without_the_run_get_its_formula_from_the_server(tmp_path, monke
     assert_cox(read_study(tmp_path / "run").validations[0], "np.log(lab) + ward")
 
 
+@pytest.mark.slow
 def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkeypatch):
     async def download(*arguments):
         return tmp_path / "regression" / "parameters.safetensors"
@@ -159,6 +166,7 @@ def test_sites_with_rules_score_a_regression_after_one_approval(tmp_path, monkey
     assert_logistic(outcome.study.validations[0], "died ~ age + np.log(lab) + ward")
 
 
+@pytest.mark.integration
 def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
     OLD.to_csv(tmp_path / "old.csv", index=False)
     plan = {"name": "deaths", "file": "old.csv", "outcomes": ["died"], "terms": ["sex", "ward", "log(lab)"]}
@@ -166,6 +174,7 @@ def test_a_study_of_a_plan_is_scored_without_the_plan(tmp_path):
     assert_logistic(score(tmp_path), "died ~ np.log(lab) + ward")
 
 
+@pytest.mark.integration
 def test_evaluation_names_its_complete_cases_and_unknown_categories(tmp_path):
     fit(tmp_path, {"formula": "died ~ lab + ward", "rows": {"lab": {"missing": False}}})
     validation = score(tmp_path, [NEW[0], NEW[1].replace({"ward": {"a": "first"}})])

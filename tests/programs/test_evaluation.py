@@ -21,6 +21,7 @@ TWO_SETS = 'loss = "cross_entropy", test = "other_data"'
 ENGINES = [(run_simulated, ""), pytest.param(run_real, SECURE, marks=pytest.mark.integration)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("run", "more"), ENGINES)
 def test_metrics_are_those_of_the_unchanged_model(tmp_path, run, more):
     model, x, y = write_model(tmp_path)
@@ -45,6 +46,7 @@ def test_a_custom_loss_is_the_mean_over_all_samples(tmp_path, run, more):
     assert found == pytest.approx((model(x)[:, 0] - y).abs().mean().item(), abs=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("split", "rows"), [("train", 211), ("test", 100)])
 def test_split_selects_the_rows(tmp_path, split, rows):
     write_model(tmp_path)
@@ -106,7 +108,7 @@ def stop_after(patch, moment):
         patch.setattr(StatisticsRounds, "commit", commit_and_stop)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["sum", "commit"])
 @pytest.mark.parametrize("task", ['loss = "cross_entropy"', 'loss = "own_loss", metrics = []'], ids=["usual", "own"])
 def test_a_stopped_evaluation_is_resumed(tmp_path, monkeypatch, moment, task):

@@ -20,6 +20,7 @@ from tests.tiny import classes, train, training
 SGD = Optimizer("sgd", {"lr": 0.1})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_agrees_with_the_matrix_form(size):
     """D-PSGD, algorithm 1: X <- W X - lr * gradients at X, one row per worker; the mean row at the end."""
@@ -43,6 +44,7 @@ def test_messages_go_to_neighbours_only_until_the_end():
     assert trace.ring[1] == 2 * 4
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("topology", [torus, one_peer_exponential, directed_ring])
 def test_other_graphs_agree_with_the_matrix_form_too(topology):
     made = training(classes(dtype=torch.float64, model=lambda: torch.nn.Linear(6, 3).double()), 6)

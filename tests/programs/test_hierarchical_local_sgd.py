@@ -30,6 +30,7 @@ def periods(inner, outer):
     return {"site_period": partial(every, tau=inner), "period": partial(every, tau=outer)}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("unequal", [False, True])
 def test_agrees_with_a_plain_loop_over_workers(unequal):
     """All step on their own; the workers of a site are set to their weighted mean often, and all workers seldom."""
@@ -63,6 +64,7 @@ def test_with_an_outer_optimizer_and_sites_of_one_worker_it_is_diloco():
     torch.testing.assert_close(one[0], other[0])
 
 
+@pytest.mark.slow
 def test_each_stage_has_a_lossy_codec_of_its_own():
     exchange, codec = Exchange(ErrorFeedback(TopK(0.2))), ErrorFeedback(Qsgd())
     settings = {"optimizer": Optimizer("sgd", {"lr": 0.05}), "sites": UNEQUAL, "steps": 60, "batch": "full"}
@@ -89,6 +91,7 @@ TABLES = {
 }
 
 
+@pytest.mark.integration
 def test_each_byte_crosses_the_slow_link_once(tmp_path):
     recipe = resolve(TABLES, "two sites", tmp_path)
     found = simulate(recipe, 6, tmp_path / "run")
@@ -99,6 +102,7 @@ def test_each_byte_crosses_the_slow_link_once(tmp_path):
     assert simulate(flat, 6, tmp_path / "flat")["clock_seconds"] == pytest.approx(5 / 3 * crossings, rel=0.1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("steps", [40, 4000])
 def test_a_forecast_knows_both_periods(steps, tmp_path):
     tables = {**TABLES, "program": {"name": "hierarchical_local_sgd", "steps": steps}}

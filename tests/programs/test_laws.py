@@ -41,6 +41,7 @@ def test_components_are_discovered():
     assert {"synchronous_sgd", "local_sgd", "gossip", "parameter_server"} <= set(NAMES)
 
 
+@pytest.mark.slow
 @every_program
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("unequal", [False, True])
@@ -53,6 +54,7 @@ def test_all_workers_end_with_the_same_finite_parameters(name, size, unequal):
     assert_same(ends, [ends[0]] * size)
 
 
+@pytest.mark.integration
 @every_program
 def test_every_rank_commits_every_step_with_its_parameters_and_a_loss(name):
     memory = Memory()
@@ -62,6 +64,7 @@ def test_every_rank_commits_every_step_with_its_parameters_and_a_loss(name):
     assert all(loss > 0 for loss in memory.losses.values())
 
 
+@pytest.mark.integration
 @every_program
 def test_what_is_committed_as_shared_is_equal_on_all_workers(name):
     memory = Memory()
@@ -72,6 +75,7 @@ def test_what_is_committed_as_shared_is_equal_on_all_workers(name):
         assert all(torch.equal(other[key], first[key]) for other in others for key in first)
 
 
+@pytest.mark.slow
 @every_program
 @pytest.mark.parametrize("step", [1, 3, 5, STEPS])
 @pytest.mark.parametrize("optimizer", [ADAM, Optimizer("sgd", {"lr": 0.1, "momentum": 0.9}), Optimizer("adafactor")])
@@ -84,6 +88,7 @@ def test_a_run_resumed_from_any_step_ends_with_the_same_bits(name, step, optimiz
     assert min((step_done for _, step_done in rest.losses), default=STEPS + 1) == step + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(NAMES) - ASYNCHRONOUS - {"auto"}))  # which chooses by times
 def test_the_clock_does_not_change_the_parameters(name):
     ends = simulate(bound(name, training(size=4)), 4)
@@ -93,6 +98,7 @@ def test_the_clock_does_not_change_the_parameters(name):
     assert_same(simulate(bound(name, training(size=4)), 4, uneven), ends)
 
 
+@pytest.mark.slow
 @every_program
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.usefixtures("shared_tensors")
@@ -101,6 +107,7 @@ def test_gives_the_same_bits_with_aliasing_checks(name, size):
     assert_same(simulate(bound(name, training(size=size, unequal=True)), size, check_aliasing=True), ends)
 
 
+@pytest.mark.slow
 @every_program
 def test_vectorised_gradients_change_rounding_only(name):
     task = classes(dtype=torch.float64, model=lambda: torch.nn.Linear(6, 3).double())
@@ -114,6 +121,7 @@ def test_vectorised_gradients_change_rounding_only(name):
     assert not together.reasons
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WITHOUT_CODECS))
 def test_identity_codec_chain_does_not_change_the_result(name):
     ends = simulate(bound(name, training(size=3)), 3)
@@ -121,6 +129,7 @@ def test_identity_codec_chain_does_not_change_the_result(name):
     assert_same(simulate(bound(name, training(size=3), chain), 3), ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(NAMES) - WITHOUT_CODECS))
 def test_message_is_decoded_with_the_context_of_its_sender(name):
     sgd, task = Optimizer("sgd", {"lr": 0.1}), classes(lambda: torch.nn.Linear(6, 3).double(), dtype=torch.float64)
@@ -138,6 +147,7 @@ FREEZING = [(name, Identity()) for name in NAMES] + [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "codec"), FREEZING, ids=str)
 def test_layers_are_frozen_bitwise_until_they_are_unfrozen(name, codec):
     task = replace(classes(), unfreeze={"0": 4})
@@ -160,6 +170,7 @@ def test_layers_are_frozen_bitwise_until_they_are_unfrozen(name, codec):
         assert_same(run(STEPS, Memory(whole, 5))[1], ends)
 
 
+@pytest.mark.slow
 @every_program
 def test_the_initial_parameters_and_the_data_are_left_alone(name):
     made = training(size=3)
@@ -169,6 +180,7 @@ def test_the_initial_parameters_and_the_data_are_left_alone(name):
     assert torch.equal(made.train.x, x)
 
 
+@pytest.mark.slow
 @every_program
 def test_learns(name):
     """Two linearly separable classes: the loss falls by half."""
@@ -180,6 +192,7 @@ def test_learns(name):
     assert last < first / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(set(NAMES) - ONCE_MORE))
 @pytest.mark.parametrize("step", [2, 3])
 def test_the_model_of_a_step_is_what_a_run_returns_that_ends_there(name, step):
@@ -212,11 +225,13 @@ def minimum(name, objective="samples"):
     return float(simulate(program, 2)[0])
 
 
+@pytest.mark.slow
 @every_program
 def test_all_samples_count_alike(name):
     assert minimum(name) == pytest.approx(0.1, abs=0.02)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["synchronous_sgd", "gossip"])
 def test_all_workers_have_equal_weight_if_the_recipe_says_so(name):
     assert minimum(name, "workers") == pytest.approx(0.5, abs=0.02)

@@ -53,6 +53,7 @@ def test_samples_are_divided_in_proportion_to_rates_and_everyone_gets_some(total
         assert size <= max(smallest, total * rate / sum(rates) + 1)
 
 
+@pytest.mark.slow
 @every_program
 def test_unequal_machines_together_are_as_fast_as_the_sum_of_their_speeds(program, more):
     equal, _ = seconds(program, steps=96, batch=16, **more)
@@ -62,6 +63,7 @@ def test_unequal_machines_together_are_as_fast_as_the_sum_of_their_speeds(progra
     assert taken == pytest.approx(0.75 * alone, rel=0.1)
 
 
+@pytest.mark.integration
 def test_the_division_of_a_step_changes_no_more_than_rounding():
     task = classes(lambda: torch.nn.Linear(6, 3).double(), n=90, dtype=torch.float64)
     _, found = seconds(synchronous_sgd, task=task, steps=40, batch=16, load_balancing=True)
@@ -69,6 +71,7 @@ def test_the_division_of_a_step_changes_no_more_than_rounding():
     torch.testing.assert_close(found, other, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.integration
 def test_full_batches_are_all_samples_whoever_computes_them():
     task = classes(lambda: torch.nn.Linear(6, 3).double(), n=90, dtype=torch.float64)
     _, found = seconds(synchronous_sgd, task=task, steps=20, batch="full", load_balancing=True)
@@ -82,6 +85,7 @@ def test_non_movable_shards_keep_their_weights_and_samples():
     assert set(made.divided_batch(1, 3, [30, 2], [90, 6]).indices.tolist()) <= set(made.shards[1].tolist())
 
 
+@pytest.mark.integration
 def test_a_machine_that_becomes_slow_gets_fewer_samples():
     slow = {"at": 1, "kind": "slow", "ranks": [0], "lasts": 1000, "factor": 4.0}
     cluster = Cluster(seconds_per_sample=1e-3, latency=0, event=[slow])
@@ -89,6 +93,7 @@ def test_a_machine_that_becomes_slow_gets_fewer_samples():
     assert taken < 1 + 200 * 32e-3 / 1.25 * 1.1
 
 
+@pytest.mark.slow
 @every_program
 @pytest.mark.parametrize("step", [5, 12])
 def test_a_resumed_run_divides_as_before(program, more, step):

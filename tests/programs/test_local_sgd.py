@@ -27,6 +27,7 @@ from tests.tiny import classes, simulate, train, training
 MOMENTUM = Optimizer("sgd", {"lr": 0.1, "momentum": 0.9})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tau", "overlap"), [(1, 0), (3, 0), (100, 0), (1, 1), (3, 1), (3, 3), (2, 5)])
 @pytest.mark.parametrize("unequal", [False, True])
 def test_agrees_with_a_plain_loop_over_workers(tau, overlap, unequal):
@@ -58,6 +59,7 @@ def test_agrees_with_a_plain_loop_over_workers(tau, overlap, unequal):
     torch.testing.assert_close(ends[0], replicas[0])
 
 
+@pytest.mark.integration
 @given(tau=st.integers(1, 12), steps=st.integers(1, 12))
 @settings(deadline=None, max_examples=10)
 def test_synchronises_at_the_end_of_each_period_and_of_the_run(tau, steps):
@@ -67,6 +69,7 @@ def test_synchronises_at_the_end_of_each_period_and_of_the_run(tau, steps):
     assert trace.ring == [synchronisations * 4 * made.layout.numel, synchronisations * 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", range(1, 8))
 @pytest.mark.parametrize("codec", ["identity", "top_k"])
 def test_checkpoint_includes_an_average_in_flight(step, codec):

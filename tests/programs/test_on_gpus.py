@@ -39,6 +39,7 @@ def results(request, tmp_path_factory):
     return [json.loads((folder / f"results-{rank}.json").read_text()) for rank in range(RANKS)]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("name", [*PROGRAMS, *NAMES])
 def test_a_program_trains_and_a_codec_compresses(name, results):

@@ -34,6 +34,7 @@ def run(size, *, servers=1, colocated=True, memory=None, cluster=STEADY, steps=1
     return simulate(program, size, cluster, recorder=memory or Noted(), check_aliasing=check_aliasing)
 
 
+@pytest.mark.integration
 def test_ends_where_synchronous_sgd_ends():
     for size in (1, 2, 5):
         server, peers = (
@@ -43,6 +44,7 @@ def test_ends_where_synchronous_sgd_ends():
         torch.testing.assert_close(server[0], peers[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("servers", [1, 2, 3])
 def test_more_servers_and_servers_of_their_own_end_with_the_same_bits(servers):
     alone = run(4, made=training(size=4))[0]
@@ -79,6 +81,7 @@ def test_an_update_of_an_asynchronous_worker_is_applied_when_it_arrives():
     torch.testing.assert_close(ends[0], x, rtol=1e-12, atol=1e-13)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     seed=st.integers(0, 10**6),
@@ -103,6 +106,7 @@ def test_no_read_is_older_than_the_bound(seed, size, servers, colocated, stalene
     assert all(noted.staleness[rank, step] == 0 for rank in range(size) for step in (5, 10, 11))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("staleness", [1, 3, inf])
 def test_fast_worker_reaches_the_staleness_bound(staleness):
     noted = Noted(every=0)
@@ -112,6 +116,7 @@ def test_fast_worker_reaches_the_staleness_bound(staleness):
     assert noted.when[1, 19] < noted.when[2, 19]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [5, 10])
 @pytest.mark.parametrize("colocated", [True, False])
 @pytest.mark.parametrize("staleness", [0, 2, inf])
@@ -127,6 +132,7 @@ def test_a_run_is_resumed_from_a_checkpoint(step, colocated, staleness, optimize
     assert min(done for _, done in rest.losses) == step + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [0, 2, inf])
 @pytest.mark.parametrize("colocated", [True, False])
 @pytest.mark.usefixtures("shared_tensors")
@@ -135,6 +141,7 @@ def test_gives_the_same_bits_with_aliasing_checks(staleness, colocated):
     assert_same(run(5, check_aliasing=True, **chosen), run(5, **chosen))
 
 
+@pytest.mark.integration
 def test_backup_workers_are_not_waited_for():
     slow = Cluster(seconds_per_sample=1e-3, latency=1e-6, node=[{"ranks": (3,), "seconds_per_sample": 1.0}])
     all_of_them, first_three = Noted(every=0), Noted(every=0)
@@ -147,6 +154,7 @@ def test_backup_workers_are_not_waited_for():
     assert set(first_three.kept) == {(rank, step) for rank in range(4) for step in range(1, 12)}
 
 
+@pytest.mark.slow
 @settings(max_examples=15)
 @given(seed=st.integers(0, 10**6), size=st.integers(2, 5), servers=st.integers(2, 5), sigma=st.floats(0.01, 2))
 def test_several_servers_never_wait_for_one_another_when_each_leaves_out_another_gradient(seed, size, servers, sigma):

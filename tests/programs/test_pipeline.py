@@ -32,21 +32,25 @@ SCHEDULES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", SCHEDULES)
 @pytest.mark.parametrize("make", [deep, transformer])
 def test_a_pipeline_gives_the_bits_of_one_worker_that_accumulates(schedule, make):
     assert same(staged(make(), 2, schedule=SCHEDULES[schedule]), whole(make()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["one_f_one_b", "zbv"])
 def test_copies_of_a_pipeline_give_the_bits_of_data_parallel_workers(schedule):
     assert same(staged(transformer(), 2, 2, schedule=SCHEDULES[schedule]), whole(transformer(), 2))
 
 
+@pytest.mark.integration
 def test_running_statistics_are_those_of_one_worker():
     assert same(staged(deep(normalised=True), 3), whole(deep(normalised=True)))
 
 
+@pytest.mark.slow
 def test_random_numbers_do_not_depend_on_the_cut():
     task = transformer(dropout=0.5)
     cuts = [staged(task, 3, cut=partial(at, units_before=places)) for places in ((1, 4), (2, 5), (3, 4))]
@@ -55,6 +59,7 @@ def test_random_numbers_do_not_depend_on_the_cut():
     assert not same(cuts[0], staged(transformer(), 3))
 
 
+@pytest.mark.integration
 def test_the_norm_of_all_stages_is_clipped():
     clipping = Optimizer("sgd", {"lr": 0.5}, clip_norm=0.1)
     one, other = staged(deep(), 3, optimizer=clipping), whole(deep(), optimizer=clipping)
@@ -62,11 +67,13 @@ def test_the_norm_of_all_stages_is_clipped():
     assert not same(one, staged(deep(), 3, optimizer=Optimizer("sgd", {"lr": 0.5})))
 
 
+@pytest.mark.integration
 def test_tied_gradients_may_be_sent_once_a_step():
     one, other = (staged(transformer(), 2, exact_ties=exact, optimizer=SGD) for exact in (False, True))
     assert all(torch.allclose(one[name], other[name], atol=1e-5) for name in other)
 
 
+@pytest.mark.integration
 def test_copies_may_average_their_parameters_after_some_steps():
     often, seldom = (staged(deep(), 2, 2, local_steps=steps, optimizer=SGD) for steps in (1, 3))
     assert all(torch.allclose(often[name], seldom[name], atol=0.02) for name in often)
@@ -76,6 +83,7 @@ def test_copies_may_average_their_parameters_after_some_steps():
 SGD = Optimizer("sgd", {"lr": 0.01})
 
 
+@pytest.mark.integration
 def test_activations_may_be_compressed():
     exact, coarse = staged(deep(), 2), staged(deep(), 2, activation_codec=Int8())
     assert not same(exact, coarse)

@@ -47,6 +47,7 @@ def run(folder, **changes):
     return runs.simulate(chosen, chosen.workers, folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fed_avg", "scaffold", "fed_nova"])
 def test_the_model_is_that_of_readable_updates_up_to_rounding(tmp_path, algorithm):
     found = {}
@@ -69,6 +70,7 @@ def wards():
     return Task(model, functional.cross_entropy, data, data)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize("changes", [{}, {"privacy": {"bits": 16}}, {"algorithm": {"name": "fed_per"}}])
 def test_running_statistics_are_averaged_at_any_scale(tmp_path, changes):
@@ -83,6 +85,7 @@ def test_running_statistics_are_averaged_at_any_scale(tmp_path, changes):
         assert torch.allclose(found[True][name], expected, rtol=1e-3, atol=atol), name
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("without_reports")
 def test_a_server_that_protects_running_statistics_in_another_way_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr(ProtectedUpdates, "numbers", lambda _, terms, unit: {"terms": terms, "weight_unit": unit})
@@ -92,12 +95,14 @@ def test_a_server_that_protects_running_statistics_in_another_way_is_refused(tmp
         runs.simulate(resolve(whole, "wards", Path()), 6, tmp_path / "run")
 
 
+@pytest.mark.slow
 def test_an_asynchronous_server_reveals_sums_of_late_updates(tmp_path):
     program = {"name": "fed_buff", "rounds": 40, "concurrency": 5, "buffer": 3, "batch": 20}
     chosen = resolve(copy.deepcopy(WHOLE) | {"program": program}, "protected", tmp_path)
     assert runs.simulate(chosen, 6, tmp_path / "run")["accuracy"] > 0.6
 
 
+@pytest.mark.slow
 def test_fewer_bits_and_a_linear_codec_shorten_the_messages(tmp_path):
     run(tmp_path / "32")
     codec = [{"name": "random_k", "ratio": 0.5, "scaled": True}]
@@ -107,6 +112,7 @@ def test_fewer_bits_and_a_linear_codec_shorten_the_messages(tmp_path):
     assert short < 0.45 * long
 
 
+@pytest.mark.integration
 def test_a_resumed_run_has_the_bits_of_an_uninterrupted_one(tmp_path):
     chosen = recipe()
     expected = runs.simulate(chosen, 6, tmp_path / "whole")["parameters_sha256"]
@@ -153,6 +159,7 @@ def patients():
     return Task(zeros, functional.cross_entropy, rows, rows)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_row_can_be_computed_from_a_readable_update_only(tmp_path, monkeypatch, secure):
     seen = []
@@ -177,6 +184,7 @@ def test_a_row_can_be_computed_from_a_readable_update_only(tmp_path, monkeypatch
     assert sum(found) == (0 if secure else 3)
 
 
+@pytest.mark.integration
 def test_updates_out_of_range_end_the_run_with_a_hint(tmp_path):
     with pytest.raises((RunError, NotRecoverable), match=r"encodes up to 0\.001") as error:
         run(tmp_path / "run", privacy={"value_range": 0.001}, program={"patience": 5.0, "gathering": 1.0})

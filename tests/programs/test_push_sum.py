@@ -34,6 +34,7 @@ def exact(size):
     return training(classes(dtype=torch.float64, model=lambda: torch.nn.Linear(6, 3).double()), size)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("topology", [ring, one_peer_exponential, chord, turning_chord])
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 def test_agrees_with_the_matrix_form(topology, size):
@@ -58,6 +59,7 @@ def first_step_only(step, size):
     return 1.0 if step == 0 else 0.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topology", [chord, turning_chord])
 def test_converges_to_the_mean_where_gossip_is_biased(topology):
     """One step of SGD by each worker, and then only mixing."""
@@ -76,6 +78,7 @@ def test_converges_to_the_mean_where_gossip_is_biased(topology):
     assert away[gossip] > 1e-3
 
 
+@pytest.mark.integration
 def test_the_weights_stay_one_on_a_regular_graph():
     memory = Memory()
     made = training(size=8)
@@ -98,6 +101,7 @@ def test_the_plan_names_the_graph():
     assert [label for label, _ in plan.summary] == ["topology", "neighbours", "spectral gap"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.processes
 def test_simulated_and_real_workers_end_with_the_same_bits(tmp_path):

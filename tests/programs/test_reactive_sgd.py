@@ -62,6 +62,7 @@ def gradients(recorder):
     return [recorder.metrics[step]["gradients"] for step in sorted(recorder.metrics)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "s"), [(1, 0), (3, 1), (5, 2), (9, 1), (9, 4)])
 @pytest.mark.parametrize("check", [1.0, 0.3])
 def test_without_an_attack_each_gradient_is_computed_once_and_by_s_more_workers_in_checked_steps(size, s, check):
@@ -70,6 +71,7 @@ def test_without_an_attack_each_gradient_is_computed_once_and_by_s_more_workers_
     assert set(gradients(recorder)) == ({1.0 + s} if check == 1 else {1.0, 1.0 + s})
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("shared_tensors")
 def test_a_simulation_computes_the_gradient_of_each_batch_once():
     made, calls = training(size=9), []
@@ -85,6 +87,7 @@ def test_a_simulation_computes_the_gradient_of_each_batch_once():
     assert sorted(calls) == [("forward", number, step) for number in range(9) for step in range(STEPS)]
 
 
+@pytest.mark.slow
 @settings(max_examples=20)
 @given(
     size=st.integers(3, 9),
@@ -103,6 +106,7 @@ def test_with_checks_in_every_step_up_to_s_byzantine_workers_change_no_bit(size,
     assert set(recorder.kept[0, STEPS][0]["convictions"].nonzero().flatten().tolist()) <= set(ranks)
 
 
+@pytest.mark.integration
 def test_faulty_workers_are_excluded_and_fewer_check_from_then_on():
     recorder, found = StepMetrics(), {}
 
@@ -120,6 +124,7 @@ def test_faulty_workers_are_excluded_and_fewer_check_from_then_on():
     assert [isnan(recorder.losses[4, step]) for step in range(1, STEPS + 1)] == [False, False, True, True, True, True]
 
 
+@pytest.mark.integration
 def test_a_forged_gradient_takes_effect_until_a_check_detects_it():
     whole = StepMetrics()
     run(s=2, check=0.2, adversary=attacked_by(SignFlip(), (1, 5), start=2), steps=12, memory=whole)
@@ -133,6 +138,7 @@ def test_a_forged_gradient_takes_effect_until_a_check_detects_it():
     assert_same(run(s=2, steps=12, memory=rest), [whole.kept[0, 12][0]["parameters"]] * 9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", [Constant(), ReversedGradient(), Huge(), NotFinite()], ids=str)
 def test_very_long_gradients_are_always_checked(attack):
     recorder = StepMetrics()
@@ -141,6 +147,7 @@ def test_very_long_gradients_are_always_checked(attack):
     assert gradients(recorder)[0] < 2
 
 
+@pytest.mark.slow
 def test_steps_are_checked_with_the_given_probability():
     recorder = StepMetrics()
     run(5, s=1, check=0.2, steps=200, memory=recorder)
@@ -148,6 +155,7 @@ def test_steps_are_checked_with_the_given_probability():
     assert 0.15 < share < 0.33  # 1 - 0.8 ** (5 / 4) = 0.24, and 0.2 if one worker never requests any
 
 
+@pytest.mark.integration
 def test_a_crashed_worker_is_not_faulty_and_others_compute_its_gradients():
     recorder = StepMetrics()
     assert_same(run(s=1, check=1e-9, adversary=attacked_by(Crash(), (3,)), memory=recorder), honest())
@@ -170,6 +178,7 @@ class Forging:
         return self._node.all_gather(message, like)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dtype", "change"),
     [
@@ -186,6 +195,7 @@ def test_wrong_votes_and_messages_of_a_wrong_length_are_faulty(dtype, change):
     assert recorder.kept[0, STEPS][0]["convictions"].tolist() == [0, 0, 0, 0, 1, 0, 0, 0, 0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("attack", "message"),
     [
@@ -213,6 +223,7 @@ def test_with_s_of_0_a_detected_fault_stops_the_run(attack, message):
         run(s=0, adversary=attacked_by(attack, (2,), start=2))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", [1, 3, 5])
 def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step):
     more = {"s": 2, "check": 0.4, "adversary": attacked_by(SignFlip(), (0, 7), start=1)}
@@ -221,6 +232,7 @@ def test_an_attacked_run_resumed_from_any_step_has_the_same_bits(step):
     assert_same(run(memory=StepMetrics(whole, step), **more), ends)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("check", [1.0, 0.5])
 @pytest.mark.usefixtures("shared_tensors")
 def test_has_the_same_bits_with_aliasing_checks(check):
@@ -258,6 +270,7 @@ def recipe_of(folder, changes, **program):
     return load(write_recipe(folder, {"program": program} | changes, "robust/reactive"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_real_processes_under_attack_have_the_bits_of_the_simulation(tmp_path):

@@ -60,6 +60,7 @@ def predict(monkeypatch, capsys, file="all.parquet"):
     return pl.read_csv(io.StringIO(out)), err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_a_run_has_the_coefficients_and_predictions_of_statsmodels(family, monkeypatch, capsys):
     table = write(family, study={"folds": 3, "leave_one_site_out": True})
@@ -135,6 +136,7 @@ def test_check_forecasts_the_rounds(monkeypatch, capsys):
     assert lines["model"].startswith("logistic regression of `y` = `yes`")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
@@ -165,6 +167,7 @@ def test_commands_about_trainings_refuse_it(command, monkeypatch, capsys):
     assert "needs a model that is trained by steps" in refusal(monkeypatch, capsys, *command, "recipe.toml")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_processes_with_secure_aggregation_equal_statsmodels(monkeypatch):
     table = write("cox", privacy={"secure_aggregation": True})

@@ -41,6 +41,7 @@ def make_program(name, settings, dtype, exchange):
     return lambda node: program(node, made, exchange.laid_out(made.layout), optimizer=optimizer, steps=STEPS, batch=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize(("name", "settings"), PROGRAMS)
 def test_means_below_the_resolution_add_up_as_in_a_plain_float32_loop(name, settings, dtype):
@@ -54,6 +55,7 @@ def test_means_below_the_resolution_add_up_as_in_a_plain_float32_loop(name, sett
         torch.testing.assert_close(end, model.weight[0].to(dtype), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "settings"), PROGRAMS)
 def test_resumes_exactly(name, settings):
     program = make_program(name, settings, torch.bfloat16, Exchange(Int4()))

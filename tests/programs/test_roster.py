@@ -36,6 +36,7 @@ def test_a_thin_link_carries_what_its_follower_gets():
     assert 0.25 < 2.125 / (roster.spacing * 2) < 0.4
 
 
+@pytest.mark.integration
 def test_another_machine_costs_no_speed_by_forecast():
     draw = random.Random(0)
     for _ in range(50):

@@ -58,6 +58,7 @@ def test_check_and_run_refuse_an_optimizer_with_its_own_weights(monkeypatch):
         simulate(2, 4)
 
 
+@pytest.mark.integration
 def test_stragglers_and_crashes_delay_nobody():
     slow = [{"ranks": [2], "seconds_per_sample": 1.0}]
     ends, clock, recorder = simulate(4, 24, node=slow, event=[{"at": 7.3, "kind": "crash", "ranks": [1]}])
@@ -67,6 +68,7 @@ def test_stragglers_and_crashes_delay_nobody():
     assert sum(not isnan(recorder.losses[2, step]) for step in range(1, 25)) in (6, 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("workers", "least", "most"), [(2, 1, 4), (6, 2, 6)])
 def test_auto_sends_no_more_than_the_servers_link_carries(monkeypatch, workers, least, most):
     periods = []
@@ -78,7 +80,7 @@ def test_auto_sends_no_more_than_the_servers_link_carries(monkeypatch, workers, 
     assert clock < first_model + 30 * 1.04 + last_round + 4
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_64_workers_with_stragglers_and_crashes_learn(tmp_path):
     cluster = {
         "seconds_per_sample": {"name": "lognormal", "median": "5 ms", "sigma": 0.5},

@@ -49,6 +49,7 @@ def sharded(task, size, shards, optimizer=ADAM, steps=3, exchange=None, simulato
     return {name: view for part in found for name, view in part.layout.views(part.parameters).items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", SHARDS)
 @pytest.mark.parametrize("make", [transformer, partial(deep, normalised=True), pictures])
 def test_gives_the_bits_of_workers_that_have_the_whole_state(make, shards):
@@ -56,12 +57,14 @@ def test_gives_the_bits_of_workers_that_have_the_whole_state(make, shards):
     assert same(found, replicated(make(), 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", SHARDS)
 def test_an_optimizer_that_needs_whole_parameters_gets_them(shards):
     lamb = Optimizer("lamb", {"lr": 0.01})
     assert same(sharded(transformer(), 3, shards, lamb), replicated(transformer(), 3, lamb))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shards", SHARDS)
 def test_the_norm_of_the_whole_gradient_is_clipped(shards):
     clipping = Optimizer("sgd", {"lr": 0.5}, clip_norm=0.1)
@@ -70,6 +73,7 @@ def test_the_norm_of_the_whole_gradient_is_clipped(shards):
     assert not same(one, sharded(deep(), 2, shards, Optimizer("sgd", {"lr": 0.5})))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", SHARDS)
 @pytest.mark.parametrize("optimizer", [ADAM, Optimizer("lamb", {"lr": 0.01})])
 def test_a_run_that_is_resumed_ends_with_the_same_bits(shards, optimizer):
@@ -78,6 +82,7 @@ def test_a_run_that_is_resumed_ends_with_the_same_bits(shards, optimizer):
     assert same(sharded(transformer(), 3, shards, optimizer, simulator={"recorder": Memory(whole, 2)}), ends)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shards", SHARDS)
 def test_each_worker_keeps_its_share_of_the_state_only(shards):
     memory, total = Memory(), sum(view.numel() for view in replicated(deep(), 1).values())
@@ -89,6 +94,7 @@ def test_each_worker_keeps_its_share_of_the_state_only(shards):
         assert sum(tensor.numel() for tensor in shared.values()) == (total if shards == "states" else 0)
 
 
+@pytest.mark.integration
 def test_sharding_parameters_adds_about_half_to_the_traffic():
     sent = []
     for shards in SHARDS:
@@ -100,6 +106,7 @@ def test_sharding_parameters_adds_about_half_to_the_traffic():
     assert sent == [2 * 4 * total, 2 * 4 * total, (3 * total - last) * 4]  # the last layer's stay for its backward pass
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("shards", SHARDS)
 def test_gradients_may_be_compressed(shards):
     exact, coarse = (sharded(deep(), 3, shards, SGD, exchange=each) for each in (Exchange(), Exchange(Int8())))

@@ -25,6 +25,7 @@ from tests.tiny import randn, simulate, train, training
 SETTINGS = {"optimizer": SGD, "steps": 1, "batch": 3}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("numbers", ["complex", "real"])
 @pytest.mark.parametrize("attack", [ReversedGradient(), NotFinite(), Crash()], ids=str)
 def test_slices_give_the_bits_of_whole_results(attack, numbers):
@@ -32,6 +33,7 @@ def test_slices_give_the_bits_of_whole_results(attack, numbers):
     assert_same(run(7, **given), run(7, digests=False, **given))
 
 
+@pytest.mark.integration
 def test_under_attack_a_worker_receives_its_slice_of_each_result_and_the_mean():
     size, committees = 9, 3
     made = training(size=size)

@@ -44,6 +44,7 @@ def recipe(folder: Path, steps: int = 20, **program: object) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.parametrize("more", [{}, {"colocated": False, "servers": 1}])
@@ -66,6 +67,7 @@ def test_simulated_and_real_workers_end_with_the_same_bits(more, tmp_path):
     assert evaluated[1]["auc"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [0, 2, float("inf")])
 @pytest.mark.parametrize("step", [2, 12, 14, 20])
 def test_a_resumed_simulation_is_like_an_uninterrupted_one(staleness, step, tmp_path):
@@ -83,6 +85,7 @@ def test_a_resumed_simulation_is_like_an_uninterrupted_one(staleness, step, tmp_
     assert one == other
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_killed_workers_are_resumed_from_their_checkpoint(tmp_path):
     path, run = recipe(tmp_path, 400), tmp_path / "run"
@@ -98,6 +101,7 @@ def test_killed_workers_are_resumed_from_their_checkpoint(tmp_path):
     assert result(out)["parameters_sha256"] == whole["parameters_sha256"]
 
 
+@pytest.mark.integration
 def test_the_interval_of_checkpoints_changes_no_bit(tmp_path):
     path = recipe(tmp_path)
     often = runs.simulate(load(path), 3, tmp_path / "often", tmp_path)

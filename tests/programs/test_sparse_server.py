@@ -59,6 +59,7 @@ def assert_close(held: Rows, table):
     torch.testing.assert_close(held.rows, table[held.ids], rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "kind"), CHOICES)
 @pytest.mark.parametrize("width", [1, 4])
 @pytest.mark.parametrize(("size", "servers", "colocated"), [(1, 1, True), (2, 2, True), (3, 1, False), (4, 3, True)])
@@ -85,6 +86,7 @@ def test_an_update_of_an_asynchronous_worker_is_applied_when_it_arrives():
     assert_close(held, x)
 
 
+@pytest.mark.slow
 @settings(max_examples=40)
 @given(
     seed=st.integers(0, 10**6),
@@ -106,6 +108,7 @@ def test_no_read_is_older_than_the_bound(seed, size, servers, colocated, stalene
     assert all(noted.staleness[rank, step] == 0 for rank in range(size) for step in (5, 10, 11))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("staleness", [1, 3, inf])
 def test_fast_worker_reaches_the_staleness_bound(staleness):
     noted = Noted(every=0)
@@ -114,6 +117,7 @@ def test_fast_worker_reaches_the_staleness_bound(staleness):
     assert max(noted.staleness.values()) == (15 if staleness == inf else staleness)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [5, 10])
 @pytest.mark.parametrize("colocated", [True, False])
 @pytest.mark.parametrize("staleness", [0, 2, inf])
@@ -127,6 +131,7 @@ def test_a_run_is_resumed_from_a_checkpoint(step, colocated, staleness, optimize
     assert min(done for _, done in rest.losses) == step + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("staleness", [0, 2, inf])
 @pytest.mark.parametrize("colocated", [True, False])
 @pytest.mark.usefixtures("shared_tensors")
@@ -142,6 +147,7 @@ class Evaluated(Noted):
         return step % 3 == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("servers", [1, 2])
 def test_the_rows_of_the_test_are_read_when_an_evaluation_is_due(servers):
     made, memory = table_training(), Evaluated(every=0)
@@ -169,6 +175,7 @@ def test_bytes_are_those_of_the_touched_rows():
     assert trace.links == {(0, 1): [up, 9], (1, 0): [down, 9]}
 
 
+@pytest.mark.integration
 def test_the_size_of_the_table_changes_no_message():
     links = []
     for rows in (1 << 10, 1 << 40):
@@ -180,6 +187,7 @@ def test_the_size_of_the_table_changes_no_message():
     assert links[0] == links[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("staleness", [0, inf])
 def test_the_run_continues_without_a_worker_that_fails(staleness):
     event = {"kind": "crash", "at": 0.03, "ranks": (1,)}

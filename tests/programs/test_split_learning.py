@@ -63,6 +63,7 @@ TASKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 1])
 @pytest.mark.parametrize("optimizer", [ADAM, SGD, Optimizer("adafactor")], ids=lambda each: each.name)
 @pytest.mark.parametrize("name", TASKS)
@@ -74,6 +75,7 @@ def test_clients_in_turn_equal_training_of_the_whole_model(name, optimizer, last
     assert len(server) < len(expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [0, 1])
 @pytest.mark.parametrize("unequal", [False, True])
 def test_clients_in_parallel_equal_synchronous_training(unequal, last):
@@ -84,6 +86,7 @@ def test_clients_in_parallel_equal_synchronous_training(unequal, last):
     torch.testing.assert_close(split(made(5), optimizer=SGD, parallel=True, last=last)[0], expected[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("step", [1, 4, STEPS])
 def test_a_resumed_run_ends_with_the_same_bits(step, parallel):
@@ -94,6 +97,7 @@ def test_a_resumed_run_ends_with_the_same_bits(step, parallel):
     assert set(before.kept) == {(rank, done) for rank in range(4) for done in range(1, STEPS + 1)}
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks():
     for settings in ({}, {"parallel": True}, {"last": 1, "parallel": True}, {"last": 1}):
@@ -101,6 +105,7 @@ def test_gives_the_same_bits_with_aliasing_checks():
         assert_same(split(training(classes(deep), 3), simulator={"check_aliasing": True}, **settings), ends)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", [Fp16(), Qsgd(), TopK(0.5)], ids=str)
 def test_activations_go_through_codecs(codec):
     made = partial(training, classes(deep), 2)
@@ -158,6 +163,7 @@ class Residual(nn.Module):
         return self.head(self.norm(x + self.block(x)).flatten(1) * self.scale)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "settings"),
     [
@@ -213,6 +219,7 @@ def recipe_of(folder, **program):
     return write_recipe(folder, changes | {"cluster": {"seconds_per_sample": "1 ms"}}, "split_learning")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
 def test_a_simulated_client_that_vanishes_loses_only_its_own_batches(parallel, last, tmp_path):
@@ -228,6 +235,7 @@ def test_a_simulated_client_that_vanishes_loses_only_its_own_batches(parallel, l
     assert done["loss"] < 0.6  # log(3) = 1.1 is chance
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_real_clients_that_keep_their_labels_give_the_simulated_bits(tmp_path):
@@ -237,6 +245,7 @@ def test_real_clients_that_keep_their_labels_give_the_simulated_bits(tmp_path):
         assert real[name] == simulated[name]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_killed_client_loses_only_its_own_batches(tmp_path):
     recipe, run = recipe_of(tmp_path, steps=80), tmp_path / "run"

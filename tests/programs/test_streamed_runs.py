@@ -47,6 +47,7 @@ def write(folder, rows=ROWS, task=None, program=None, **tables):
     return folder / "recipe.toml"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("storage", ["dense", "sparse"])
 def test_a_run_and_its_predictions_are_those_of_a_plain_loop(storage, tmp_path, monkeypatch, capsys):
     from sklearn.metrics import log_loss, roc_auc_score
@@ -85,6 +86,7 @@ def test_a_run_and_its_predictions_are_those_of_a_plain_loop(storage, tmp_path, 
     assert "has no column `price`" in refusal(monkeypatch, capsys, "predict", tmp_path / "run", new)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("staleness", "optimizer"), [(0, {"name": "adam"}), (2, {"name": "sgd", "lr": 0.1})])
 def test_a_run_is_resumed_in_the_middle_of_its_files(staleness, optimizer, tmp_path):
     task, program = {"model": "factorisation_machine"}, {"staleness": staleness, "barrier": 3}
@@ -95,6 +97,7 @@ def test_a_run_is_resumed_in_the_middle_of_its_files(staleness, optimizer, tmp_p
     assert runs.resume(tmp_path / "stopped")["parameters_sha256"] == whole["parameters_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_real_workers_end_with_the_bits_of_simulated_ones(tmp_path):

@@ -42,6 +42,7 @@ from tests.programs.recorders import Memory
 from tests.tiny import classes, mlp, simulate, training
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fragments", "overlap"), [(1, 1), (2, 1), (3, 2), (4, 4)])
 @pytest.mark.parametrize(
     ("codec", "compress"),
@@ -74,6 +75,7 @@ def test_equals_a_plain_loop(fragments, overlap, codec, compress, lookahead):
     torch.testing.assert_close(simulate(program, 3)[0], expected, rtol=1e-9, atol=1e-11)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Int2(), Int4(), ErrorFeedback(TopK(0.3))], ids=str)
 @pytest.mark.parametrize("step", [1, 4, 6])
 def test_resumes_exactly_with_fragments_in_transit(codec, step):
@@ -84,6 +86,7 @@ def test_resumes_exactly_with_fragments_in_transit(codec, step):
     assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fragments", "interval"), [(1, 1), (2, 1), (2, 3)])
 @pytest.mark.parametrize("scatter", [False, True])
 @pytest.mark.parametrize(("codec", "compress"), [(Int4(), round_to_4_bits), (SparseSign(), keep_largest_signs)])
@@ -112,6 +115,7 @@ def wide():
     return nn.Sequential(nn.Linear(6, 300), nn.BatchNorm1d(300), nn.Tanh(), nn.Linear(300, 3)).double()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_shards_of_uncompressed_changes_give_the_gathered_mean(size):
     made = training(classes(wide, dtype=torch.float64), size, unequal=True)
@@ -122,6 +126,7 @@ def test_shards_of_uncompressed_changes_give_the_gathered_mean(size):
     torch.testing.assert_close(scattered, gathered)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Int2(), SparseSign()], ids=str)
 def test_the_errors_of_both_hops_leave_with_later_rounds(codec):
     # One step, and then rounds without progress, which can only make up for the rounding.
@@ -133,6 +138,7 @@ def test_the_errors_of_both_hops_leave_with_later_rounds(codec):
     torch.testing.assert_close(ends[0], exact, rtol=0, atol=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [4, 16])
 def test_a_workers_traffic_does_not_grow_with_the_workers(size):
     made = training(classes(lambda: nn.Sequential(nn.Linear(6, 6000), nn.Linear(6000, 3)), n=200), size)
@@ -143,6 +149,7 @@ def test_a_workers_traffic_does_not_grow_with_the_workers(size):
     assert 1.5 < bits < 2.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scatter", [False, True])
 @pytest.mark.parametrize("step", [3, 4, 7])
 def test_the_rate_and_the_residuals_resume_exactly(scatter, step):
@@ -154,6 +161,7 @@ def test_the_rate_and_the_residuals_resume_exactly(scatter, step):
     assert_same(simulate(program, 3, recorder=Memory(whole, step)), ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", [0.3, 0.7])  # one machine is stable up to 0.87
 def test_a_rate_near_the_limit_of_stability_is_not_raised_beyond_it(rate):
     # Least squares with so much noise that the changes are independent until the model oscillates.
@@ -172,6 +180,7 @@ def test_a_rate_near_the_limit_of_stability_is_not_raised_beyond_it(rate):
     assert find_loss(adaptive_rate=True) < 1.2
 
 
+@pytest.mark.integration
 def test_resuming_on_fewer_workers_loses_none_of_their_progress():
     whole = Memory()
     simulate(bound("streaming_sgd", training(size=3), overlap=3), 3, recorder=whole)
@@ -180,6 +189,7 @@ def test_resuming_on_fewer_workers_loses_none_of_their_progress():
     torch.testing.assert_close(simulate(program, 2, recorder=Memory(whole, 5))[0], expected)
 
 
+@pytest.mark.integration
 def test_no_step_waits_for_a_link_that_carries_the_fragments():
     made = training(classes(lambda: nn.Sequential(nn.Linear(6, 1000), nn.Linear(1000, 3))), 2)
     rate = made.layout.numel / 2 / 4 / 0.008  # a fragment of 4 bits takes 8 ms, and a step 10 ms
@@ -202,6 +212,7 @@ def test_running_statistics_are_not_compressed():
     torch.testing.assert_close(torch.cat(found), expected)
 
 
+@pytest.mark.integration
 def test_more_fragments_than_entries_are_allowed():
     ends = simulate(bound("streaming_sgd", training(size=2), Exchange(Int4()), fragments=100), 2)
     assert torch.equal(*ends)

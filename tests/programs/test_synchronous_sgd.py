@@ -10,6 +10,7 @@ from tests.tiny import train, training
 ADAM = Optimizer("adam", {"lr": 0.01})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("unequal", [False, True])
 def test_agrees_with_a_plain_loop_over_workers(unequal):
     """Algorithm: w <- step(w, sum_k n_k / n gradient_k(w))."""

@@ -53,6 +53,7 @@ def whole(task, optimizer=ADAM):
     return simulate(partial(synchronous_sgd, training=Training(task, iid, 1, Rand(0)), **given), 1)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", [ADAM, SGD, Optimizer("adafactor")], ids=lambda each: each.name)
 @pytest.mark.parametrize(
     "task",
@@ -69,12 +70,14 @@ def test_equals_training_of_the_whole_model_on_the_joined_table(task, optimizer)
     assert torch.equal(merge_party_parameters(ends(task(), optimizer=optimizer)), whole(task(), optimizer))
 
 
+@pytest.mark.integration
 def test_each_party_returns_its_own_layers_only():
     parts = [~each.isnan() for each in ends()]
     assert torch.stack(parts).sum(dim=0).tolist() == [1] * len(parts[0])
     assert [int(each.sum()) for each in parts[1:]] == [(count + 1) * 5 + 24 for count in (2, 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [1, 4, STEPS])
 @pytest.mark.parametrize("secret", [False, True])
 def test_a_resumed_run_ends_with_the_same_bits(step, secret):
@@ -84,12 +87,14 @@ def test_a_resumed_run_ends_with_the_same_bits(step, secret):
     assert torch.equal(merge_party_parameters(after), expected)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("shared_tensors")
 def test_gives_the_same_bits_with_aliasing_checks():
     checked = ends(simulator={"check_aliasing": True})
     assert_same([merge_party_parameters(checked)], [merge_party_parameters(ends())])
 
 
+@pytest.mark.integration
 def test_secret_layers_start_with_their_entries_in_another_order():
     start = Training(party_task(), iid, 1, Rand(0)).initial()
     still = Optimizer("sgd", {"lr": 0.0})
@@ -99,6 +104,7 @@ def test_secret_layers_start_with_their_entries_in_another_order():
     assert torch.equal(secret.sort().values, start.sort().values)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", [Fp16(), Qsgd(), TopK(0.5)], ids=str)
 def test_activations_go_through_codecs(codec):
     start, exact = Training(party_task(), iid, 1, Rand(0)).initial(), merge_party_parameters(ends())
@@ -107,6 +113,7 @@ def test_activations_go_through_codecs(codec):
     assert (coded - exact).norm() < (exact - start).norm()
 
 
+@pytest.mark.integration
 def test_noise_reaches_the_training_and_the_evaluation():
     class Measures(Memory):
         def commit(self, rank, step, now, loss, shared, own, metrics=None):
@@ -123,6 +130,7 @@ def test_noise_reaches_the_training_and_the_evaluation():
     assert one["test_loss"] != other["test_loss"]
 
 
+@pytest.mark.integration
 def test_nopeek_compares_a_party_s_outputs_with_its_own_columns():
     weights, rate = {"shop": 0.5, "bank.0": 0.2}, 0.1
     found = merge_party_parameters(
@@ -175,6 +183,7 @@ def recipe_of(folder, **program):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_parties_with_a_file_each_give_the_bits_of_a_simulation_and_of_one_worker(tmp_path):
     path, words = recipe_of(tmp_path), []
@@ -193,6 +202,7 @@ def test_parties_with_a_file_each_give_the_bits_of_a_simulation_and_of_one_worke
     assert not list((tmp_path / "real").glob("parameters-*"))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_party_that_is_killed_ends_the_run_with_its_name(tmp_path):
     path, run = recipe_of(tmp_path, steps=20000), tmp_path / "run"

@@ -73,6 +73,7 @@ def test_a_step_is_the_optimizers_with_the_mean_gradient_over_the_next_samples_o
     assert (metrics["samples"], metrics["clients"], metrics["staleness"]) == (16, 1, 0)
 
 
+@pytest.mark.integration
 def test_it_learns_from_clients_that_come_and_go(tmp_path):
     made = training(classes(n=120), SIZE)
     made.train.y.copy_((made.train.x[:, 0] + 0.1 * randn(120) > 0).long())
@@ -80,6 +81,7 @@ def test_it_learns_from_clients_that_come_and_go(tmp_path):
     assert commits[-1][2] < commits[0][2] / 2
 
 
+@pytest.mark.integration
 def test_each_step_has_its_batch_and_few_gradients_are_late(tmp_path):
     _, commits = simulate(tmp_path, cluster=UNEQUAL, steps=20)
     assert all(48 <= metrics["samples"] < 70 for *_, metrics in commits)
@@ -87,6 +89,7 @@ def test_each_step_has_its_batch_and_few_gradients_are_late(tmp_path):
     assert sum(metrics["waiting"] for *_, metrics in commits) / 20 < 0.15
 
 
+@pytest.mark.integration
 def test_no_step_waits_for_a_client_that_is_lost(tmp_path):
     lost = HOMES.model_copy(update={"event": (Event(at=0.5, kind="crash", ranks=(1, 2)),), "detection": 1e3})
     _, commits = simulate(tmp_path, cluster=lost, steps=20)
@@ -95,6 +98,7 @@ def test_no_step_waits_for_a_client_that_is_lost(tmp_path):
     assert commits[-1][3]["samples"] >= 48
 
 
+@pytest.mark.integration
 def test_a_slow_client_contributes_and_holds_nobody_up(tmp_path):
     slow = HOMES.model_copy(update={"node": (Exceptional(ranks=(0,), seconds_per_sample=0.05),)})
     _, commits = simulate(tmp_path, cluster=slow, steps=25)
@@ -102,6 +106,7 @@ def test_a_slow_client_contributes_and_holds_nobody_up(tmp_path):
     assert all(0 in line["accepted"] for line in read_rounds(tmp_path)[5:])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exchange", [Exchange(), Exchange(Qsgd())])
 def test_a_resumed_run_equals_the_undisturbed_one_bitwise(exchange, tmp_path):
     settings = {"steps": 7, "cluster": UNEQUAL, "exchange": exchange, "availability": ON_AND_OFF, "downlink": Qsgd()}
@@ -124,6 +129,7 @@ def test_a_client_that_forges_its_first_reply_has_no_effect(tmp_path):
     assert not any(2 in line["accepted"] for line in read_rounds(tmp_path))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("attack", [SignFlip(), FewerSteps(0.5)])
 def test_a_client_that_forges_later_replies_is_found_by_audits(attack, tmp_path):
     adversary = Adversary(attack, MADE.rand, ranks=(2,), knowledge="own", trainers=SIZE, start=5)
@@ -133,6 +139,7 @@ def test_a_client_that_forges_later_replies_is_found_by_audits(attack, tmp_path)
     assert not any(2 in line["accepted"] for line in read_rounds(tmp_path)[found["round"] :])
 
 
+@pytest.mark.integration
 def test_both_connections_of_a_volunteer_are_excluded_at_once(tmp_path, monkeypatch):
     reported = FederationSimulator.facts
     monkeypatch.setattr(FederationSimulator, "facts", lambda self, i: {**reported(self, i), PARTICIPANT: float(i // 2)})
@@ -145,6 +152,7 @@ def test_both_connections_of_a_volunteer_are_excluded_at_once(tmp_path, monkeypa
     assert all(metrics["samples"] >= 48 for *_, metrics in commits)
 
 
+@pytest.mark.integration
 def test_the_first_reply_of_a_newcomer_is_audited_though_its_predecessor_was_known(tmp_path, monkeypatch):
     reported = FederationSimulator.facts
 
@@ -160,6 +168,7 @@ def test_the_first_reply_of_a_newcomer_is_audited_though_its_predecessor_was_kno
     assert [each["client"] for each in excluded_clients(tmp_path)] == [2]
 
 
+@pytest.mark.integration
 def test_a_gradient_that_is_too_old_is_rejected(tmp_path):
     slow = HOMES.model_copy(update={"node": (Exceptional(ranks=(0,), seconds_per_sample=0.3),)})
     simulate(tmp_path, cluster=slow, steps=15, max_staleness=2)
@@ -177,6 +186,7 @@ def test_without_clients_it_ends(tmp_path):
         simulate(tmp_path, cluster=gone, patience=60.0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cluster", [HOMES, Cluster(), FREE], ids=["homes", "default", "free"])
 def test_it_ends_when_all_clients_fail(tmp_path, cluster):
     with pytest.raises(NoClientsLeft, match=r"^step 2, client .*it failed: the loss is not finite"):
@@ -187,6 +197,7 @@ def normalised():
     return nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, 3))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cluster", [HOMES, FREE], ids=["homes", "free"])
 def test_no_request_is_too_small_for_batch_normalisation(tmp_path, cluster):
     made = training(classes(normalised, n=121), SIZE)

@@ -15,6 +15,7 @@ def test_the_tolerance_has_a_minimum_and_other_seeds_are_far_away():
     assert (found.parts, found.every) == (3, 4)
 
 
+@pytest.mark.integration
 def test_rounding_errors_are_measured(monkeypatch):
     """Threads have no effect on so small a model, so rounding errors are simulated."""
     count, procedure = [0], loop()

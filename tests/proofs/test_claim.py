@@ -63,6 +63,7 @@ def test_an_invalid_field_of_a_claim_is_named(change, says):
     assert says in str(caught.value)
 
 
+@pytest.mark.integration
 @settings(max_examples=300)
 @given(kind=st.sampled_from(list(DOCUMENTS)), data=st.data())
 def test_truncated_or_changed_documents_are_read_or_refused_with_a_message(kind, data):

@@ -33,6 +33,7 @@ def committed(folder, count=5, rounds=1):
     return read(folder / FILE, CommittedRound)
 
 
+@pytest.mark.integration
 @given(count=st.integers(1, 20), data=st.data())
 def test_a_short_opening_proves_to_a_client_that_its_reply_was_used(count, data, tmp_path_factory):
     (round,) = committed(tmp_path_factory.mktemp("run"), count)

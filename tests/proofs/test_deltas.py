@@ -46,6 +46,7 @@ def test_small_changes_compress_well():
     assert sum(len(each) for each in encode(moved, base).values()) < 0.6 * 200_000
 
 
+@pytest.mark.integration
 @settings(max_examples=300)
 @given(
     place=st.integers(0, 3),
@@ -60,6 +61,7 @@ def test_an_invalid_difference_gives_a_state_or_an_error(place, content, dtype):
     assert "difference" in (refused(decode, coded, base) or "difference")
 
 
+@pytest.mark.integration
 def test_a_decompression_bomb_is_refused():
     import zlib
 

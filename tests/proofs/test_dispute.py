@@ -40,6 +40,7 @@ class Counting:
         return self._procedure.replay(state, first, last, rand, every)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [1, 5, 8, 9, 22])
 def test_finds_the_first_wrong_step_by_bisection_and_recomputes_only_this_step(first, tmp_path):
     train(tmp_path / "honest")
@@ -84,6 +85,7 @@ def states_of(body=step):
     return states
 
 
+@pytest.mark.integration
 def test_both_can_be_wrong_and_the_initial_weights_can_be_disputed():
     job = make_job(loop(), NONCE, EVERY)
     one, two = (Party(states_of(forged_from(first))) for first in (6, 9))

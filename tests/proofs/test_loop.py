@@ -36,6 +36,7 @@ def plain(parameters):
     return torch.optim.SGD(parameters, lr=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [sgd, adam, plain])
 @pytest.mark.parametrize("more", [{}, {"compress": True}, {"disk_limit": 5_000}])
 def test_an_honest_loop_is_accepted_in_all_segments(make, more, tmp_path):
@@ -49,6 +50,7 @@ def test_an_honest_loop_is_accepted_in_all_segments(make, more, tmp_path):
     assert verdict.cost == 1
 
 
+@pytest.mark.integration
 def test_a_data_set_has_the_root_of_its_tensors():
     pairs = list(zip(data().x, data().y.tolist(), strict=True))
     assert data_root(loop(samples=pairs).data) == data_root(data())
@@ -104,6 +106,7 @@ def test_only_an_earlier_release_may_have_drawn_frozen_weights(tmp_path, monkeyp
     assert not verify(proof.claim, proof, [0], adapted(initialize="trainable")).accepted
 
 
+@pytest.mark.integration
 def test_an_interrupted_loop_is_resumed_and_ends_with_the_same_bits(tmp_path):
     whole = train(tmp_path / "whole")
     for until in (3, 10, 17):
@@ -117,6 +120,7 @@ def test_an_interrupted_loop_is_resumed_and_ends_with_the_same_bits(tmp_path):
     assert roots[0] == roots[1]
 
 
+@pytest.mark.integration
 def test_an_incomplete_leaf_and_its_checkpoint_are_recomputed(tmp_path):
     train(tmp_path / "whole")
     with pytest.raises(KeyboardInterrupt):
@@ -184,6 +188,7 @@ def gradients_dropped_last(module, optimizer, x, y):
     optimizer.zero_grad()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("made", [strided, tried])
 def test_memory_layout_and_earlier_gradients_have_no_effect(made, tmp_path):
     module, other, given = made(), strided() if made is strided else model(), {"steps": STEPS, "batch": BATCH}

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+import pytest
+
 from quorate.attacks.reversed_gradient import ReversedGradient
 from quorate.core.trees import nest
 from quorate.privacy.group_masks import Masks
@@ -45,14 +47,17 @@ def audited(monkeypatch, adversary, change=None):
     return found
 
 
+@pytest.mark.integration
 def test_honest_groups_pass(monkeypatch):
     assert audited(monkeypatch, None) == [[0, 1, 2, 3, 4]] * STEPS
 
 
+@pytest.mark.integration
 def test_a_group_whose_members_all_forge_the_same_update_is_found(monkeypatch):
     assert audited(monkeypatch, attacked_by(ReversedGradient(), MEMBERS)) == [[0, 2, 3, 4]] * STEPS
 
 
+@pytest.mark.integration
 def test_wrong_masks_are_found(monkeypatch):
     def change(masks):
         return Masks(((bytes(32), 1), *masks.streams[1:]))

@@ -23,6 +23,7 @@ def proof(tmp_path_factory):
     return Proof(folder, loop())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("sealed", [False, True])
 def test_a_response_is_verified_like_the_whole_proof(sealed, proof, tmp_path):
     unsealer = Unsealer() if sealed else None
@@ -72,6 +73,7 @@ def test_missing_and_exchanged_checkpoints_are_named(proof, tmp_path):
     )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
 @given(data=st.data())
 def test_a_damaged_checkpoint_is_refused_with_its_path_or_unchanged(data, proof, tmp_path):

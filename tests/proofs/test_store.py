@@ -18,6 +18,7 @@ def fill(store: CheckpointStore, count: int = 20) -> None:
         store.write(number, state(number), last=number == count - 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("compress", [False, True])
 def test_written_files_round_trip(compress, tmp_path):
     fill(CheckpointStore(tmp_path, None, compress))

@@ -80,6 +80,7 @@ def other_data() -> Data:
     return Data(data().x + 0.01, data().y)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("really", "rand"),
     [
@@ -106,6 +107,7 @@ def test_a_forged_segment_is_detected_and_named():
     assert verdict.segments[2].error == "steps 9 to 12 give different bits"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("agreed", "says"),
     [
@@ -122,6 +124,7 @@ def test_a_claim_of_another_training_is_refused_without_computation(agreed, says
     assert verdict.segments == ()
 
 
+@pytest.mark.integration
 def test_replayed_stolen_and_altered_claims_are_refused():
     states = trained(loop(), seed())
     forged = Forged.of(states, loop(), nonce="ff")
@@ -157,6 +160,7 @@ def test_a_model_that_was_inserted_by_one_forged_segment_and_never_changes_is_re
     assert "nothing changes in 3 of 3 segments, first in steps 9 to 12" in verdict.errors[0]
 
 
+@pytest.mark.integration
 def test_a_converged_training_is_accepted_if_all_of_it_was_recomputed():
     def agreed() -> Loop:
         return loop(partial(sgd, momentum=0.0), learning_rate=lambda step, size: float(step < 10))
@@ -166,6 +170,7 @@ def test_a_converged_training_is_accepted_if_all_of_it_was_recomputed():
     assert checked(honest, agreed()).accepted
 
 
+@pytest.mark.integration
 def test_the_model_is_always_checked():
     honest, forged = (Forged.of(trained(loop(), seed()), loop()) for _ in range(2))
     assert verify(honest.claim, honest, [0], loop(), nonce=NONCE).accepted
@@ -174,6 +179,7 @@ def test_the_model_is_always_checked():
     assert verdict.errors == ("its last checkpoint is not the one that was committed to",)
 
 
+@pytest.mark.integration
 def test_a_state_that_breaks_the_training_is_invalid_and_raises_no_exception():
     states = trained(loop(), seed())
     states[2] = {**states[2], "rest/0/momentum_buffer": torch.zeros(7)}
@@ -188,6 +194,7 @@ def elsewhere(monkeypatch):
     monkeypatch.setattr("quorate.proofs.verification.current_determinism", lambda device: other)
 
 
+@pytest.mark.integration
 def test_in_another_determinism_class_a_tolerance_is_needed_and_accepts_only_honest_trainings(monkeypatch):
     honest = Forged.of(trained(loop(), seed()), loop())
     lazy = Forged.of(trained(loop(body=lambda *_: None), seed()), loop())
@@ -221,7 +228,7 @@ def pushed(share: float, segments, group: str = "weights/", agreed=loop) -> Forg
 
 @pytest.mark.parametrize("group", ["weights/", "rest/"])
 @pytest.mark.parametrize(("share", "segments"), [(0.045, range(6)), (0.045, (1, 4)), (0.002, range(6))])
-@pytest.mark.integration
+@pytest.mark.slow
 def test_forgeries_within_the_tolerance_are_rejected_as_beyond_rounding(monkeypatch, share, segments, group):
     forged = pushed(share, segments, group)
     elsewhere(monkeypatch)
@@ -336,6 +343,7 @@ def test_a_folder_with_an_altered_checkpoint_is_refused(tmp_path: Path):
     assert [segment.error is None for segment in verdict.segments] == [True, False]
 
 
+@pytest.mark.integration
 def test_a_model_with_running_statistics_is_proven_with_them():
     forged = Forged.of(trained(normalised(), seed(normalised())), normalised())
     assert checked(forged, normalised()).accepted

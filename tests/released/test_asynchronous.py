@@ -31,6 +31,7 @@ def resume(release: str, name: str) -> str:
     return run.resume(Path(release, name))["parameters_sha256"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", [*SIMULATED, *(pytest.param(each, marks=pytest.mark.processes) for each in REAL)])
 def test_a_killed_run_ends_with_the_parameters_of_its_release(release, name):
@@ -42,6 +43,7 @@ def test_a_killed_run_ends_with_the_parameters_of_its_release(release, name):
     assert (folder / "recipe.toml").read_text() == stored
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", SIMULATED)
 def test_a_new_run_ends_with_the_parameters_of_0_3(name):
     recipe = run_folder.read_run_recipe(Path("v0_3", name))
@@ -49,6 +51,7 @@ def test_a_new_run_ends_with_the_parameters_of_0_3(name):
     assert result["parameters_sha256"] == HASHES["v0_3"][name] != HASHES["v0_2"][name]
 
 
+@pytest.mark.integration
 def test_a_run_that_is_killed_again_keeps_its_rules_and_its_checkpoints():
     def interrupt(step, _):
         if step >= 9:
@@ -61,6 +64,7 @@ def test_a_run_that_is_killed_again_keeps_its_rules_and_its_checkpoints():
     assert resume("v0_2", folder.name) == HASHES["v0_2"][folder.name]
 
 
+@pytest.mark.integration
 def test_an_old_run_without_checkpoints_has_no_barrier_before_its_end():
     path = Path("v0_1/downpour/recipe.toml")
     path.write_text(path.read_text().replace("checkpoint = 4", "checkpoint = 0"))
@@ -68,6 +72,7 @@ def test_an_old_run_without_checkpoints_has_no_barrier_before_its_end():
     assert load(path).plan(4).barrier == 100  # a new run of the same recipe
 
 
+@pytest.mark.integration
 def test_an_old_vectorised_simulation_says_that_its_bits_may_differ():
     run_folder.update(Path("v0_2/gossip"), {"batching": "vectorised"})
     with pytest.warns(QuorateWarning, match="0.1 or 0.2, whose vectorised simulations round differently"):

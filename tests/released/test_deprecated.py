@@ -52,6 +52,7 @@ def test_flags_of_elastic_runs_are_checked(path):
         require(False, 4, 2, False)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", ["cli_federation.refuse", "cli.federation.refuse"])
 @pytest.mark.parametrize("how", ["torchrun", "--elastic"])
 def test_only_federated_recipes_are_refused(samples, path, how):
@@ -70,6 +71,7 @@ def test_clients_are_informed_and_a_failure_is_only_printed(samples, monkeypatch
     assert "the port of run is in use" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("error", "status"), [(KeyboardInterrupt(), "stopped"), (RunError("no clients"), "failed")])
 def test_the_end_of_a_server_is_recorded(samples, error, status):
     where, seen = Path("federated/run"), {}
@@ -91,6 +93,7 @@ def test_programs_for_tables_are_recognised(path):
     assert not released(path)(gossip)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", ["loading.dense", "runs.recipe.builders.require_dense"])
 def test_a_table_is_no_dense_task(samples, path):
     dense, table = classes(), run_folder.read_run_recipe(Path("table")).training(2, None).task
@@ -131,6 +134,7 @@ def convolutional():
     return nn.Sequential(features, nn.Flatten(), nn.Linear(8, 3))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("module", "function", "kind"),
     [("engines.cohorts_chains", "chain_of", "Chain"), ("engines.local_training.convnet", "convnet_of", "ConvNet")],

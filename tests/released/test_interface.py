@@ -104,10 +104,12 @@ def test_functions_and_classes_accept_the_calls_of_a_release(release):
     require_nothing((each for line in released for each in problems(line)), HOW)
 
 
+@pytest.mark.integration
 def test_commands_have_the_arguments_and_options_of_a_release(release):
     hint = "keep it as a hidden option: `typer.Option(hidden=True)`; `=` marks those that take a value"
     require_nothing(lost(release / "commands.txt", inventory.commands()), hint)
 
 
+@pytest.mark.integration
 def test_recipes_accept_the_tables_parts_and_keys_of_a_release(release):
     require_nothing(lost(release / "recipe_keys.txt", inventory.recipe_keys()), HOW)

@@ -121,6 +121,7 @@ def missing() -> Iterator[str]:
             yield f"`{name}.{each}` is gone: add {each}=NEW_NAME to the line {new.removeprefix('quorate.')}"
 
 
+@pytest.mark.integration
 @pytest.mark.timeout(900)
 def test_every_path_and_public_name_of_a_release_gives_todays_object():
     lines = list(missing())

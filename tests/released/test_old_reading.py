@@ -12,6 +12,7 @@ SAMPLES = Path(__file__).parent / "v0_3" / "old_reading"
 pytestmark = pytest.mark.usefixtures("samples")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("load", [final_model.load, final_model.load_for_inputs])
 @pytest.mark.parametrize("name", ["table", "vertical"])
 def test_a_stored_run_predicts_with_the_reading_that_it_was_trained_with(name, load):

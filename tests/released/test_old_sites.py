@@ -163,6 +163,7 @@ def assert_results(study, rows, is_grouped):
     assert any("quartiles are approximate" in each for each in study.cohort.notes) == is_grouped
 
 
+@pytest.mark.slow
 def test_sites_of_0_6_give_labelled_metrics_and_ask_once_when_they_are_upgraded(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.6")
@@ -172,13 +173,14 @@ def test_sites_of_0_6_give_labelled_metrics_and_ask_once_when_they_are_upgraded(
     assert_results(hospitals.run_study("new", TODAY), hospitals.rows, is_grouped=False)
 
 
+@pytest.mark.promise
 def test_sites_of_0_7_give_the_metrics_of_their_true_rows(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.7")
     assert_results(hospitals.run_study("old", "0.7"), hospitals.rows, is_grouped=False)
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_sites_of_0_8_give_the_metrics_of_their_true_rows(hospitals):
     hospitals.serve(TODAY)
     hospitals.attend("0.8")

@@ -138,6 +138,7 @@ def train_by_local_sgd():
     return mean
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workers", "optimizer", "most_lost"),
     [(["0.6"] * 3, "sgd", 0.04), (["0.7"] * 3, "adam", 0.04), (["0.6", "0.6", MAIN], "adam", 0.12)],
@@ -210,6 +211,7 @@ def test_masked_parties_of_0_8_go_on_if_their_server_is_replaced_within_an_epoch
     require_results_of_pooling(fleet, fleet.finish(party_loop))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("server", ["0.6", "0.7"])
 def test_workers_finish_a_run_with_an_old_server(fleet, server):
     model = fleet.train(server, [MAIN] * 3, LOCAL_SGD)

@@ -61,6 +61,7 @@ def write_proof(name, rules, shift=0.0):
     return sign_proof(Path("made"), keys.create(Path("worker.key")))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("name", NAMES)
 def test_an_honest_proof_is_accepted(proof, release, name):
@@ -70,6 +71,7 @@ def test_an_honest_proof_is_accepted(proof, release, name):
     assert (OLD in output) == (release in ("v0_1", "v0_2"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("release", ["v0_2", "v0_3"])
 @pytest.mark.parametrize("name", ["easgd", "gossip"])
 def test_a_challenge_is_answered_with_a_recomputed_checkpoint(proof, release, name):
@@ -82,6 +84,7 @@ def test_a_challenge_is_answered_with_a_recomputed_checkpoint(proof, release, na
     assert json.loads(output).get("old_rules", False) == (release == "v0_2")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 def test_a_new_proof_has_the_root_of_0_3(proof, name):
     assert proof("key worker.key")[0] == 0
@@ -90,6 +93,7 @@ def test_a_new_proof_has_the_root_of_0_3(proof, name):
     assert (new.job, new.root) == (released.job, released.root)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["easgd", "gossip"])
 @pytest.mark.parametrize(("rules", "shift"), [(("old", "old"), 1.0), (("old", "new"), 0.0), (("new", "old"), 0.0)])
 def test_a_forged_proof_and_one_that_mixes_rules_are_rejected(proof, name, rules, shift):
@@ -99,6 +103,7 @@ def test_a_forged_proof_and_one_that_mixes_rules_are_rejected(proof, name, rules
     assert output.count("give different bits") == 1
 
 
+@pytest.mark.integration
 def test_an_old_proof_is_rejected_if_the_recipe_changes_a_setting_that_it_lacks(proof):
     path = Path("error_feedback.toml")
     path.write_text(path.read_text().replace('"error_feedback"', '"error_feedback"\ndecay = 0.5'))
@@ -107,6 +112,7 @@ def test_an_old_proof_is_rejected_if_the_recipe_changes_a_setting_that_it_lacks(
     assert "INVALID: `codec` is" in output
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["easgd", "gossip"])
 def test_a_dispute_of_old_proofs_is_settled_by_the_old_rules(proof, name):
     write_proof(name, ("old", "old"), 1.0)
@@ -115,12 +121,14 @@ def test_a_dispute_of_old_proofs_is_settled_by_the_old_rules(proof, name):
     assert all(each in output for each in (OLD, "step 4 of 4", f"v0_2/{name}: correct", "made: INCORRECT"))
 
 
+@pytest.mark.integration
 def test_a_dispute_of_proofs_with_different_rules_is_refused(proof):
     status, output = proof("dispute v0_2/gossip v0_3/gossip gossip.toml")
     assert status == 1
     assert "only one of the two proofs" in output
 
 
+@pytest.mark.integration
 def test_a_proof_with_the_fltrust_of_0_3_is_accepted_by_that_rule(proof):
     text = Path("error_feedback.toml").read_text().split("[[codec]]")[0]
     Path("fltrust.toml").write_text(f'{text}[aggregator]\nname = "fltrust"\nf = 1\n')

@@ -30,6 +30,7 @@ def recorder(script, monkeypatch):
     return runpy.run_path(str(SAMPLES.with_name(NEWEST) / "record_routes.py"))
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 @pytest.mark.parametrize("server", SERVERS)
 def test_a_server_answers_each_route_with_the_released_status_media_type_and_keys(server, recorder):

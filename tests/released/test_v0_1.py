@@ -28,6 +28,7 @@ HASHES = EXPECTED["parameters_sha256"]
 pytestmark = [pytest.mark.usefixtures("samples"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
+@pytest.mark.integration
 def test_a_finished_run_is_reported_compared_and_exported(monkeypatch, capsys):
     assert run.resume(Path("digits"))["parameters_sha256"] == HASHES["digits"]
     assert call(monkeypatch, "report", "digits") == 0
@@ -40,6 +41,7 @@ def test_a_finished_run_is_reported_compared_and_exported(monkeypatch, capsys):
     assert all(torch.equal(exported[name], held[name]) for name in held)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["own", "federated"])
 def test_an_interrupted_simulation_is_resumed_to_the_end_of_an_undisturbed_one(name):
     assert run_folder.read(Path(name))["status"] != "finished"
@@ -53,6 +55,7 @@ def test_an_interrupted_run_on_processes_is_resumed():
     assert run.resume(Path("processes"))["parameters_sha256"] == HASHES["processes"]
 
 
+@pytest.mark.integration
 def test_a_recipe_with_old_keys_and_parts_written_for_old_names_gives_the_same_bits():
     assert run.simulate(load(Path("own.toml")), 4, Path("again"))["parameters_sha256"] == HASHES["own"]
 
@@ -71,11 +74,13 @@ def test_old_and_new_keys_are_the_same_recipe():
     assert parse(text, "own", Path()) == parse(Path("own.toml").read_text(), "own", Path())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["own", "federated"])
 def test_server_and_clients_of_either_version_agree_on_a_recipe(name):
     assert configuration_hashes(load(Path(f"{name}.toml"))) == EXPECTED["configuration"][name]
 
 
+@pytest.mark.integration
 def test_the_cells_of_a_table_of_attacks_have_the_same_keys():
     cells, _ = attack_matrix.plan(load(Path("own.toml")), ["sign_flip"], ["median"])
     assert [cell.key for cell in cells] == EXPECTED["cells"]
@@ -87,6 +92,7 @@ def test_a_federation_of_four_clients_is_resumed_by_a_script_for_old_names(scrip
     assert asyncio.run(script.federation(Path("federation"))) == HASHES["federated"]
 
 
+@pytest.mark.integration
 def test_a_federation_invites_and_revokes_clients(monkeypatch, capsys):
     assert call(monkeypatch, "federation", "invite", "identities", "dora", "--out", "dora.json") == 0
     assert call(monkeypatch, "federation", "revoke", "identities", "c1") == 0
@@ -98,6 +104,7 @@ def test_a_federation_invites_and_revokes_clients(monkeypatch, capsys):
     assert all(name in shown for name in ("c0", "c1", "c2", "c3", "dora"))
 
 
+@pytest.mark.integration
 def test_a_proof_is_verified(monkeypatch, capsys):
     words = ("--nonce", "c0ffee", "--tolerance", "tolerance.json", "--all", "--json")
     assert call(monkeypatch, "proof", "verify", "proven/proof", "proof.toml", *words) == 0

@@ -27,6 +27,7 @@ HASHES = EXPECTED["parameters_sha256"]
 pytestmark = [pytest.mark.usefixtures("samples"), pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 
+@pytest.mark.integration
 def test_a_finished_run_is_reported_compared_exported_and_used(monkeypatch, capsys):
     accuracy = EXPECTED["metrics"]["finished"]["accuracy"]
     assert run.resume(Path("finished"))["parameters_sha256"] == HASHES["finished"]
@@ -43,6 +44,7 @@ def test_a_finished_run_is_reported_compared_exported_and_used(monkeypatch, caps
     assert result(capsys.readouterr().out)["measures"]["accuracy"] == accuracy
 
 
+@pytest.mark.integration
 def test_a_placement_is_read_and_made_again(monkeypatch):
     before = plan.read(Path("finished"))
     assert before.tiers[0].units == ("0", "1", "2", "3")
@@ -50,12 +52,14 @@ def test_a_placement_is_read_and_made_again(monkeypatch):
     assert plan.read(Path("finished")) == before
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["simulator", "gossip", "pipeline", "columns", "table", "membership"])
 def test_an_interrupted_simulation_is_resumed_to_the_end_of_an_undisturbed_one(name):
     assert run_folder.read(Path(name))["status"] != "finished"
     assert run.resume(Path(name))["parameters_sha256"] == HASHES[name]
 
 
+@pytest.mark.integration
 def test_an_interrupted_run_charges_its_clients_on_the_ledger_of_before():
     before = Path("privacy.jsonl").read_text()
     resumed = run.resume(Path("private"))
@@ -92,16 +96,19 @@ def test_volunteers_come_back_and_keep_their_credits(monkeypatch):
     assert [row["name"] for row in credits["volunteers"]] == ["Zoë"]
 
 
+@pytest.mark.integration
 def test_a_recipe_and_parts_written_for_0_2_give_the_same_bits(script):
     written = script.recipe("simulator")
     assert run.simulate(written, 4, Path("again"))["parameters_sha256"] == HASHES["simulator"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["federated", "private", "relayed"])
 def test_server_and_clients_of_either_version_agree_on_a_recipe(name, script):
     assert script.agreed(name) == EXPECTED["agreed"][name]
 
 
+@pytest.mark.integration
 def test_a_proof_is_verified(monkeypatch, capsys):
     words = ("--nonce", "c0ffee", "--tolerance", "tolerance.json", "--all", "--json")
     assert call(monkeypatch, "proof", "verify", "proven/proof", "proof.toml", *words) == 0

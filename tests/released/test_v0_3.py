@@ -42,6 +42,7 @@ def read_wall_times(folder):
     return [line["wall_seconds"] for line in read_lines(Path(folder, "metrics.jsonl"))]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "name", ["simulator", *(pytest.param(name, marks=pytest.mark.processes) for name in ("processes", "elastic"))]
 )
@@ -62,12 +63,14 @@ def test_a_killed_federation_of_either_kind_is_resumed_by_the_same_commands(name
     assert read_wall_times(f"{name}/run")[:2] == before[:2]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["simulator", "federated", "relayed"])
 def test_a_recipe_written_for_0_3_gives_the_same_bits(name):
     recipe = load(Path("recipes", f"{name}.toml"))
     assert run.simulate(recipe, recipe.workers, Path("again"))["parameters_sha256"] == HASHES[name]
 
 
+@pytest.mark.integration
 def test_a_queue_and_a_site_show_all_that_happened(monkeypatch, capsys):
     assert call(monkeypatch, "federation", "queue", "queue", "--json") == 0
     shown = result(capsys.readouterr().out)
@@ -87,6 +90,7 @@ def test_a_queue_and_a_site_show_all_that_happened(monkeypatch, capsys):
     assert site.spent_epsilon().total == EXPECTED["spent"]
 
 
+@pytest.mark.integration
 def test_the_officer_gets_reports_on_a_training_and_a_year(script, monkeypatch):
     assert call(monkeypatch, "federation", "report", "north-home", "--training", "finished", "--out", "one.html") == 0
     (messages,) = Path("north-home/reports").glob("finished-*-messages.csv")
@@ -102,6 +106,7 @@ def test_the_officer_gets_reports_on_a_training_and_a_year(script, monkeypatch):
     assert [row[5] for row in script.read_csv("y-messages.csv")[1:]] == [each["sha256"] for each in sent]
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_a_queue_continues_with_its_sites_and_charges_the_ledgers_of_before(script):
     logs = [Path("queue/events.jsonl"), Path("identities/privacy.jsonl")]
@@ -145,6 +150,7 @@ def test_the_finished_and_interrupted_trials_of_a_sweep_can_be_resumed_loaded_an
         assert call(monkeypatch, "report", TRIALS / name) == 0
 
 
+@pytest.mark.integration
 def test_a_model_of_a_table_predicts_the_same_for_new_rows(script, monkeypatch):
     def parse(cell):
         try:
@@ -157,12 +163,14 @@ def test_a_model_of_a_table_predicts_the_same_for_new_rows(script, monkeypatch):
         assert list(map(parse, row)) == pytest.approx(list(map(parse, expected)), abs=2e-4)
 
 
+@pytest.mark.integration
 def test_a_language_model_writes_the_same_text(monkeypatch, capsys):
     words = ("--temperature", 0, "--max-tokens", 24, "--json")
     assert call(monkeypatch, "generate", "language_model", "one", *words) == 0
     assert result(capsys.readouterr().out)["texts"] == EXPECTED["texts"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["table", "language_model"])
 def test_a_finished_run_keeps_its_result_and_is_reported(name, monkeypatch):
     assert run.resume(Path(name))["parameters_sha256"] == HASHES[name]

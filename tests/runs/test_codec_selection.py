@@ -28,6 +28,7 @@ def chosen(run) -> Choice:
     return Choice.from_facts(run_folder.read(run)[codec_selection.KEY])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("cluster", "name"), [(SLOW, "top_k 0.01"), (FAST, "dense")])
 def test_adaptive_run_equals_a_run_with_the_chosen_codec(cluster, name, tmp_path):
     told: list[str] = []
@@ -42,6 +43,7 @@ def test_adaptive_run_equals_a_run_with_the_chosen_codec(cluster, name, tmp_path
         assert result[key] == alone[key]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["ideal", "gloo"])
 @pytest.mark.parametrize(("size", "rate"), [(2, "10 Mbit/s"), (4, "1 Mbit/s"), (4, "1 Gbit/s"), (33, "10 Mbit/s")])
 def test_no_simulation_takes_longer_than_without_a_codec(size, rate, transport, tmp_path):
@@ -57,6 +59,7 @@ def test_no_simulation_takes_longer_than_without_a_codec(size, rate, transport, 
     assert seconds[0] <= 1.01 * seconds[1]
 
 
+@pytest.mark.integration
 def test_one_key_switches_it_off(tmp_path):
     off = runs.simulate(adaptive(tmp_path, codec={**TWO, "enabled": False}), 2, tmp_path / "off")
     dense = runs.simulate(load(write_recipe(tmp_path, {"cluster": SLOW})), 2, tmp_path / "dense")
@@ -66,6 +69,7 @@ def test_one_key_switches_it_off(tmp_path):
     assert codec_selection.resolve_exchange(recipe, {}).codec == Identity()
 
 
+@pytest.mark.integration
 def test_a_resumed_run_keeps_its_choice(tmp_path):
     recipe = adaptive(tmp_path)
     whole = runs.simulate(recipe, 3, tmp_path / "whole")
@@ -78,6 +82,7 @@ def test_a_resumed_run_keeps_its_choice(tmp_path):
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
+@pytest.mark.integration
 def test_recorded_codec_choice_overrides_a_new_one(tmp_path):
     """A folder that says "dense" on a link for which nobody would choose it."""
     recipe = adaptive(tmp_path)
@@ -92,6 +97,7 @@ def test_recorded_codec_choice_overrides_a_new_one(tmp_path):
     assert (exchange.codec, exchange.collective) == (Identity(), direct)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.processes
 def test_real_workers_measure_once_and_a_resumed_run_keeps_the_choice(tmp_path, capfd):
@@ -113,6 +119,7 @@ def test_real_workers_measure_once_and_a_resumed_run_keeps_the_choice(tmp_path, 
     assert resumed["parameters_sha256"] == alone["parameters_sha256"]
 
 
+@pytest.mark.integration
 def test_codec_choice_survives_membership_changes(tmp_path):
     cluster = SLOW | {"event": [{"kind": "crash", "at": "20 ms", "ranks": [1]}], "detection": "50 ms"}
     result = runs.simulate(adaptive(tmp_path, cluster), 3, tmp_path / "run")
@@ -120,6 +127,7 @@ def test_codec_choice_survives_membership_changes(tmp_path):
     assert chosen(tmp_path / "run").name == "top_k 0.01"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "message"),
     [
@@ -173,6 +181,7 @@ def test_compute_time_in_the_choice_scales_with_the_period(tmp_path):
     assert "1.60 ms of computation" in found[50].because
 
 
+@pytest.mark.integration
 def test_the_table_marks_what_would_be_chosen(tmp_path):
     table = codec_selection.tabulate_choices(adaptive(tmp_path), 3)
     assert table is not None
@@ -183,6 +192,7 @@ def test_the_table_marks_what_would_be_chosen(tmp_path):
     assert codec_selection.tabulate_choices(load(write_recipe(tmp_path)), 3) is None
 
 
+@pytest.mark.integration
 def test_adaptive_codec_round_trips_through_toml(tmp_path):
     recipe = adaptive(tmp_path, codec={"name": "adaptive"})
     path = tmp_path / "again.toml"

@@ -68,12 +68,14 @@ def test_every_task_is_covered():
     assert set(registry.names("task")) == TASKS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
 def test_a_task_trains_in_the_simulator(name, folder, tmp_path):
     program = SYNCHRONOUS | OWN_PROGRAMS.get(name, {})
     compare_simulations(make_recipe(folder, task={"name": name, **TASKS[name]}, program=program), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [each for each in TASKS if each not in OWN_PROGRAMS])
 def test_a_task_trains_on_federated_clients(name, folder, identities, tmp_path):
     recipe = make_recipe(folder, task={"name": name, **TASKS[name]}, **FEDERATED)
@@ -97,6 +99,7 @@ FEATURES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FEATURES)
 def test_clients_on_a_gpu_send_what_those_on_the_cpu_do(name, folder, identities, tmp_path):
     recipe = make_recipe(folder, **FEDERATED | FEATURES[name])
@@ -128,6 +131,7 @@ def pretrained(request, tmp_path_factory):
     return model
 
 
+@pytest.mark.slow
 def test_lora_trains_in_the_simulator_and_on_clients(pretrained, folder, identities, tmp_path):
     task = {"name": "language_model", **SETTINGS["language_model"][0], "lora": {"r": 2}}
     task["model"] = str(pretrained)

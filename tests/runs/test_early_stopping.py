@@ -75,6 +75,7 @@ def test_simulated_and_real_runs_end_alike(tmp_path):
     assert load_file(tmp_path / "real" / "parameters.safetensors").keys()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_ranks_that_wait_for_a_reduce_scatter_notice_the_end(tmp_path):
     changes = {
@@ -222,6 +223,7 @@ def test_tuning_with_early_stopping_never_reads_the_test_data(tmp_path):
     assert sizes == {20, 8}
 
 
+@pytest.mark.integration
 def test_epochs_are_turned_into_steps(tmp_path):
     recipe = write_recipe(tmp_path, {"program": {"name": "synchronous_sgd", "epochs": 2, "batch": 32}})
     result = runs.simulate(load(recipe), 4, tmp_path / "run")

@@ -53,6 +53,7 @@ def uninterrupted(request, tmp_path_factory):
     return request.param, recipe, runs.simulate(recipe, 4, place / "whole"), place / "whole"
 
 
+@pytest.mark.integration
 def test_epochs_are_passes_of_the_workers_that_are_there_at_first(tmp_path):
     program = {"name": "synchronous_sgd", "epochs": 1, "batch": 32}
     changes = with_events(event("crash", "150 ms", 1), event("join", "330 ms", 3)) | {"program": program}
@@ -60,6 +61,7 @@ def test_epochs_are_passes_of_the_workers_that_are_there_at_first(tmp_path):
     assert result["steps"] == -(-1438 // (3 * 32))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [2, 6, 13, 18])
 def test_a_resumed_run_is_like_an_uninterrupted_one(uninterrupted, step, tmp_path):
     """The bytes are equal for synchronous programs only; others had started the next step."""
@@ -78,6 +80,7 @@ def test_a_resumed_run_is_like_an_uninterrupted_one(uninterrupted, step, tmp_pat
     assert lines[0] == lines[1]
 
 
+@pytest.mark.integration
 def test_the_run_folder_holds_the_membership_changes(tmp_path, monkeypatch, capsys):
     recipe, run = write_recipe(tmp_path, with_events(event("crash", "150 ms", 1), event("join", "330 ms", 1))), "run"
     assert call(monkeypatch, "run", recipe, "--out", tmp_path / run, "--json") == 0
@@ -104,6 +107,7 @@ def test_the_run_folder_holds_the_membership_changes(tmp_path, monkeypatch, caps
 SERVERS = {"name": "parameter_server", "steps": 20, "servers": 1, "colocated": False}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("step", [4, 9, 13])
 def test_a_fault_tolerant_program_continues_and_can_be_resumed(step, tmp_path):
     changes = with_events(event("crash", "200 ms", 1)) | {"program": SERVERS}
@@ -134,6 +138,7 @@ def test_a_run_that_fails_names_the_rank_that_left(tmp_path):
     assert run_folder.read(tmp_path / "run")["status"] == "failed"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ready", ["first_run", "gossip", "parameter_server"])
 def test_events_after_the_end_change_no_bit(ready, tmp_path):
     plain = runs.simulate(load(write_recipe(tmp_path, with_events(), ready)), 4, tmp_path / "plain")
@@ -190,6 +195,7 @@ def test_events_that_a_program_can_not_survive_are_refused_before_the_run(ready,
         assert (error.value.problem, error.value.hint) == (problem, hint)
 
 
+@pytest.mark.integration
 def test_check_shows_the_schedule_and_refuses_as_run_does(tmp_path, monkeypatch, capsys):
     recipe = write_recipe(tmp_path, with_events(event("crash", 1.0, 1), event("join", 2.0, 1)))
     assert call(monkeypatch, "check", recipe) == 0
@@ -210,6 +216,7 @@ def test_an_error_in_an_event_names_its_place(tmp_path, monkeypatch, capsys):
     )
 
 
+@pytest.mark.integration
 def test_an_elastic_simulation_may_be_of_any_task(tmp_path):
     recipe = load(write_task(tmp_path, 20))
     changed = recipe.cluster.model_validate(with_events(event("crash", "50 ms", 2))["cluster"])

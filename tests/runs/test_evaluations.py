@@ -9,7 +9,7 @@ from quorate.core.jsonl import read_tail, write_lines
 from quorate.runs.evaluations import EvaluationFollower
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_reports")
 @pytest.mark.parametrize(
     "options",

@@ -34,6 +34,7 @@ def lines(capsys):
     return capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.slow
 def test_the_model_is_the_one_that_was_measured(run, monkeypatch, capsys):
     assert call(monkeypatch, "predict", run) == 0
     told = capsys.readouterr()
@@ -43,6 +44,7 @@ def test_the_model_is_the_one_that_was_measured(run, monkeypatch, capsys):
     assert f"accuracy {measured['accuracy']:.4f}, on 359 samples" in told.err
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("without_reports")
 def test_rows_of_a_table_keep_their_keys(tmp_path, monkeypatch, capsys):
     write_tables(tmp_path)
@@ -64,6 +66,7 @@ def test_rows_of_a_table_keep_their_keys(tmp_path, monkeypatch, capsys):
     assert lines(capsys) == ["id,prediction", *reversed(expected)]
 
 
+@pytest.mark.integration
 def test_a_model_of_several_parties_needs_the_files_of_all(tmp_path):
     write_tables(tmp_path)
     recipe, run = resolve(PARTIES, "parties", tmp_path), tmp_path / "run"
@@ -81,6 +84,7 @@ def test_a_model_of_several_parties_needs_the_files_of_all(tmp_path):
     assert all(torch.equal(state[name], held) for name, held in whole.items())
 
 
+@pytest.mark.slow
 def test_clients_use_models_of_their_own(run, monkeypatch, capsys):
     found = []
     for whose in ([], ["--client", 0], ["--client", 1]):
@@ -105,6 +109,7 @@ def load_training(run):
     return run_folder.read_run_recipe(run).training(12, None)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("suffix", ["npy", "npz", "safetensors"])
 def test_inputs_come_from_files(run, tmp_path, suffix, monkeypatch, capsys):
     test, path = digits().test, tmp_path / f"inputs.{suffix}"
@@ -123,6 +128,7 @@ def test_inputs_come_from_files(run, tmp_path, suffix, monkeypatch, capsys):
         assert np.allclose(held["output"], whole.numpy(), atol=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("whose", [[], ["--client", "2"]])
 def test_an_exported_program_predicts_the_same(run, tmp_path, whose, monkeypatch, capsys):
     out = tmp_path / "model.pt2"
@@ -134,6 +140,7 @@ def test_an_exported_program_predicts_the_same(run, tmp_path, whose, monkeypatch
         assert torch.allclose(program(x), final_model.outputs(final, x), atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("large", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_an_onnx_model_predicts_the_same(run, tmp_path, monkeypatch, capsys, large):
     from onnx.reference import ReferenceEvaluator
@@ -162,6 +169,7 @@ class Wrapped(nn.Module):
         return self.base(*args, **kwargs)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("named", [True, False])
 def test_a_model_that_passes_on_its_arguments_is_exported(tmp_path, named):
     names = ("input1", "input2", "labels") if named else (0, 1, 2)
@@ -174,6 +182,7 @@ def test_a_model_that_passes_on_its_arguments_is_exported(tmp_path, named):
     assert torch.allclose(found, final.module(**x) if named else final.module(*x))
 
 
+@pytest.mark.integration
 def test_exported_tensors_fit_the_module(run, tmp_path, monkeypatch, capsys):
     assert call(monkeypatch, "export", run, "--out", tmp_path / "m.safetensors") == 0
     module = digits(hidden=16).model()
@@ -182,6 +191,7 @@ def test_exported_tensors_fit_the_module(run, tmp_path, monkeypatch, capsys):
     assert torch.equal(module(final.task.test.x), final_model.outputs(final, final.task.test.x))
 
 
+@pytest.mark.integration
 def test_runs_of_workers_have_a_model_too(tmp_path, monkeypatch, capsys):
     assert call(monkeypatch, "run", write_recipe(tmp_path), "--out", tmp_path / "run") == 0
     lines(capsys)
@@ -191,6 +201,7 @@ def test_runs_of_workers_have_a_model_too(tmp_path, monkeypatch, capsys):
     assert "has no clients" in said
 
 
+@pytest.mark.integration
 def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
     def said(*words):
         return refusal(monkeypatch, capsys, "predict", run, *words)
@@ -241,6 +252,7 @@ def test_targets_outside_the_classes_are_refused(run, tmp_path, monkeypatch, cap
     assert "don't match the task's" in refusal(monkeypatch, capsys, "predict", run, tmp_path / "odd.npz")
 
 
+@pytest.mark.integration
 def test_a_run_that_has_not_ended_has_no_model(tmp_path, monkeypatch, capsys):
     recipe = write_federated(tmp_path)
 
@@ -252,6 +264,7 @@ def test_a_run_that_has_not_ended_has_no_model(tmp_path, monkeypatch, capsys):
     assert f"quorate resume {tmp_path / 'run'}" in refusal(monkeypatch, capsys, "export", tmp_path / "run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["missing", "shape", "extra", "cut"])
 def test_parameters_of_another_model_are_refused(tmp_path, change):
     recipe = write_federated(tmp_path, {"comparison": {"alone": False, "pooled": False}, "program": {"rounds": 1}})
@@ -282,6 +295,7 @@ class Texts(nn.Module):
         return SimpleNamespace(logits=self.tokens(input_ids) * attention_mask[..., None])
 
 
+@pytest.mark.integration
 def test_a_language_model_is_exported_and_predicts_a_token_at_each_place(tmp_path):
     samples = [{"input_ids": torch.tensor([i, 1, 2]), "attention_mask": torch.ones(3), "labels": i} for i in range(4)]
     samples = [each | {"labels": each["input_ids"]} for each in samples]

@@ -34,6 +34,7 @@ def require_like(recipe, folder, tolerance=0.1):
         assert found.energy[name] == (pytest.approx(value, rel=tolerance) if isinstance(value, float) else value), name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "ready",
     ["first_run", "gossip", "diloco", "parameter_server", "push_sum", "split_learning"],
@@ -44,6 +45,7 @@ def test_a_ready_recipe_takes_what_was_forecast(ready, tmp_path):
     require_like(replace(override_tables(recipe, program={"steps": 50}), cluster=priced), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready", "changes"),
     [
@@ -60,12 +62,14 @@ def test_periods_and_warm_ups_are_counted_as_they_occur(ready, changes, tmp_path
     require_like(recipe, tmp_path, 0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", ["first_run", "local_sgd", "diloco"])
 def test_large_models_are_forecast_from_even_fewer_steps(ready, tmp_path, monkeypatch):
     monkeypatch.setattr(step_forecast, "_QUICK", 0)
     require_like(override_tables(load(write_recipe(tmp_path, ready=ready)), program={"steps": 80}), tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready", "changes"),
     [
@@ -89,22 +93,26 @@ def test_too_large_models_are_refused(monkeypatch):
         forecast_of(load(RECIPES / "first_run.toml"))
 
 
+@pytest.mark.slow
 def test_evaluations_and_checkpoints_count_where_programs_communicate_for_them(tmp_path):
     recipe = load(write_recipe(tmp_path, ready="architectures/stale_servers"))
     require_like(override_tables(recipe, program={"steps": 60}), tmp_path)
 
 
+@pytest.mark.integration
 def test_faults_are_forecast_with_their_restarts(tmp_path):
     events = [{"at": 0.1, "kind": "crash", "ranks": [2]}, {"at": 0.3, "kind": "pause", "ranks": [0], "lasts": 2.0}]
     cluster = {"seconds_per_sample": "1 ms", "detection": 0.5, "event": events}
     require_like(load(write_recipe(tmp_path, {"cluster": cluster})), tmp_path, 0.01)
 
 
+@pytest.mark.slow
 def test_the_rounds_of_a_federation_are_extrapolated(tmp_path):
     recipe = override_tables(load(RECIPES / "federated" / "fed_avg.toml"), program={"rounds": 60})
     require_like(replace(recipe, comparison=recipe.comparison.model_copy(update={"clients": 0})), tmp_path)
 
 
+@pytest.mark.integration
 def test_noise_needs_no_ledger(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     recipe = load(RECIPES / "federated" / "fed_avg.toml")
@@ -114,6 +122,7 @@ def test_noise_needs_no_ledger(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.integration
 def test_forecast_scales_with_the_measured_factor(tmp_path):
     slow, fast = (
         forecast_of(
@@ -124,6 +133,7 @@ def test_forecast_scales_with_the_measured_factor(tmp_path):
     assert slow.seconds > 10 * fast.seconds > 0
 
 
+@pytest.mark.integration
 def test_forecast_has_no_side_effects(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     recipe = load(RECIPES / "first_run.toml")
@@ -136,6 +146,7 @@ def test_forecast_has_no_side_effects(tmp_path, monkeypatch):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.integration
 def test_too_long_a_run_is_forecast_without_its_faults():
     recipe = load(RECIPES / "stragglers.toml")
     found = forecast_of(override_tables(recipe, program={"steps": 100_000}))
@@ -166,6 +177,7 @@ def test_what_stops_the_run_stops_the_forecast(tmp_path):
         forecasts.summary(load(write_recipe(tmp_path, changes)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("uplink", "workers", "told"), [("1 Mbit/s", 3, True), ("100 Gbit/s", 3, False), ("1 Mbit/s", 1, False)]
 )

@@ -62,6 +62,7 @@ def test_every_rank_has_samples_to_time_though_it_may_be_a_server():
     assert [gradient(0), gradient(1)] == [8, 8]
 
 
+@pytest.mark.integration
 @pytest.mark.data("clicks/criteo-tiny/train.tiny.csv")
 def test_the_rows_that_a_batch_touches_can_be_timed(data_folder):
     assert make_gradient_step(load(Path("sparse_clicks")).training(2, data_folder), 1, 8)(3) == 8

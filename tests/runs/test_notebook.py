@@ -14,6 +14,7 @@ from quorate.runs.report.table import Cell, build_terminal_table
 EXAMPLE = Path(__file__).parents[2] / "examples" / "notebook.ipynb"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_example_notebook_equals_a_plain_loop_and_shows_its_results(tmp_path, monkeypatch):
     import nbformat

@@ -21,6 +21,7 @@ ADAPTIVE = {"codec": [{"name": "adaptive", "candidates": ["identity", "int8"]}]}
 CRASH = [{"kind": "crash", "ranks": [3], "at": "50 ms"}]
 
 
+@pytest.mark.integration
 def test_attack_matrix_uses_the_codec_chosen_by_adaptive(tmp_path):
     recipe = load(write_recipe(tmp_path, ADAPTIVE | {"program": {"name": "synchronous_sgd", "steps": 10}}))
     trained = runs.simulate(recipe, recipe.workers, tmp_path / "run")
@@ -29,12 +30,14 @@ def test_attack_matrix_uses_the_codec_chosen_by_adaptive(tmp_path):
     assert found["accuracy"] == pytest.approx(trained["accuracy"], abs=0.05)
 
 
+@pytest.mark.integration
 def test_an_audit_reads_messages_of_the_codec_that_adaptive_has_chosen(tmp_path):
     recipe = load(write_recipe(tmp_path, ADAPTIVE | {"program": {"name": "synchronous_sgd", "steps": 2}}))
     views = record_views(recipe, load_audited(recipe, None), lambda done, steps: None)
     assert len(views.network[0].updates) == recipe.workers
 
 
+@pytest.mark.integration
 def test_outlier_scores_are_recorded_when_members_change(tmp_path):
     changes = {
         "workers": 5,
@@ -50,6 +53,7 @@ def test_outlier_scores_are_recorded_when_members_change(tmp_path):
     assert all(len(line["scores"]) >= 4 for line in lines)
 
 
+@pytest.mark.integration
 def test_a_federation_records_the_distribution_of_its_aggregated_updates(tmp_path):
     changes = {"program": {"name": "federated", "rounds": 4, "cohort": 3}, "record": {"histogram": 2}}
     recipe = load(write_recipe(tmp_path, changes, "federated/fed_avg"))
@@ -59,6 +63,7 @@ def test_a_federation_records_the_distribution_of_its_aggregated_updates(tmp_pat
     assert all(line["entries"] == lines[0]["entries"] > 0 for line in lines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [

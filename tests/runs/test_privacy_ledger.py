@@ -34,6 +34,7 @@ def run(tmp_path, name, changes):
     return simulate(recipe, 12, tmp_path / name)
 
 
+@pytest.mark.slow
 def test_epsilon_is_recorded_and_one_seed_gives_one_result(tmp_path):
     first, second = (run(tmp_path, name, POISSON) for name in "ab")
     assert first["metrics"]["epsilon"] == pytest.approx(epsilon({RELEASE: 4}, 1e-5))
@@ -42,6 +43,7 @@ def test_epsilon_is_recorded_and_one_seed_gives_one_result(tmp_path):
     assert [line["step"] for line in lines if "epsilon" in line] == [2, 4]
 
 
+@pytest.mark.promise
 def test_runs_on_one_ledger_add_up(tmp_path):
     privacy = {**POISSON["privacy"], "ledger": "shared.jsonl"}
     for number, name in enumerate("ab", 1):
@@ -49,6 +51,7 @@ def test_runs_on_one_ledger_add_up(tmp_path):
         assert done["metrics"]["epsilon"] == pytest.approx(epsilon({RELEASE: 4 * number}, 1e-5))
 
 
+@pytest.mark.promise
 @pytest.mark.usefixtures("reports")
 def test_a_run_finishes_before_max_epsilon_and_can_continue_with_a_larger_one(tmp_path):
     limit = epsilon({RELEASE: 3}, 1e-5) + 1e-3
@@ -72,6 +75,7 @@ def test_a_run_finishes_before_max_epsilon_and_can_continue_with_a_larger_one(tm
     assert resumed["metrics"]["epsilon"] == pytest.approx(epsilon({RELEASE: 4}, 1e-5))
 
 
+@pytest.mark.integration
 def test_a_run_whose_clients_have_spent_their_budget_before_trains_nothing(tmp_path):
     privacy = {**POISSON["privacy"], "max_epsilon": 1e-3}
     with pytest.raises(RunError, match="round 1 would take it to"):
@@ -93,6 +97,7 @@ def change(tmp_path):
     return torch.cat([(found[name.removeprefix("model.")] - view).reshape(-1) for name, view in views.items()])
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("privacy", "expected"),
     [
@@ -111,11 +116,13 @@ def test_the_model_has_as_much_noise_as_the_recipe_says(tmp_path, privacy, expec
     assert noise.std() == pytest.approx(expected * 0.5 / 10, rel=0.06)
 
 
+@pytest.mark.integration
 def test_all_clients_together_move_the_model_by_the_clipping_norm_at_most(tmp_path):
     changes = {"privacy": {"clip_norm": 0.01, "noise_multiplier": 1e-6}, "program": {"rounds": 1, "cohort": 12}}
     assert 0.001 < moved(tmp_path, changes).norm() <= 0.01001
 
 
+@pytest.mark.slow
 def test_examples_are_protected_on_the_clients(tmp_path):
     done = run(tmp_path, "run", {"privacy": {"example_clip_norm": 1.0, "example_noise_multiplier": 2.0}})
     assert 0 < done["metrics"]["example_epsilon"] < 50
@@ -126,6 +133,7 @@ def test_examples_are_protected_on_the_clients(tmp_path):
     assert "not covered by epsilon: numbers of samples" in text
 
 
+@pytest.mark.integration
 def test_an_asynchronous_server_charges_clients_for_correlated_noise(tmp_path):
     path = write_federated(tmp_path, {**SHORT, "privacy": {"clip_norm": 1.0, "noise_multiplier": 9.0, "noise": "tree"}})
     text = path.read_text().replace('name = "federated"', 'name = "fed_buff"')
@@ -136,6 +144,7 @@ def test_an_asynchronous_server_charges_clients_for_correlated_noise(tmp_path):
     assert done["metrics"]["epsilon"] == max(spent) > min(spent) >= 0
 
 
+@pytest.mark.integration
 def test_stale_updates_under_secure_aggregation_stay_within_the_clipping_norm(tmp_path):
     privacy = {"clip_norm": 0.01, "noise_multiplier": 1e-6, "noise": "tree", "secure_aggregation": True}
     path = write_federated(tmp_path, {**SHORT, "privacy": privacy})
@@ -149,6 +158,7 @@ def test_noise_comes_from_the_operating_system_unless_an_engine_simulates():
     assert Privacy(PrivacySettings()).randomness("mean", 0) is os.urandom
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_a_run_with_real_clients_finishes_before_max_epsilon(tmp_path):
     limit = epsilon({Release(5.0): 2}, 1e-5) + 1e-3
@@ -162,6 +172,7 @@ def test_a_run_with_real_clients_finishes_before_max_epsilon(tmp_path):
     assert (tmp_path / "run" / "parameters.safetensors").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_clients_charge_themselves_too(tmp_path):
     privacy = {"clip_norm": 1.0, "noise_multiplier": 5.0, "noise": "local"}

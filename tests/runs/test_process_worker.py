@@ -38,6 +38,7 @@ def ranks_below(launcher: int) -> dict[int, int]:
     return found
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_torchrun_gives_the_same_bits(tmp_path):
     recipe, run = write_task(tmp_path, 12), tmp_path / "run"
@@ -51,6 +52,7 @@ def test_torchrun_gives_the_same_bits(tmp_path):
     assert [line["step"] for line in metrics(run)] == [line["step"] for line in metrics(tmp_path / "whole")]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_run_resumes_when_torchrun_restarts_a_killed_worker(tmp_path):
     recipe, run = write_task(tmp_path, 60), tmp_path / "run"
@@ -98,6 +100,7 @@ def test_a_rank_without_a_common_folder_records_how_its_run_has_ended(monkeypatc
     assert joined("common", lambda *given, **more: None)["status"] == "running"  # until rank 0 has written the result
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_run_without_a_common_file_system_continues_on_more_machines_and_on_each_alone(tmp_path):
@@ -154,6 +157,7 @@ def test_a_rank_that_cannot_load_its_data_tells_the_others():
     assert "secret" not in str(error.value)
 
 
+@pytest.mark.integration
 def test_one_real_worker_gives_the_bits_of_one_simulated(monkeypatch, tmp_path):
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
         monkeypatch.setenv(name, "lo")

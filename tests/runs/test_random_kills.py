@@ -45,6 +45,7 @@ def kill_during_training(words: tuple[object, ...], run: Path, writers: int, cha
     assert newest_step() < STEPS
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("engine", "writers"), [("--simulate", 1), ("--workers", 2)])
 def test_random_kills_change_neither_parameters_nor_metrics(engine, writers, tmp_path):

@@ -23,7 +23,7 @@ EVENTFUL = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_long_results_are_shortened_and_keep_their_warnings(case, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

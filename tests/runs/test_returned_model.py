@@ -41,6 +41,7 @@ def trained(out, name, steps=6, **record):
     return quorate.run(classes(), simulate=4, out=out, program=program, record=record, **tables)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @pytest.mark.filterwarnings("ignore:`histogram` in .record. has no effect")
 def test_recording_changes_no_bit_and_the_last_point_is_of_the_result(name, tmp_path):
@@ -52,6 +53,7 @@ def test_recording_changes_no_bit_and_the_last_point_is_of_the_result(name, tmp_
     assert [line["step"] for line in busy.metrics if "test_loss" in line] == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.integration
 def test_a_point_of_the_curve_is_the_result_of_a_run_that_ends_there(tmp_path):
     """Also between two averages; see the law of all programs."""
     curve = trained(tmp_path / "whole", "local_sgd", evaluate=1).metrics

@@ -38,6 +38,7 @@ def same(resumed, whole) -> None:
         assert resumed[name] == whole[name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready", "changes", "step"),
     [
@@ -63,6 +64,7 @@ def test_a_resumed_simulation_is_like_an_uninterrupted_one(ready, changes, step,
     assert run_folder.read(tmp_path / "stopped")["status"] == "finished"
 
 
+@pytest.mark.integration
 def test_a_run_may_be_interrupted_again_and_again(tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"metrics": 3, "evaluate": 7, "checkpoint": 2}}))
     whole = runs.simulate(recipe, 2, tmp_path / "whole")
@@ -75,6 +77,7 @@ def test_a_run_may_be_interrupted_again_and_again(tmp_path):
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
+@pytest.mark.integration
 def test_without_checkpoints_a_run_restarts(tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"metrics": 3, "checkpoint": 0}}))
     whole = runs.simulate(recipe, 2, tmp_path / "whole")
@@ -85,6 +88,7 @@ def test_without_checkpoints_a_run_restarts(tmp_path):
     assert metrics(tmp_path / "stopped") == metrics(tmp_path / "whole")
 
 
+@pytest.mark.integration
 def test_a_vectorised_run_says_why_gradients_were_taken_one_by_one(tmp_path):
     text = "from torch import nn\nfrom dataclasses import replace\nfrom quorate.tasks.digits import digits\n"
     text += (
@@ -98,6 +102,7 @@ def test_a_vectorised_run_says_why_gradients_were_taken_one_by_one(tmp_path):
     assert facts["one_by_one_because"]
 
 
+@pytest.mark.integration
 def test_seeds_give_different_runs(tmp_path):
     path = write_recipe(tmp_path)
     one, other = (runs.simulate(runs.load_recipe(path, seed, 2), 2, tmp_path / str(seed)) for seed in (7, 8))
@@ -119,6 +124,7 @@ def test_a_killed_simulation_is_resumed(tmp_path):
     assert metrics(run) == metrics(tmp_path / "whole")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_workers_die_with_a_killed_launcher_and_the_run_is_resumed(tmp_path):
     recipe, run = write_task(tmp_path, 100), tmp_path / "run"
@@ -167,6 +173,7 @@ def test_a_damaged_checkpoint_of_one_worker_is_named_without_a_traceback(monkeyp
     assert run_folder.read(run)["status"] == "failed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("ready", "changes"), [("first_run", {}), ("local_sgd", {}), ("first_run", TOP_K)])
 def test_a_stopped_run_continues_with_another_number_of_workers(tmp_path, ready, changes):
     recipe = load(write_recipe(tmp_path, changes, ready))
@@ -203,6 +210,7 @@ def task():
 """
 
 
+@pytest.mark.integration
 def test_failing_metric_does_not_fail_the_run(tmp_path):
     (tmp_path / "task.py").write_text(MEASURES)
     recipe = load(write_recipe(tmp_path, {"task": {"name": "task.py:task"}}))
@@ -215,6 +223,7 @@ def test_failing_metric_does_not_fail_the_run(tmp_path):
     assert any("not measured: sensitivity" in line for line in summary(result, facts))
 
 
+@pytest.mark.integration
 def test_other_training_data_are_noticed_when_a_run_continues(tmp_path):
     (tmp_path / "task.py").write_text(MEASURES)
     recipe = load(write_recipe(tmp_path, {"task": {"name": "task.py:task"}}))

@@ -91,6 +91,7 @@ with lock_folder(Path(sys.argv[1])):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_lock_ends_with_the_process_that_holds_it(tmp_path):
     with subprocess.Popen([sys.executable, "-c", LOCKS, str(tmp_path)], stdout=subprocess.PIPE) as holder:
@@ -128,6 +129,7 @@ def test_the_digest_is_of_the_little_endian_bytes_in_order():
     assert run_folder.sha256(x.double()) != expected
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_a_finished_run_holds_its_result(recipe, tmp_path):
     where = make(tmp_path / "run", recipe)

@@ -9,6 +9,7 @@ from quorate.runs.short_simulations import ShortSimulations
 from tests.commands import RECIPES
 
 
+@pytest.mark.integration
 def test_the_period_decides_how_much_is_sent():
     recipe = load(RECIPES / "local_sgd.toml")
     simulations = ShortSimulations(recipe, 4, recipe.training(4, None))
@@ -20,6 +21,7 @@ def test_the_period_decides_how_much_is_sent():
     assert sent == [sent[0], 2 * sent[0], 6 * sent[0]]  # the last step always synchronises
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("ready", "trains"), [("federated/fed_avg", False), ("robust/audited", True)])
 def test_clients_train_only_if_the_server_recomputes_it(ready, trains, monkeypatch):
     recipe = override_tables(load(RECIPES / f"{ready}.toml"), program={"epochs": 1})

@@ -27,6 +27,7 @@ class Bypass(nn.Module):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "says"),
     [

@@ -36,7 +36,7 @@ def tiny(folder, ready="first_run", program=(), **tables):
     return load(write_recipe(folder, changes | {"program": dict(program)}, ready))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready", "program", "expected"),
     [
@@ -66,6 +66,7 @@ def test_a_signal_does_not_interrupt_a_checkpoint_nor_is_it_lost_after_the_last_
     assert checkpoint.steps(tmp_path / "run" / "checkpoints", 1) == [3]
 
 
+@pytest.mark.integration
 def test_a_run_that_reaches_no_checkpoint_in_time_says_what_is_lost(tmp_path, monkeypatch):
     monkeypatch.setenv("QUORATE_STOP_SECONDS", "0")
     recipe, said = tiny(tmp_path, program={"name": "synchronous_sgd", "steps": 12}), []
@@ -98,6 +99,7 @@ def assert_resumes(recipe, run, writers=2):
     return step
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("ready", "sent", "options"),
@@ -126,6 +128,7 @@ def test_real_workers_stop_with_a_checkpoint(ready, sent, options, tmp_path):
     assert f"with a checkpoint of step {step}" in ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_signal_to_one_process_of_a_cluster_stops_all_with_a_checkpoint(tmp_path):
     recipe, run = write_signalling(tmp_path), tmp_path / "run"

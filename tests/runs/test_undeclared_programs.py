@@ -41,6 +41,7 @@ def simulate(folder, **settings):
     return quorate.simulate(task, workers=3, program=program, out=folder)
 
 
+@pytest.mark.integration
 def test_writes_to_restored_and_received_tensors_reach_no_other_worker(tmp_path):
     model = build_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -51,6 +52,7 @@ def test_writes_to_restored_and_received_tensors_reach_no_other_worker(tmp_path)
     torch.testing.assert_close(simulate(tmp_path).parameters["weight"], model.weight.detach())
 
 
+@pytest.mark.integration
 def test_workers_keep_their_own_tensors_when_one_crashes(tmp_path):
     data = (torch.ones(12, 3), torch.full((12, 1), 3.0))  # every step shrinks the distance to weights of 1 to 40 %
     task = quorate.Task(build_model, nn.MSELoss(), data, data)
@@ -60,6 +62,7 @@ def test_workers_keep_their_own_tensors_when_one_crashes(tmp_path):
     torch.testing.assert_close(run.parameters["weight"], torch.full((1, 3), 1 - 0.4**5))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("mistake", "message"), [("initial", "has written to"), ("return", "has returned nothing")])
 @pytest.mark.filterwarnings("ignore:the program commits")
 def test_a_mistake_is_named(mistake, message, tmp_path):
@@ -72,6 +75,7 @@ def test_shared_state_that_differs_gets_a_warning(tmp_path):
         simulate(tmp_path, mistake="shared")
 
 
+@pytest.mark.integration
 def test_shared_state_that_differs_is_refused_when_members_change(tmp_path):
     task = quorate.Task(build_model, nn.MSELoss(), (X, Y), (X, Y))
     cluster = {"event": [{"at": "5 ms", "kind": "join", "ranks": [2]}]}
@@ -163,6 +167,7 @@ def test_a_codec_that_is_linear_only_during_its_warm_up_is_gathered():
 MASKED = {"program": {"name": "federated", "rounds": 1}, "privacy": {"secure_aggregation": "pairwise"}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "tables", "settings"),
     [("ShapedPower", {}, {}), ("ShapedPower", MASKED, {}), ("LatePower", {}, {"length": 3})],
@@ -173,6 +178,7 @@ def test_a_codec_that_is_not_linear_for_the_real_length_is_refused(name, tables,
         train_with(tmp_path, name, tables, exponent=0.5, **settings)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "exponent"), [("ShapedPower", 1.0), ("DeclaredPower", 0.5)])
 @pytest.mark.filterwarnings("ignore:the messages of")
 def test_a_codec_that_needs_the_real_length_trains_if_it_is_linear_or_declared(name, exponent, tmp_path):

@@ -50,6 +50,7 @@ def slow_measure(values):
     }
 
 
+@pytest.mark.integration
 @given(values=numbers, dtype=st.sampled_from([torch.float32, torch.float64]))
 def test_agrees_with_the_definition(values, dtype):
     x = torch.tensor(values, dtype=dtype)
@@ -173,6 +174,7 @@ def recipe_with(tmp_path, ready="first_run", **changes):
     return load(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready", "changes", "steps"),
     [
@@ -190,6 +192,7 @@ def test_histograms_cover_all_parameters(tmp_path, ready, changes, steps):
     assert {line["entries"] for line in lines} == {4810}
 
 
+@pytest.mark.integration
 def test_a_resumed_run_notes_what_an_uninterrupted_one_does(tmp_path):
     recipe = recipe_with(tmp_path, codec=CODECS)
     run.simulate(recipe, 4, tmp_path / "straight")
@@ -201,6 +204,7 @@ def test_a_resumed_run_notes_what_an_uninterrupted_one_does(tmp_path):
     assert len(one.splitlines()) == 6
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_histograms_are_off_by_default(tmp_path):
     recipe = recipe_with(tmp_path, record={"evaluate": 0})

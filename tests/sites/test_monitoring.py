@@ -51,6 +51,7 @@ def test_a_site_says_what_was_sent_and_spent(site, identity):
     assert found["quorate_trainings", "ended"] == 1
 
 
+@pytest.mark.integration
 def test_health_is_503_without_a_server_connection(site, identity):
     assert json.loads(read(monitoring.watch_site(site, identity, lambda: True), "/health")) == {
         "ok": True,

@@ -59,7 +59,7 @@ def test_the_table_equals_pandas_on_the_pooled_rows(min_cell):
     assert [each.count for each in find_cells(cohort, "left out: not selected", "rows")] == [21, None, None, 0, 7, 14]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_linear_programs_over_the_published_table_determine_no_small_count():
     secrets = 0
     for seed in range(40):

@@ -50,7 +50,7 @@ def estimate_with_statsmodels(time, died, entry):
     return curve.surv_times, curve.surv_prob
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["sealed", "open", "plain"])
 def test_shown_values_are_within_the_tolerance_of_statsmodels(way):
     errors = []
@@ -73,6 +73,7 @@ def test_bounds_are_the_estimates_of_the_two_extreme_orders():
     assert upper == pytest.approx([1, 18 / 22 * 10 / 13])
 
 
+@pytest.mark.integration
 def test_the_last_day_of_a_fixed_follow_up_is_shown_and_no_later_one():
     time = np.r_[np.arange(3, 360, 6), 100, np.full(150, 365)]
     trial = Trial(time, np.arange(211) < 60, times=(180, 365, 400))
@@ -92,6 +93,7 @@ def test_a_grid_that_is_too_rough_gives_no_value_without_rules_either():
     assert "many earlier times as `times`" in curve.note
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("deaths", "size", "settings", "expected"),
     [
@@ -140,6 +142,7 @@ def test_a_cut_needs_enough_people_of_all_sites_on_both_sides(early, settings, c
     assert list_cuts(search(Trial(time, time > 0, **settings))[0]) == cuts
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("censored", "cuts"), [(4, []), (5, [np.inf])])
 def test_the_number_of_events_does_not_show_a_few_censorings(censored, cuts):
     found, _ = search(Trial(np.full(20, 200), np.arange(20) >= censored))
@@ -152,12 +155,14 @@ def test_all_rows_minus_the_groups_leave_no_small_count():
     assert [list_cuts(found, curve) for curve in range(4)] == [[365], [365], [], []]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("died", [False, True])
 def test_verdicts_do_not_tell_whether_a_time_is_the_end_of_a_period(died):
     first, second = (search(Trial(np.r_[np.full(4, 360), day], np.full(5, died)))[0] for day in (364, 365))
     np.testing.assert_array_equal(first.verdicts, second.verdicts)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("others", "days"), [(0.0005, (0, 0.0005)), (1, (3, 5)), (1, (6, 12))])
 def test_verdicts_do_not_locate_a_death_within_a_small_period(others, days):
     first, second = (search(Trial(np.r_[np.full(4, others), day], np.full(5, True)))[0] for day in days)

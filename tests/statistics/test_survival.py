@@ -51,6 +51,7 @@ def test_steps_and_numbers_at_risk_rest_on_no_small_count_and_stay_close(seed):
         assert [each.value for each in curve.survival] == pytest.approx(expected, abs=0.03)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(3))
 def test_all_groups_have_their_numbers_at_risk_at_round_times(seed):
     time, died, arm = draw_rows(600, seed)
@@ -59,6 +60,7 @@ def test_all_groups_have_their_numbers_at_risk_at_round_times(seed):
         assert [at_risk.get(each) for each in (10, 20, 30)] == [(time[chosen] > each).sum() for each in (10, 20, 30)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("other_time", [5.0, np.nan])
 def test_a_curve_does_not_depend_on_how_many_of_the_last_rows_are_censored_if_they_are_few(other_time):
     time = np.r_[np.arange(1.0, 41), np.full(12, 50)]

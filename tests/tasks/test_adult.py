@@ -60,6 +60,7 @@ def test_natural_partition_gives_each_worker_one_institution(institution, keys, 
     assert task.train.key[2] == (len(CATEGORIES["occupation"]) if institution == "occupation" else task.train.key[2])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("hidden", "parameters"), [(0, 2 * 105), (4, 4 * 105 + 2 * 5)])
 def test_incomes_are_learned(hidden, parameters, folder):
     task = adult(data=folder, hidden=hidden)
@@ -80,6 +81,7 @@ def test_a_missing_file_is_named(folder):
     assert error.value.problem == f"data folder `{folder}` holds no `{FILES[1]}`"
 
 
+@pytest.mark.slow
 @pytest.mark.data(*FILES)
 def test_adult_beats_the_majority_class_baseline(data_folder):
     task = adult(data=data_folder, hidden=0)

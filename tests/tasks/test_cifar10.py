@@ -56,6 +56,7 @@ def test_model_has_the_stated_size_and_no_buffers(tmp_path):
     assert model(task.test.x).shape == (5, 10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("width", "parameters"), [(4, 5_166), (16, 77_850)])
 def test_resnet_has_the_stated_size_and_works_on_flat_parameters(width, parameters, tmp_path):
     write(tmp_path)
@@ -110,6 +111,7 @@ def test_an_invalid_archive_is_refused(changed, says, tmp_path):
     assert error.value.problem == says.format(tmp_path / NAME)
 
 
+@pytest.mark.integration
 @pytest.mark.data(NAME)
 def test_reads_the_balanced_part(data_folder):
     task = cifar10(data=data_folder)
@@ -118,6 +120,7 @@ def test_reads_the_balanced_part(data_folder):
     assert task.train.x.shape == (10_000, 3, 32, 32)
 
 
+@pytest.mark.slow
 @pytest.mark.data(NAME)
 def test_resnet_beats_chance_in_a_few_steps(data_folder):
     task = cifar10(data=data_folder, model="resnet", width=8)

@@ -73,6 +73,7 @@ def test_gradients_are_dense_and_the_same_vectorised(model, folder):
     assert all(torch.allclose(a[1], b[1], atol=1e-6) for a, b in zip(slow, fast, strict=True))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("model", ["logistic_regression", "factorisation_machine"])
 def test_a_feature_that_gives_the_click_away_is_learned(model, folder):
     task = clicks(data=folder, model=model, **SMALL)
@@ -136,6 +137,7 @@ def test_a_large_table_costs_no_memory(folder):
     assert 2**40 < int(whole.x.max()) < 2**62
 
 
+@pytest.mark.integration
 @pytest.mark.data(CRITEO)
 def test_criteo_beats_the_constant_click_rate_baseline(data_folder):
     task = clicks(data=data_folder, bits=12)
@@ -147,6 +149,7 @@ def test_criteo_beats_the_constant_click_rate_baseline(data_folder):
     assert measured["log_loss"] < ignorant - 0.015
 
 
+@pytest.mark.slow
 @pytest.mark.data(TRAIN, TEST)
 def test_reads_the_sample_of_ipinyou(data_folder):
     task = clicks(data=data_folder, file=TRAIN, test_file=TEST, bits=20)

@@ -33,6 +33,7 @@ def test_refuses_no_hidden_units():
     assert str(error.value) == "`hidden` is the number of hidden units, at least 1; got 0\nhint: hidden = 64"
 
 
+@pytest.mark.integration
 def test_is_learnt_in_a_few_passes():
     task, generator = digits(), torch.Generator().manual_seed(0)
     model = task.model()

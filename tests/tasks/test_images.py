@@ -38,6 +38,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.integration
 def test_folders_and_tables_name_the_classes(folder):
     by_folder = images(data=folder, recipe_folder=folder, folder="all", size=16)
     settings = {"folder": "all", "file": "labels.csv", "path": "picture", "target": "colour", "size": 16}
@@ -74,6 +75,7 @@ def test_a_picture_is_the_same_in_whatever_form_it_was_saved(tmp_path, form):
     assert ((found < (paper + black) / 2).numpy() == (ink > 0)).mean() > 0.99
 
 
+@pytest.mark.slow
 def test_missing_and_damaged_pictures_are_counted_in_the_run_and_its_report(tmp_path):
     write(tmp_path / "data", 120, missing=7, damaged=2)
     recipe = tomllib.loads((EXAMPLES / "files" / "pictures.toml").read_text())
@@ -90,6 +92,7 @@ def test_missing_and_damaged_pictures_are_counted_in_the_run_and_its_report(tmp_
     assert "<li>left out 7 missing images: <code>0001.png</code>, <code>0013.png</code>" in report.read_text()
 
 
+@pytest.mark.integration
 def test_a_wrong_folder_is_refused_with_the_reason(folder):
     with pytest.raises(DataError) as error:
         images(data=folder, recipe_folder=folder, folder="al")

@@ -58,6 +58,7 @@ def test_refuses_more_clusters_than_distinct_rows(tmp_path):
     assert str(error.value) == "`a` has only 2 distinct samples\nhint: clusters = 2"
 
 
+@pytest.mark.integration
 @pytest.mark.data("libsvm/a9a", "libsvm/a9a.t")
 def test_reads_a9a(data_folder):
     task = k_means(data=data_folder)

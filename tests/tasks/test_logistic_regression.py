@@ -54,6 +54,7 @@ def test_refuses_a_negative_l2(l2):
     assert str(error.value) == f"`l2` is the weight of |parameters|^2 / 2, at least 0; got {l2}\nhint: l2 = 0.0"
 
 
+@pytest.mark.integration
 @pytest.mark.data("libsvm/a9a", "libsvm/a9a.t")
 def test_reads_a9a(data_folder):
     task = logistic_regression(data=data_folder)

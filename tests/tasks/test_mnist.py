@@ -84,6 +84,7 @@ def test_refuses_labels_that_do_not_match(folder):
     assert error.value.problem == f"`{path}`: label 10 of sample 11 is not in 0 ... 9"
 
 
+@pytest.mark.integration
 @pytest.mark.data("mnist/train-images-idx3-ubyte.gz", "mnist/t10k-images-idx3-ubyte.gz")
 def test_reads_the_published_files(data_folder):
     task = mnist(data=data_folder)

@@ -73,6 +73,7 @@ def test_a_worker_holds_whole_users(folder):
     assert sorted(len(task.train.key[shard].unique()) for shard in shards) == [1] * 7
 
 
+@pytest.mark.integration
 def test_user_factors_are_learned(folder):
     task = movielens(data=folder, dimension=2, test_ratings=2)
     assert measures_after(task, [torch.arange(63)] * 300, lr=0.05)["rmse"] < 0.5
@@ -107,6 +108,7 @@ def test_a_missing_file_is_named(tmp_path):
     assert error.value.problem == f"data folder `{tmp_path}` holds no `{FILE}`"
 
 
+@pytest.mark.integration
 @pytest.mark.data(FILE)
 def test_movielens_beats_the_mean(data_folder):
     task = movielens(data=data_folder, test_ratings=5)

@@ -41,6 +41,7 @@ def assert_plain_step(run, model, loss, optimizer=torch.optim.SGD):
     assert run.loss == pytest.approx(loss(model(X.to("cuda")), Y.to("cuda")).item())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("form", "device"), list(zip(FORMS, ["cuda", "cpu", "cpu", "cuda"], strict=True)))
 def test_module_and_data_on_a_gpu_train_with_a_guessed_loss(form, device, tmp_path):
     model = nn.Linear(4, 2).to("cuda")

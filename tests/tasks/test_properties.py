@@ -50,6 +50,7 @@ def make_recipe(name, tables, is_copy=True, **settings):
     return resolve({"workers": 1, "task": task, **tables}, "recipe", Path.cwd())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "tables", "command"),
     [

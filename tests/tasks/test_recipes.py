@@ -26,12 +26,14 @@ FILES = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", [*FILES, "federated/private_texts"])
 def test_is_the_same_when_written_again(name):
     recipe = load(RECIPES / f"{name}.toml")
     assert parse(recipe.to_toml(), recipe.name, recipe.folder) == recipe
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", FILES)
 def test_a_missing_file_is_named_with_the_option_for_its_folder(name, tmp_path):
     recipe = load(RECIPES / f"{name}.toml")

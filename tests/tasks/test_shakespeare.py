@@ -64,6 +64,7 @@ def test_the_network_works_on_views_of_flat_parameters(folder):
         assert torch.allclose(gradient, slow, atol=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("shared", [True, False])
 def test_gradients_asked_for_together_are_those_of_sequential_computation(shared, folder):
@@ -75,6 +76,7 @@ def test_gradients_asked_for_together_are_those_of_sequential_computation(shared
     assert all(torch.allclose(a[1], b[1], atol=1e-5) for a, b in zip(slow, fast, strict=True))
 
 
+@pytest.mark.integration
 def test_an_alphabet_that_repeats_is_learned(folder):
     task = shakespeare(data=folder, **SMALL)
     assert measures_after(task, [torch.arange(46)] * 60, lr=0.03)["accuracy"] > 0.8
@@ -118,6 +120,7 @@ def test_a_missing_file_is_named(tmp_path):
     assert error.value.problem == f"data folder `{tmp_path}` holds no `{FILE}`"
 
 
+@pytest.mark.slow
 @pytest.mark.data(FILE)
 def test_shakespeare_beats_the_most_frequent_character(data_folder):
     task = shakespeare(data=data_folder, hidden=32)

@@ -71,6 +71,7 @@ def test_refuses_numbers_out_of_range(changed, folder):
         sparse_clicks(data=folder, **SMALL | changed)
 
 
+@pytest.mark.integration
 @pytest.mark.data(CRITEO)
 def test_reads_criteo_into_a_table_of_a_billion_rows(data_folder):
     task = sparse_clicks(data=data_folder, bits=30)

@@ -40,6 +40,7 @@ def small_blocks(monkeypatch):
     monkeypatch.setattr(blocks, "BLOCK_BYTES", 1500)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("form", FORMS)
 def test_each_form_of_a_file_has_the_features_of_a_plain_loop(form, tmp_path):
     (tmp_path / "log").write_bytes(FORMS[form])
@@ -64,6 +65,7 @@ def test_any_range_of_several_files_can_be_read(tmp_path):
         task.train.load(90, 140)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rows", "numbers", "note"),
     [

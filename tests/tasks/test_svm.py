@@ -23,6 +23,7 @@ def test_starts_at_zero_with_slack_one(squared, loss):
     assert task.loss(task.model()(task.train.x), task.train.y) == loss
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("squared", [True, False])
 def test_gradient_descent_separates_the_classes(squared):
     task = svm(file="generated", features=10, squared=squared)
@@ -35,6 +36,7 @@ def test_gradient_descent_separates_the_classes(squared):
     assert task.metrics["accuracy"](model(task.test.x), task.test.y) > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.data("libsvm/a9a", "libsvm/a9a.t")
 def test_reads_a9a(data_folder):
     task = svm(data=data_folder)

@@ -26,6 +26,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_a_table_is_learnt_from_its_file(folder):
     recipe = {
         "workers": 2,
@@ -42,6 +43,7 @@ def test_a_table_is_learnt_from_its_file(folder):
         final_model.load(run.folder)
 
 
+@pytest.mark.integration
 def test_owners_default_to_files_unless_an_owner_column_is_set(folder):
     task = table(file="site*.csv", target="sick", data=folder, recipe_folder=folder)
     assert len(task.train) + len(task.test) == 90 + 89
@@ -79,6 +81,7 @@ def test_a_missing_column_is_named_with_the_nearest(folder):
     assert error.value.hint == "did you mean `sick`?"
 
 
+@pytest.mark.integration
 def test_rows_of_a_new_file_are_predicted_without_the_training_data(folder, monkeypatch, capsys):
     recipe = {
         "workers": 1,

@@ -34,6 +34,7 @@ def folder(tmp_path):
     return tmp_path
 
 
+@pytest.mark.slow
 def test_letters_in_three_languages_are_learnt(tmp_path):
     write(tmp_path / "letters.csv", 300)
     with (tmp_path / "letters.csv").open("a", encoding="utf-8") as file:
@@ -89,6 +90,7 @@ def make_recipe(folder, model="words"):
     }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("model", "is_old", "width"), [("words", False, 3), ("words", True, 121), ("net.py:Net", False, 121)]
 )
@@ -139,6 +141,7 @@ def test_fine_tuning_equals_a_loop_with_the_tokenizers_padding(tmp_path, monkeyp
     assert "train()" not in str(training.task.notes)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("version", "width"), [("", 121), ("0.5.0", 121), ("0.6.0", 3)])
 def test_a_proof_is_verified_with_the_padding_of_its_version(tmp_path, version, width):
     recipe = resolve(make_recipe(tmp_path), "recipe", tmp_path)

@@ -72,11 +72,13 @@ def test_test_sequences_are_spread_over_the_speakers(folder):
         tiny_gpt(data=folder, test_sequences=6, **SMALL)
 
 
+@pytest.mark.integration
 def test_an_alphabet_that_repeats_is_learned(folder):
     task = tiny_gpt(data=folder, **SMALL)
     assert measures_after(task, [torch.arange(46)] * 60, lr=0.03)["accuracy"] > 0.8
 
 
+@pytest.mark.integration
 def test_three_stages_and_two_copies_train_as_two_workers_do(folder):
     task, optimizer, rand = tiny_gpt(data=folder, **SMALL), Optimizer("adamw", {"lr": 0.01}), Rand(1)
     settings = {"optimizer": optimizer, "steps": 3, "batch": 8}

@@ -55,7 +55,7 @@ def test_sequences_of_labels_are_refused_as_classes():
         _ = read_data(make_rows("tensors of labels"), "train")[0].y
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_federation_finishes(form, tmp_path):
     rows = make_rows(form)

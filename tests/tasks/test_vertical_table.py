@@ -58,6 +58,7 @@ def inputs(folder, bank=BANK, site="", **more):
     return vertical_table(columns=columns, label="good", key="id", bins=4, data=folder, **more).train.x
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bank", "site"),
     [
@@ -72,6 +73,7 @@ def test_tables_are_read_in_the_forms_that_people_write(tmp_path, bank, site):
     assert torch.equal(inputs(tmp_path, bank, site), inputs(tmp_path))
 
 
+@pytest.mark.integration
 def test_parties_may_have_files_of_other_formats(tmp_path):
     expected = inputs(tmp_path)
     (tmp_path / "bank.csv").unlink()

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -19,6 +20,7 @@ MODELS = {
 }
 
 
+@pytest.mark.integration
 @given(
     name=st.sampled_from(sorted(MODELS)),
     n=st.integers(1, 5),

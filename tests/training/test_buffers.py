@@ -54,6 +54,7 @@ def statistics(made, parameters):
     return views["1.running_mean"], expected, views["1.num_batches_tracked"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "settings", "exchange"),
     [

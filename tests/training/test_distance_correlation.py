@@ -48,6 +48,7 @@ def test_agrees_with_its_definition(n):
     assert float(distance_correlation(x, z)) == pytest.approx(by_definition(x, z), abs=1e-10)
 
 
+@pytest.mark.integration
 def test_estimate_is_unbiased_for_independent_high_dimensional_samples():
     """The usual estimator says 0.99 here. A single value deviates by about sqrt(2 / (n (n - 3)))."""
     values = torch.stack(
@@ -62,6 +63,7 @@ def test_is_invariant_to_rotation_scale_and_shift():
     assert float(distance_correlation(x, 1e-5 * x @ turn + 3)) == pytest.approx(1, abs=1e-4)
 
 
+@pytest.mark.integration
 def test_is_unbiased_where_the_usual_estimator_is_not():
     values = [distance_correlation(randn(8, 50, seed=seed), randn(8, 50, seed=1000 + seed)) for seed in range(300)]
     assert abs(float(torch.stack(values).mean())) < 0.03
@@ -100,6 +102,7 @@ def test_the_loss_of_a_task_grows_by_the_weighted_distance_correlation():
     assert losses[1] - losses[0] == pytest.approx(expected.item(), abs=1e-5)
 
 
+@pytest.mark.integration
 def test_training_with_the_loss_makes_a_layer_reveal_less():
     def revealed(weights):
         made = training(replace(classes(n=200, shape=(6,)), distance_correlation=weights), 2)

@@ -23,6 +23,7 @@ changes = st.lists(
 )
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 30), seed=st.integers(0, 10**6), changes=changes)
 def test_each_sample_is_used_once_per_epoch_when_workers_join_or_leave(n, seed, changes):
     cursor, used, step, position = ElasticSampler(n, Rand(seed)), [], 0, 0

@@ -30,6 +30,7 @@ def prepared(name, n):
     return training.gradient, starts, torch.rand(n, 40, generator=generator).argsort(1)[:, :18]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_an_ensemble_equals_the_plain_loop(name):
     gradient, starts, samples = prepared(name, 5)

@@ -56,6 +56,7 @@ def descend(made):
     return train(synchronous_sgd, made, optimizer=Optimizer("sgd", {"lr": 0.1}), steps=6, batch=2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", WRITES)
 def test_a_teacher_is_that_of_a_plain_loop(name):
     model = MeanTeacher(WRITES[name])

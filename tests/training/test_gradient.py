@@ -73,6 +73,7 @@ def dropping():
     return nn.Sequential(nn.Linear(6, 50), nn.Dropout(0.5), nn.Linear(50, 3))
 
 
+@pytest.mark.integration
 @given(seed=st.integers(0, 100), rank=st.integers(0, 3), step=st.integers(0, 9))
 @settings(deadline=None)
 def test_dropout_depends_on_seed_rank_and_step_only(seed, rank, step):
@@ -177,6 +178,7 @@ HINT_KEEP = "\nhint: leave out `.item()`, `.detach()` and `no_grad`"
 HINT_LOWER = "\nhint: lower the learning rate, and look for NaN or huge values in the data"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("loss", "says"),
     [

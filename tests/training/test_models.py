@@ -68,6 +68,7 @@ class Filter(nn.Module):
         return torch.fft.irfft(torch.fft.rfft(x) * self.weight, n=16)
 
 
+@pytest.mark.integration
 def test_complex_weights_train_uncompressed_and_are_refused_by_all_codecs():
     x = randn(100, 16)
     data = Data(x, x.roll(1, dims=1))
@@ -79,6 +80,7 @@ def test_complex_weights_train_uncompressed_and_are_refused_by_all_codecs():
             Exchange(codec).laid_out(made.layout)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("without_reports")
 def test_a_run_keeps_the_whole_model_and_another_one_starts_with_it(tmp_path):
     (tmp_path / "task.py").write_text(TASK)

@@ -128,6 +128,7 @@ def test_lr_property_returns_the_given_or_default_rate():
     assert {"sgd", "lars", "lamb"} <= set(known_optimizers())
 
 
+@pytest.mark.slow
 def test_plain_gradient_descent_does_not_load_the_compiler_of_torch():
     code = "from quorate.training.optimizer import Optimizer; Optimizer('sgd', {'lr': 0.1})"
     code += "; import sys; print(*sys.modules)"

@@ -69,7 +69,7 @@ def test_a_function_that_reads_the_weights_of_a_divided_model_is_refused():
         update_first_layer(make, "meta").settings_at(0)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 @pytest.mark.parametrize(
     ("program", "settings"),

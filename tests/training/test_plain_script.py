@@ -32,6 +32,7 @@ def make_optimizer(model):
     return optimizer, torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bfloat16"])
 def test_one_worker_has_the_bits_of_a_plain_script(precision):
     settings = TrainingSettings(accumulate=2, precision=precision)
@@ -74,6 +75,7 @@ def test_float16_is_close_to_float32_and_scales_the_loss():
     torch.testing.assert_close(found, expected, rtol=0.02, atol=1e-9)
 
 
+@pytest.mark.integration
 def test_workers_with_all_samples_train_a_transformer_as_one():
     def transformer():
         layer = nn.TransformerEncoderLayer(8, 2, 16, dropout=0.0, batch_first=True)

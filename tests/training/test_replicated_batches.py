@@ -12,6 +12,7 @@ from quorate.tasks import Data
 from tests.tiny import classes, training
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 7), size=st.integers(1, 6), step=st.integers(0, 30))
 def test_batches_of_a_step_are_the_batch_of_one_worker_that_holds_all(n, size, step):
     made, alone = training(size=3), training(size=1)

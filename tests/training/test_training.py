@@ -21,6 +21,7 @@ from tests.tiny import classes, mlp, randn, training
 sizes = {"n": st.integers(4, 40), "batch": st.integers(1, 12), "rank": st.integers(0, 3), "seed": st.integers(0, 99)}
 
 
+@pytest.mark.integration
 @given(**sizes)
 @settings(deadline=None)
 def test_every_epoch_holds_each_sample_of_the_shard_once_without_gaps(n, batch, rank, seed):
@@ -38,6 +39,7 @@ def test_every_epoch_holds_each_sample_of_the_shard_once_without_gaps(n, batch, 
         assert torch.equal(once.sort().values, shard)
 
 
+@pytest.mark.integration
 @given(**sizes, data=st.data())
 @settings(deadline=None)
 def test_a_batch_depends_on_seed_rank_and_step_and_on_no_call_before(n, batch, rank, seed, data):

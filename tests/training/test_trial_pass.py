@@ -199,7 +199,7 @@ RUNS = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
 def test_counting_model_and_loss_train_as_in_a_plain_loop(name, tmp_path):
     workers, kinds, tables = RUNS[name]

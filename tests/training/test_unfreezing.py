@@ -42,6 +42,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_one_worker_has_the_bits_of_a_script_that_sets_requires_grad(name, accumulate):

@@ -11,6 +11,7 @@ from quorate.volunteers import address
 DIGITS = st.text("0123456789abcdef", min_size=32, max_size=64)
 
 
+@pytest.mark.integration
 @given(host=st.sampled_from(["train.example.org", "192.0.2.1", "2001:db8::1"]), port=st.integers(1, 65535), code=DIGITS)
 def test_what_is_printed_is_read_again_also_as_the_address_of_the_page(host, port, code):
     written = address.JoinAddress(host, port, code)

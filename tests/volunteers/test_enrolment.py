@@ -81,6 +81,7 @@ def test_a_newcomer_gets_the_places_of_volunteers_who_are_away(folder, places):
     assert not enroller.look_up_certificate(x509.fingerprint(old.certificates[1].certificate.encode())).valid
 
 
+@pytest.mark.integration
 def test_credits_persist_when_a_volunteer_leaves_and_returns(folder, places):
     """Forty volunteers share two places; each contributes, and leaves."""
     keys, certificates = {}, {}
@@ -188,6 +189,7 @@ def test_an_invalid_request_takes_no_place(folder, places):
     assert [each.number for each in enroller.enrol("192.0.2.1", asks()).certificates] == [0, 1]
 
 
+@pytest.mark.integration
 @given(name=st.text(max_size=100))
 @settings(max_examples=100)
 def test_names_are_short_printable_text(name):

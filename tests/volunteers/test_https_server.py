@@ -42,6 +42,7 @@ def port(identities, get=lambda path: None, post=lambda path, address, body: Non
         yield JoinAddress("127.0.0.1", number, authority_code(own))
 
 
+@pytest.mark.integration
 def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
     own = (identities / "ca.pem").read_bytes()
     with port(identities) as address:
@@ -54,6 +55,7 @@ def test_a_volunteer_trusts_the_authority_of_its_code_only(identities):
         assert EnrolmentClient(address).authority == own  # and not another one behind it
 
 
+@pytest.mark.integration
 def test_refusals_reach_the_volunteer_with_their_hint(identities):
     def post(path, address, body):
         raise TooMany(f"no place for {address}", "try again\x1b[2J later")
@@ -66,6 +68,7 @@ def test_refusals_reach_the_volunteer_with_their_hint(identities):
             EnrolmentClient(address).get("/nothing", messages.Offer)
 
 
+@pytest.mark.integration
 def test_a_file_is_sent_from_the_byte_that_is_missing(identities, tmp_path, monkeypatch):
     content = bytes(range(256)) * 1000
     (tmp_path / "file").write_bytes(content)
@@ -93,6 +96,7 @@ def test_a_port_on_all_networks_takes_ipv4_too(identities):
         assert EnrolmentClient(JoinAddress("127.0.0.1", number, authority_code(own))).authority == own
 
 
+@pytest.mark.integration
 def test_large_and_slow_requests_are_ended(identities, monkeypatch):
     monkeypatch.setattr(https_server, "_REQUEST_SECONDS", 0.3)
     unknown = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

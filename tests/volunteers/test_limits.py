@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from quorate.volunteers.limits import RateLimit, rate_limit_key
 
 
+@pytest.mark.integration
 @given(most=st.integers(1, 4), steps=st.lists(st.tuples(st.integers(0, 40), st.sampled_from("ab")), max_size=40))
 def test_rate_limit_holds_per_address_in_a_sliding_window(most, steps):
     now, allowed = 0.0, []

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from html.parser import HTMLParser
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -28,6 +29,7 @@ def read(name, reason, state="running", loss=()):
     return parser
 
 
+@pytest.mark.integration
 @given(name=st.text(), reason=st.text())
 def test_text_of_volunteers_never_becomes_markup(name, reason):
     plain, found = read("a", "b"), read(name, reason)

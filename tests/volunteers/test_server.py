@@ -62,6 +62,7 @@ def free_ports():
     raise AssertionError("no ports are free")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_volunteer_gets_recipe_and_data_trains_and_is_credited(recipe, tmp_path):
     run, home, log = tmp_path / "run", tmp_path / "home", list[str]()
@@ -87,6 +88,7 @@ def test_a_volunteer_gets_recipe_and_data_trains_and_is_credited(recipe, tmp_pat
     assert not any(json.loads(path.read_text())["key"].encode() in served for path in own.glob("connection-*.json"))
 
 
+@pytest.mark.integration
 def test_a_run_that_can_not_begin_leaves_no_folder(recipe, tmp_path):
     with pytest.raises(DataError, match="no data folder was given"):
         server.serve(load(recipe), tmp_path / "run", None, port=free_ports())
@@ -97,6 +99,7 @@ def test_a_run_that_can_not_begin_leaves_no_folder(recipe, tmp_path):
     assert (tmp_path / "run" / "identity" / "ca.key").exists()  # it was there before
 
 
+@pytest.mark.integration
 def test_mistakes_are_explained_before_the_task_is_loaded(recipe, tmp_path):
     chosen, where = load(recipe), tmp_path / "run"
     with pytest.raises(RecipeError, match="without a port") as error:

@@ -20,6 +20,7 @@ def test_only_files_of_the_data_folder_are_offered(tmp_path):
     assert shared_files.describe_files(None, [str(tmp_path / "train")]) == []
 
 
+@pytest.mark.integration
 @given(cut=st.integers(0, 12))
 def test_a_download_continues_where_it_was_cut_and_is_compared_with_the_announced_digest(tmp_path_factory, cut):
     data, content, asked = tmp_path_factory.mktemp("data"), b"0123456789", []

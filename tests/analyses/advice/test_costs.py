@@ -34,6 +34,7 @@ def test_an_objective_needs_a_name_and_prices():
     require_objective("money", load_cluster(Path("volunteers"), 8))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", ["first_run", "local_sgd", "diloco", "pipeline"])
 def test_the_forecast_of_a_step_is_that_of_a_simulation(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, {"record": {"evaluate": 100, "checkpoint": 0}}, ready))

@@ -20,6 +20,7 @@ def task():
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("shards", "each"), [(None, 12), ("states", 8 + 4 / 4), ("gradients", 4 + 8 / 4), ("parameters", 12 / 4)]
 )

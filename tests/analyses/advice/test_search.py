@@ -11,6 +11,7 @@ from quorate.runs.recipe.recipe import load
 from tests.analyses.advice.few import TARGET, few
 
 
+@pytest.mark.slow
 def test_the_advised_recipe_reaches_the_target_at_the_cost_that_was_promised(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path))
     found = advise(recipe, TARGET, "bytes")
@@ -28,6 +29,7 @@ def test_the_advised_recipe_reaches_the_target_at_the_cost_that_was_promised(mon
     )
 
 
+@pytest.mark.slow
 def test_an_interrupted_search_continues_to_the_same_advice(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path))
 
@@ -45,6 +47,7 @@ def test_an_interrupted_search_continues_to_the_same_advice(monkeypatch, tmp_pat
     assert explain_ranking(continued)[-1].startswith(f"Reused {continued.reused} simulation")
 
 
+@pytest.mark.slow
 def test_a_model_too_large_for_the_recipe_is_trained_by_another_strategy(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path, task={"name": "digits_cnn"}, cluster={"memory": 1.65e6}))
     found = advise(recipe, "accuracy=0.2")
@@ -54,6 +57,7 @@ def test_a_model_too_large_for_the_recipe_is_trained_by_another_strategy(monkeyp
         advise(recipe)
 
 
+@pytest.mark.slow
 def test_default_target_is_the_accuracy_of_the_original_recipe(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path))
     found = advise(recipe)
@@ -62,6 +66,7 @@ def test_default_target_is_the_accuracy_of_the_original_recipe(monkeypatch, tmp_
     assert found.goal.target.level == result["accuracy"]
 
 
+@pytest.mark.integration
 def test_unreachable_target_error_names_the_closest_result(monkeypatch, tmp_path):
     recipe = load(few(monkeypatch, tmp_path, program={"name": "synchronous_sgd", "steps": 3}))
     with pytest.raises(QuorateError, match=r"no strategy reaches accuracy 0.999 in 9 steps; the nearest came to 0\.\d"):

@@ -20,6 +20,7 @@ def tried(tmp_path):
     return prepare_candidate(found, Trainings(None), 20)
 
 
+@pytest.mark.integration
 def test_simulation_stops_at_the_target_and_is_cached(tried, tmp_path):
     goal = Goal(Target("accuracy", 0.8), 60)
     simulations = Simulations(CurveStore(tmp_path), goal, "time")
@@ -32,6 +33,7 @@ def test_simulation_stops_at_the_target_and_is_cached(tried, tmp_path):
     assert again.steps == 0  # all curves were stored
 
 
+@pytest.mark.integration
 def test_a_simulation_stops_at_its_limit_and_continues_with_a_higher_one(tried, tmp_path):
     simulations = Simulations(CurveStore(tmp_path), Goal(Target("accuracy", 0.8), 60), "bytes")
     stopped = simulations.run(tried, 100e3)
@@ -41,6 +43,7 @@ def test_a_simulation_stops_at_its_limit_and_continues_with_a_higher_one(tried, 
     assert isinstance(simulations.run(tried, inf), Reached)
 
 
+@pytest.mark.integration
 def test_without_a_target_all_steps_are_done(tried, tmp_path):
     found = Simulations(CurveStore(tmp_path), Goal(None, 7), "time").run(tried)
     assert isinstance(found, Reached)

@@ -11,6 +11,7 @@ from tests.commands import write_recipe
 CURVE = Curve((Point(5, {"time": 0.5, "money": None}, {"accuracy": 0.25}),), complete=False)
 
 
+@pytest.mark.integration
 def test_stored_curves_are_reused_until_the_recipe_changes(tmp_path):
     recipe = load(write_recipe(tmp_path))
     store = CurveStore.for_recipe(recipe, recipe.training(8, None), tmp_path)
@@ -32,6 +33,7 @@ def test_a_damaged_store_is_refused_with_a_hint(tmp_path):
     assert error.value.hint == f"rm -r {tmp_path}"
 
 
+@pytest.mark.integration
 def test_a_curve_after_a_torn_line_is_found_again(tmp_path):
     recipe = load(write_recipe(tmp_path))
     (tmp_path / "curves.jsonl").write_text('{"key": "cut sho')

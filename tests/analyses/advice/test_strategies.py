@@ -11,6 +11,7 @@ from quorate.runs.recipe.recipe import load
 from quorate.runs.run import load_recipe
 
 
+@pytest.mark.integration
 def test_strategies_train_the_same_task_with_the_same_batch():
     recipe = load_recipe(Path("first_run"), None, None, Path("volunteers"))
     found = list_strategies(recipe)
@@ -25,12 +26,14 @@ def test_strategies_train_the_same_task_with_the_same_batch():
     assert any("load_balanced" in each.name for each in found)
 
 
+@pytest.mark.integration
 def test_refused_strategies_keep_the_reason_for_the_refusal():
     found = list_strategies(load_recipe(Path("first_run"), None, 5))
     refused = {each.name: each.refused for each in found if each.recipe is None}
     assert "bipartite" in refused["ad_psgd, ring"]
 
 
+@pytest.mark.slow
 def test_machines_are_left_out_only_if_their_data_may_move():
     recipe = load_recipe(Path("first_run"), None, None, Path("one_slow"))
     assert {each.left_out for each in list_strategies(recipe)} == {(), (7,)}

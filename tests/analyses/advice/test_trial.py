@@ -8,6 +8,7 @@ from quorate.runs.recipe.recipe import load
 from tests.commands import write_recipe
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", ["gossip", "diloco", "pipeline"])
 def test_a_simulation_in_memory_has_the_costs_and_the_model_of_a_run(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, ready=ready))
@@ -20,6 +21,7 @@ def test_a_simulation_in_memory_has_the_costs_and_the_model_of_a_run(ready, tmp_
     assert last.measures["accuracy"] == result["accuracy"]
 
 
+@pytest.mark.integration
 def test_simulation_ends_when_the_stop_condition_holds(tmp_path):
     recipe = load(write_recipe(tmp_path))
     curve = simulate(recipe, recipe.training(8, None), lambda point: point.step == 10)

@@ -13,6 +13,7 @@ from quorate.core.errors import RecipeError
 from tests.analyses.experiments.few import small
 
 
+@pytest.mark.integration
 def test_a_recipe_is_not_better_than_itself_under_another_name(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = Options(seeds=3, processes=1)
@@ -22,6 +23,7 @@ def test_a_recipe_is_not_better_than_itself_under_another_name(tmp_path, monkeyp
     assert len({outcome.folder for row in found.rows for outcome in row.outcomes.values()}) == 6  # none is run twice
 
 
+@pytest.mark.integration
 def test_the_best_value_of_a_sweep_is_named_if_it_is_at_the_edge(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     found = commands.sweep(small(), {"optimizer.lr": [1e-6, 0.3]}, Options(seeds=2, processes=1))
@@ -29,7 +31,7 @@ def test_the_best_value_of_a_sweep_is_named_if_it_is_at_the_edge(tmp_path, monke
     assert found.ranking[0].notes[1].startswith("selected on the test data")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_reuse_is_reported_everywhere_also_that_of_tuning_runs(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

@@ -18,6 +18,7 @@ from tests.runs.report.runs import write_run
 BAD, GOOD, SAME = (0.5, 0.51, 0.49, 0.5), (0.9, 0.92, 0.88, 0.9), (0.91, 0.88, 0.9, 0.92)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("results", "says"),
     [
@@ -53,6 +54,7 @@ def test_less_loss_is_better():
     assert headline(found) == "b is better than a: its mean test loss is 0.1000."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("means", "deviations"),
     [
@@ -83,6 +85,7 @@ def test_a_poor_mean_that_is_undecided_is_explained():
     assert any(line.startswith("wild: undecided despite a poor mean") for line in notes(found))
 
 
+@pytest.mark.integration
 def test_the_headline_says_whether_more_seeds_would_decide():
     assert "seeds would decide." in headline(experiment({"a": GOOD, "b": (0.89, 0.88, 0.89, 0.87)}))
     assert "even 100 seeds would not decide." in headline(experiment({"a": SAME, "b": GOOD}))
@@ -93,6 +96,7 @@ def test_a_spread_of_zero_is_reported():
     assert any("a: all 3 seeds gave the same value" in line for line in notes(experiment({"a": (0.9,) * 3})))
 
 
+@pytest.mark.integration
 def test_steps_until_a_target_are_compared_no_finer_than_they_are_measured(tmp_path):
     """The runs are evaluated every 10 steps, and reach the target at 10, 20 and 40, or never."""
     speeds = {"fast": (4, 4, 4), "next": (2, 2, 2), "slow": (0.8, 0.8, 0.8), "unreliable": (4, 0.1, 4)}

@@ -71,7 +71,7 @@ TABLES = {"program": {"name": "synchronous_sgd", "steps": 10}, "optimizer": {"na
 RATES = {"optimizer.lr": [1e-6, 0.1]}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "attributes", "mode", "best"),
     [("mse", {}, None, 0.1), ("gain", {"higher_is_better": False}, None, 0.1), ("mse", {}, "max", 1e-6)],

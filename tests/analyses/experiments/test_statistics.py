@@ -11,6 +11,7 @@ from scipy import stats
 from quorate.analyses.experiments.statistics import LEVEL, SEED_COUNTS, differences, interval, resolution
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [3, 5])
 @pytest.mark.parametrize(("draw", "mean"), [("normal", 0.0), ("exponential", 1.0)])
 def test_intervals_from_few_seeds_cover_the_mean_of_skewed_results(draw, mean, seeds):
@@ -35,7 +36,7 @@ def drawn(rand, effects, seeds):
     return {str(i): dict(enumerate((effect + rand.normal(size=seeds)).tolist())) for i, effect in enumerate(effects)}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deviations", "seeds"),
     [([1, 1], 3), ([1] * 8, 3), ([1] * 7 + [10], 3), ([1, 1, 10, 10], 3), ([1, 3, 9, 27], 5)],

@@ -21,6 +21,7 @@ def test_variant_with_a_failed_run_is_marked_not_comparable():
     assert "b: 1 of 4 runs failed, the first: the loss is not finite" in [*tables.notes(found)]
 
 
+@pytest.mark.integration
 def test_files_hold_means_with_deviations_or_all_runs(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.analyses.experiments.page.plot_curves", lambda found: Picture("none", None, ""))
     made = experiment({"a": BAD, "=b": GOOD}, optimizer__lr=[0.1, 0.2])
@@ -53,6 +54,7 @@ def test_a_single_seed_has_neither_an_interval_nor_a_deviation(tmp_path):
     assert "±" not in tables.write(found, tmp_path / "t.md").read_text()
 
 
+@pytest.mark.integration
 def test_intervals_are_labelled_with_their_level():
     (difference,) = tables.as_json(experiment({"a": BAD, "b": (0.9013, 0.9207, 0.8811, 0.9)}))["differences"]
     expected = stats.ttest_rel(BAD, (0.9013, 0.9207, 0.8811, 0.9)).confidence_interval(difference["level"])

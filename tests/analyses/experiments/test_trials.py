@@ -26,6 +26,7 @@ def recipes(*seeds, **tables):
     return [replace(resolve(*small(**tables)), seed=seed) for seed in seeds]
 
 
+@pytest.mark.integration
 def test_a_run_has_the_result_of_the_same_recipe_alone_and_is_not_repeated(tmp_path, monkeypatch):
     done = []
     (first,) = run_trials(recipes(3), processes=1, progress=done.append)
@@ -46,6 +47,7 @@ def test_each_seed_and_setting_gets_its_own_run_folder():
     assert len({each.folder for each in before}) == 3
 
 
+@pytest.mark.integration
 def test_an_interrupted_run_continues_from_its_checkpoint(monkeypatch):
     record = {"checkpoint": 4, "evaluate": 4}
     (whole,) = run_trials(recipes(0, record=record), processes=1)
@@ -105,6 +107,7 @@ def test_a_command_waits_for_a_run_of_another_one_and_reuses_it(monkeypatch):
     assert (second, second.reused, first.reused) == (first, True, False)
 
 
+@pytest.mark.integration
 def test_a_run_that_diverges_fails_alone():
     diverging = {"name": "sgd", "lr": 1e38}
     well, failed = run_trials([*recipes(0), *recipes(0, optimizer=diverging)], processes=1)
@@ -113,12 +116,14 @@ def test_a_run_that_diverges_fails_alone():
     assert failed.measures == {}
 
 
+@pytest.mark.integration
 def test_missing_data_are_refused_before_the_first_run(tmp_path):
     with pytest.raises(DataError):
         run_trials(recipes(0, task={"name": "mnist"}), tmp_path)
     assert not TRIALS.exists()
 
 
+@pytest.mark.slow
 def test_processes_give_the_same_results():
     alone = [each.result["parameters_sha256"] for each in run_trials(recipes(0, 1, 2), processes=1)]
     trials.shutil.rmtree(TRIALS)

@@ -12,6 +12,7 @@ from tests.analyses.experiments.few import small
 from tests.analyses.experiments.made import outcome
 
 
+@pytest.mark.integration
 def test_each_method_is_tuned_with_an_equal_budget_on_validation_data(monkeypatch):
     seen = []
 
@@ -35,6 +36,7 @@ def test_each_method_is_tuned_with_an_equal_budget_on_validation_data(monkeypatc
     assert all("validation_share" not in each.variant.recipe.tables["task"] for each in found)
 
 
+@pytest.mark.integration
 def test_a_value_with_a_failed_run_is_not_chosen_and_none_at_all_is_an_error(monkeypatch):
     for values, chosen in (((0.9, None), 0.2), ((None, None), None)):
         outcomes = [{0: outcome(values[0]), 1: outcome(values[1])}, {0: outcome(0.5 if chosen else None)}]

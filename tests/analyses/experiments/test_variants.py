@@ -37,6 +37,7 @@ def test_each_combination_is_a_variant_named_by_what_differs():
     assert {each.recipe.steps for each in found} == {5}
 
 
+@pytest.mark.integration
 def test_swapped_component_keeps_shared_settings_and_reports_dropped_ones():
     other, same = variants(of("local_sgd"), {"program.name": ["gossip", "local_sgd"]})
     assert other.recipe.steps == same.recipe.steps == of("local_sgd").recipe.steps
@@ -45,6 +46,7 @@ def test_swapped_component_keeps_shared_settings_and_reports_dropped_ones():
     assert adam.left_out == ("optimizer.momentum",)
 
 
+@pytest.mark.integration
 def test_parts_can_be_objects():
     found = variants(of("federated/fed_avg"), {"algorithm": ["fed_avg", FedProx(mu=0.5)]})
     assert [each.recipe.tables["algorithm"]["name"] for each in found] == ["fed_avg", "fed_prox"]

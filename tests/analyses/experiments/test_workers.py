@@ -28,6 +28,7 @@ def interrupted(path):
         path.touch()
 
 
+@pytest.mark.slow
 def test_map_unordered_pairs_each_item_with_its_result():
     assert dict(map_unordered(square, range(5), 2)) == {number: number**2 for number in range(5)}
 
@@ -61,6 +62,7 @@ def test_interrupting_the_parent_interrupts_the_workers(tmp_path, monkeypatch):
     assert all(path.exists() for path in paths)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_exception_is_raised_in_the_parent_with_its_traceback():
     with pytest.raises(TypeError, match="unsupported operand") as error:

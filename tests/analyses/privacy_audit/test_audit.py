@@ -31,6 +31,7 @@ def command(*words):
     return found.stdout
 
 
+@pytest.mark.slow
 def test_the_command_shows_what_the_server_learns_and_that_the_changed_recipe_hides_it(recipe, tmp_path):
     out = tmp_path / "out"
     printed = json.loads(command(recipe, "--out", out, "--compare", "--json").splitlines()[-1])
@@ -52,6 +53,7 @@ def test_the_command_shows_what_the_server_learns_and_that_the_changed_recipe_hi
     assert "this recipe: server learns" in again
 
 
+@pytest.mark.slow
 def test_an_interrupted_audit_does_only_the_missing_parts(recipe, tmp_path, monkeypatch):
     subject, done = comparison.load_subject(recipe, None, None), []
 
@@ -73,7 +75,7 @@ def test_an_interrupted_audit_does_only_the_missing_parts(recipe, tmp_path, monk
     assert done == [2] * 2 * len(parts)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_reused_attacks_are_reported_in_a_note(recipe, tmp_path, monkeypatch):
     subject, out = comparison.load_subject(recipe, None, None), tmp_path / "out"
     before = comparison.run(subject, out, False, lambda share: None)
@@ -87,6 +89,7 @@ def test_reused_attacks_are_reported_in_a_note(recipe, tmp_path, monkeypatch):
     assert again.notes[-1].startswith(f"reused {len(auditing.PARTS)} attacks from")
 
 
+@pytest.mark.integration
 def test_a_finished_run_is_audited_with_its_own_model(recipe, tmp_path, monkeypatch, without_reports):
     run, seen = start(recipe, out=tmp_path / "run"), []
     monkeypatch.setattr(auditing, "PARTS", {"model": lambda played, progress: seen.append(played.parameters) or []})

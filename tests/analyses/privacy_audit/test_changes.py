@@ -5,6 +5,8 @@ from __future__ import annotations
 import tomllib
 from pathlib import Path
 
+import pytest
+
 from quorate.analyses.privacy_audit.changes import propose_changes, to_toml, with_changes
 from quorate.runs.run import load_recipe
 
@@ -37,6 +39,7 @@ def test_proposed_changes_are_valid_toml_and_apply_to_the_recipe():
     assert refused == {}
 
 
+@pytest.mark.integration
 def test_small_clients_are_left_out_only_if_they_are_few():
     _, chosen, _ = changes("federated/fed_avg", [5, *MANY])
     assert tomllib.loads(to_toml(chosen))["program"]["require"] == {"samples": 20}

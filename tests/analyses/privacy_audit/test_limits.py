@@ -35,6 +35,7 @@ def test_the_stronger_of_two_guarantees_counts(tmp_path):
     assert noise_guarantee(recipe(tmp_path), {"rounds": 2}, "another client") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("private", [True, False])
 def test_the_attack_lies_between_the_bounds_that_hold(private, tmp_path):
     chosen = recipe(tmp_path, **(NOISE if private else {}))

@@ -48,6 +48,7 @@ def test_the_conclusion_says_what_to_change_and_what_it_costs():
     assert conclusion(COLUMNS[1:], advice).startswith("Nothing needs to be changed")
 
 
+@pytest.mark.integration
 def test_user_text_is_html_escaped(tmp_path):
     samples = {"rows": [[{"<b>name": "<script>alert(1)"}, {"<b>name": "<i>"}]]}
     columns = [Column("this recipe", [FOUND | {"samples": samples}], FACTS, toml="<script>alert(2)")]
@@ -57,6 +58,7 @@ def test_user_text_is_html_escaped(tmp_path):
     assert "<b>name" not in page
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("leaks", [True, False])
 def test_cells_are_marked_as_leaks_only_if_better_than_chance(tmp_path, leaks):
     row = {"age": "51", "country": "Peru", "sex": "f"}

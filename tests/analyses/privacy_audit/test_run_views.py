@@ -28,6 +28,7 @@ def mean_of(view):
     return sum(update * (counts[name] / sum(counts.values())) for name, update in view.updates.items())
 
 
+@pytest.mark.integration
 def test_the_server_reads_each_update_and_another_client_the_mean(tmp_path):
     found = played(tmp_path)
     for server, peer in zip(found.server, found.peer, strict=True):
@@ -41,6 +42,7 @@ def test_the_server_reads_each_update_and_another_client_the_mean(tmp_path):
     assert len(found.samples[0, "4 clients"]) == sum(samples.values())
 
 
+@pytest.mark.integration
 def test_with_secure_aggregation_the_server_reads_the_mean_only(tmp_path):
     found, plain = played(tmp_path, privacy={"secure_aggregation": True}), played(tmp_path)
     assert [list(view.updates) for view in found.server] == [["4 clients"]] * 2
@@ -48,7 +50,7 @@ def test_with_secure_aggregation_the_server_reads_the_mean_only(tmp_path):
     assert found.server[0].numbers["4 clients"].keys() == {"samples", "steps"}
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_with_encrypted_proofs_the_server_reads_the_mean_of_the_updates_that_pass():
     attack = {"attack": {"name": "sign_flip"}, "adversary": {"ranks": [2], "knowledge": "own"}}
     recipe = make_recipe(program={"rounds": 1}, **attack)
@@ -59,6 +61,7 @@ def test_with_encrypted_proofs_the_server_reads_the_mean_of_the_updates_that_pas
     assert not set(found.samples[0, "3 clients"].tolist()) & set(found.training.shards[2].tolist())
 
 
+@pytest.mark.integration
 def test_noise_of_the_server_hides_the_updates_from_other_clients_only(tmp_path):
     privacy, program = (
         {"clip_norm": 9.0, "noise_multiplier": 1.0, "ledger": "ledger.jsonl"},
@@ -75,12 +78,14 @@ def test_noise_of_the_server_hides_the_updates_from_other_clients_only(tmp_path)
     assert not (tmp_path / "ledger.jsonl").exists()
 
 
+@pytest.mark.integration
 def test_codecs_limit_what_the_server_reads(tmp_path):
     found = played(tmp_path, codec=[{"name": "top_k", "ratio": 0.01}])
     for update in found.server[0].updates.values():
         assert 0 < int((update != 0).sum()) <= 0.011 * len(update)
 
 
+@pytest.mark.integration
 def test_personal_layers_are_missing_in_what_the_server_reads(tmp_path):
     found = played(tmp_path, algorithm={"name": "fed_per", "personal_layers": ["2"]})
     update = found.knowledge.layout.views(next(iter(found.server[0].updates.values())))
@@ -92,12 +97,14 @@ def test_personal_layers_are_missing_in_what_the_server_reads(tmp_path):
     }
 
 
+@pytest.mark.slow
 def test_workers_that_gather_updates_see_each_of_them():
     recipe = ready(Path("robust"), None, None)
     found = record_views(recipe, load(recipe, None), lambda done, of: None)
     assert found.peer[0].updates.keys() == found.network[0].updates.keys()
 
 
+@pytest.mark.slow
 def test_workers_without_a_federation_show_their_gradients_to_the_network():
     recipe = ready(Path("first_run"), None, 4)
     training = load(recipe, None)
@@ -110,6 +117,7 @@ def test_workers_without_a_federation_show_their_gradients_to_the_network():
     torch.testing.assert_close(found.peer[0].updates["4 workers"], sum(map(mul, updates.values(), training.weights)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "steps"), [("local_sgd", 8), ("diloco", 10), ("gossip", 1), ("parameter_server", 1)])
 def test_first_messages_show_what_local_training_has_changed(name, steps):
     recipe = ready(Path(name), None, 4)
@@ -128,6 +136,7 @@ def test_first_messages_show_what_local_training_has_changed(name, steps):
     assert found.samples[0, "worker 2"].sort().values.equal(used)
 
 
+@pytest.mark.integration
 def test_neighbours_and_servers_see_single_updates_and_others_the_mean():
     def parties(name):
         recipe = ready(Path(name), None, 4)
@@ -140,6 +149,7 @@ def test_neighbours_and_servers_see_single_updates_and_others_the_mean():
     assert parties("local_sgd") == {"another worker": 1}
 
 
+@pytest.mark.integration
 def test_the_first_of_several_parameter_servers_sees_its_range():
     recipe = ready(Path("parameter_server"), None, 4)
     program = {**recipe.tables["program"], "steps": 2, "servers": 2}

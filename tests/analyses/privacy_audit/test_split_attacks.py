@@ -27,6 +27,7 @@ def by_target(found):
     return {name: fmean(gains) for name, gains in groups.items()}
 
 
+@pytest.mark.slow
 def test_server_recovers_the_first_batch_and_eavesdropper_the_last_batches(fast):
     _, found = played(f"{TASKS}:deep_digits", steps=40, last=1)
     gains = by_target(split_attacks.attack_activations(found, lambda share: None))
@@ -35,12 +36,14 @@ def test_server_recovers_the_first_batch_and_eavesdropper_the_last_batches(fast)
     assert gains["server", "labels of the first batch", "derivative of each label"] > 80
 
 
+@pytest.mark.slow
 def test_noise_hides_images_from_a_server_that_follows_the_protocol(fast):
     _, found = played(steps=4, noise=1.0)
     gains = by_target(split_attacks.attack_activations(found, lambda share: None))
     assert gains["server", "an image of the first batch", "decoder"] < 1
 
 
+@pytest.mark.slow
 def test_a_malicious_server_reads_images_in_spite_of_nopeek(fast, monkeypatch):
     monkeypatch.setattr(split_attacks, "_REHEARSED", 40)
     recipe = recipe_of("digits", steps=150)
@@ -53,6 +56,7 @@ def test_a_malicious_server_reads_images_in_spite_of_nopeek(fast, monkeypatch):
     assert shares[-1] <= 1
 
 
+@pytest.mark.slow
 def test_an_audit_says_whether_nopeek_has_stopped_a_malicious_server(fast, tmp_path, monkeypatch):
     monkeypatch.setattr(split_attacks, "_HIJACKED", 20)
     monkeypatch.setattr(split_attacks, "_REHEARSED", 10)

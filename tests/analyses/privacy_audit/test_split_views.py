@@ -10,6 +10,7 @@ from quorate.core.errors import RecipeError
 from tests.analyses.privacy_audit.split_runs import TASKS, played, recipe_of
 
 
+@pytest.mark.integration
 def test_the_server_sees_activations_and_labels_or_derivatives():
     training, found = played()
     _, batches, _ = found.split.play(2, lambda step: step == 1)
@@ -26,6 +27,7 @@ def test_the_server_sees_activations_and_labels_or_derivatives():
     assert view.derivatives.shape == view.outputs.shape
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("parallel", [True, False])
 def test_rank_0_sees_the_gradients_of_the_other_clients_layers(parallel):
     training, found = played(parallel=parallel)
@@ -39,6 +41,7 @@ def test_rank_0_sees_the_gradients_of_the_other_clients_layers(parallel):
         torch.testing.assert_close(whole[:own], gradient[:own])
 
 
+@pytest.mark.integration
 def test_last_batch_activations_come_from_the_final_parameters():
     training, found = played(noise=0.0)
     view, indices = found.split.last_batches(found.parameters)
@@ -48,6 +51,7 @@ def test_last_batch_activations_come_from_the_final_parameters():
     torch.testing.assert_close(view.activations, expected)
 
 
+@pytest.mark.integration
 def test_a_malicious_server_s_derivatives_reach_the_clients():
     _, found = played()
     honest, forged = (

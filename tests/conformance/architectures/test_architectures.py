@@ -29,6 +29,7 @@ EXPECTED = {
 DIVISIBLE = ("gpt2", "mistral", "gemma3_text", "granite", "mixtral")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", EXPECTED)
 def test_an_architecture_takes_its_path_and_equals_transformers(kind, tmp_path):
     found = judge(kind, tmp_path)

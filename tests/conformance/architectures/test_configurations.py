@@ -26,6 +26,7 @@ def load_both(folder, **generation):
     return PretrainedModel(folder, 16, None).eval(), transformers.AutoModelForCausalLM.from_pretrained(folder)
 
 
+@pytest.mark.slow
 def test_the_loss_of_the_router_is_trained_but_is_not_in_the_test_loss(tmp_path):
     folder = save_tiny(tmp_path / "model", "mixtral", output_router_logits=True, router_aux_loss_coef=0.1)
     assert not compare(folder, tmp_path).is_packed
@@ -68,6 +69,7 @@ def test_a_model_that_amplifies_rounding_is_still_packed(tmp_path):
     assert model.generation_notes == []
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:There is a performance drop")
 @pytest.mark.parametrize("kind", ["llama", "mistral", "mixtral", "lfm2"])
 def test_torch_func_gives_the_gradient_of_each_sequence(kind, tmp_path):

@@ -53,23 +53,27 @@ def compare(run, name, settings=None, **changes):
         assert_same_model(run, reference.client_model(client), client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("name", registry.names("algorithm"))
 def test_algorithm_follows_its_formula(tmp_path, name, model):
     compare(tmp_path / "run", name, features=MODELS[model])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", registry.names("algorithm"))
 def test_algorithm_leaves_local_running_statistics_on_the_clients(tmp_path, name):
     compare(tmp_path / "run", name, buffers={"name": "local"})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", VARIANTS)
 def test_algorithm_follows_its_formula_with_other_settings(tmp_path, variant):
     name, settings, changes = VARIANTS[variant]
     compare(tmp_path / "run", name, settings, **changes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", registry.names("outer_optimizer"))
 def test_server_optimizer_follows_its_formula(tmp_path, name):
     assert name in SERVER_OPTIMIZERS, f"write the formula of `{name}` in references.py"

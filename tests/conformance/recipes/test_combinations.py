@@ -60,6 +60,7 @@ def fingerprint(result, folder):
     return [result["parameters_sha256"], result["bytes"], result["clock_seconds"], last]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_recipe_is_refused_by_check_and_run_or_trains_and_resumes(seed, tmp_path):
     tables, settings = draw_recipe(seed)
@@ -90,6 +91,7 @@ def test_random_recipe_is_refused_by_check_and_run_or_trains_and_resumes(seed, t
         assert resumed["parameters_sha256"] == result["parameters_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "label"), PAIRS)
 def test_setting_changes_the_run_or_is_refused_or_noted(program, label, tmp_path):
     tables = make_plain_tables(program, normalises=label == "buffers") | {"self_check": {"enabled": False}}

@@ -24,7 +24,7 @@ PROGRAMS = sorted(registry.names("program"))
 SAMPLED = 3  # settings of each further row
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_settings_have_their_meaning_or_are_refused(program):
     rows = list_rows(program, with_variants=True)
@@ -38,17 +38,20 @@ def test_settings_have_their_meaning_or_are_refused(program):
             judge(row, setting)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_each_program_clips_as_pytorch_does_or_refuses(program):
     judge(find_row(program, "several", {}) or list_rows(program)[0], "optimizer.clip_norm")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", list_settings())
 def test_synchronous_training_refuses_only_buffers_of_clients(setting):
     refusal = judge(list_rows("synchronous_sgd")[1], setting)
     assert (refusal is not None) == (setting == "buffers.name=local"), refusal
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "setup", "variant", "setting"),
     [
@@ -75,16 +78,19 @@ def test_sharded_optimizer_state_is_not_lost_silently():
     assert "the only copy" in judge(find_row("sharded_sgd", "leaving", {}), "optimizer with state")
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("shared_tensors")
 def test_pipeline_copies_that_share_their_gradient_clip_it_once():
     assert judge(find_row("pipeline", "several", {}), "optimizer.clip_norm") is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", ["local_sgd", "gossip", "push_sum", "streaming_sgd", "federated", "split_learning"])
 def test_averaging_programs_need_no_measured_weights(program):
     assert find_row(program, "several", {}).step_weights is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", ["synchronous_sgd", "downpour"])
 def test_an_ignored_setting_is_found(program, monkeypatch):
     monkeypatch.setattr(Update, "_clip", lambda self, parameters: None)

@@ -90,6 +90,7 @@ def test_every_kind_of_finding_has_a_case():
 CHOSEN = FAULTS if ALL_CASES else list({fault[2]: fault for fault in [*FAULTS, *FAULTS[:36:7]]}.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", CHOSEN, ids=lambda fault: "-".join(fault[:3]))
 def test_a_fault_has_the_same_warning_however_the_study_runs(fault, tmp_path):
     recipe, column, kind, _ = fault
@@ -104,6 +105,7 @@ def test_a_fault_has_the_same_warning_however_the_study_runs(fault, tmp_path):
         assert list_findings(ways.attend(tmp_path / "attended", rows, tables, site_sums=True)) == found
 
 
+@pytest.mark.slow
 def test_clean_studies_rarely_have_a_finding(tmp_path):
     count = 100 if ALL_CASES else 4
     found = {}
@@ -118,6 +120,7 @@ def test_clean_studies_rarely_have_a_finding(tmp_path):
     assert len(warned) <= count // 20, warned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "task", "warning"),
     [

@@ -26,6 +26,7 @@ def assert_estimates(coefficients, expected):
         assert found[term].p_value == pytest.approx(row.p_value, abs=1e-6), term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(200 if os.environ.get("QUORATE_ALL_CASES") else 12))
 def test_estimates_errors_tests_and_predictions_equal_statsmodels(seed, tmp_path):
     case = generate(seed)
@@ -47,6 +48,7 @@ def test_estimates_errors_tests_and_predictions_equal_statsmodels(seed, tmp_path
     np.testing.assert_allclose(found.get("event_probability", found["prediction"]), link(eta), rtol=2e-5)
 
 
+@pytest.mark.slow
 def test_sites_with_rules_answer_all_tables_and_cluster_by_their_rule_person(tmp_path):
     rows = make_rows(0, "cox", SIZES, repeats=2, has_entry=True)
     case = Generated(rows, "cox", "Surv(start, stop, y)", "rcs(age, knots=[45, 60, 75]) + arm + sex + arm:sex")
@@ -63,6 +65,7 @@ def test_sites_with_rules_answer_all_tables_and_cluster_by_their_rule_person(tmp
     assert ages.cells[2].quartiles == pytest.approx(rows.age[rows.arm == "drug"].quantile([0.25, 0.5, 0.75]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("term", "cause"),
     [
@@ -80,6 +83,7 @@ def test_sites_with_rules_send_no_sums_of_a_term_that_rests_on_one_person(term, 
     assert cause in outcome.why
 
 
+@pytest.mark.slow
 def test_another_threshold_waits_for_the_operator_and_a_formula_obeys_the_rule_never(tmp_path):
     rows = make_rows(0, "logistic", SIZES)
     federation = Federation(tmp_path, ways.list_tables(rows), never=("weight",))
@@ -107,6 +111,7 @@ def test_interactions_follow_a_reference_that_has_no_rows(tmp_path):
     assert_estimates(found.coefficients, case.fit()[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "error", "message"),
     [
@@ -124,6 +129,7 @@ def test_a_formula_that_does_not_fit_the_table_is_refused(task, error, message, 
         ways.simulate(tmp_path, make_rows(0, "logistic", [200]), {"task": task})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", [ways.simulate, ways.attend])
 @pytest.mark.parametrize("kind", ["competing", "checked", "all events", "counts"])
 def test_the_recipe_decides_what_the_target_means(kind, way, tmp_path):
@@ -141,6 +147,7 @@ def test_the_recipe_decides_what_the_target_means(kind, way, tmp_path):
     assert_estimates(way(tmp_path, rows, recipe).regression.coefficients, case.fit()[0])
 
 
+@pytest.mark.slow
 def test_two_sites_agree_on_a_table_that_has_only_categories(tmp_path):
     case = Generated(make_rows(0, "logistic", [200, 200]), "logistic", "y", "arm * sex")
     assert_estimates(ways.join(tmp_path, case.rows, case.build_recipe()).regression.coefficients, case.fit()[0])

@@ -29,6 +29,7 @@ def test_fit_and_predictions_equal_least_squares(tmp_path):
     np.testing.assert_allclose(found["prediction"], x @ expected, atol=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("people", [4, 5])
 def test_min_cell_people_must_lie_beyond_an_outer_knot(people, tmp_path):
     rows = make_rows(0, "logistic", [150] * 3)
@@ -40,6 +41,7 @@ def test_min_cell_people_must_lie_beyond_an_outer_knot(people, tmp_path):
     assert ("beyond an outer knot" in outcome.why) == (people == 4)
 
 
+@pytest.mark.slow
 def test_one_undefined_value_counts_as_missing_at_a_site_with_rules(tmp_path):
     rows = make_rows(0, "logistic", [150] * 3)
     rows.loc[0, "creatinine"] = 0

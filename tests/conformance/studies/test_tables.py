@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::quora
 SIZES = [300, 250, 280]
 
 
+@pytest.mark.slow
 def test_the_cohort_by_a_column_outside_the_model_has_counts_quartiles_and_exclusions(tmp_path):
     rows = make_rows(0, "logistic", SIZES, missing=0.08)
     task = {"target": "y", "predictors": ["creatinine", "smoker"], "rows": {"age": {"min": 45}, "stage": [2, 3]}}
@@ -75,6 +76,7 @@ def test_start_stop_rows_have_the_tests_risks_and_curves_of_the_pooled_rows(tmp_
     assert [each.value for each in study.survival[0].survival[1:]] == pytest.approx(expected.surv_prob[places])
 
 
+@pytest.mark.slow
 def test_approximate_results_are_as_close_as_the_manual_says(tmp_path):
     errors = {"quartiles, in interquartile ranges": [], "risks": [], "curves with entry times": []}
     for seed in range(20 if os.environ.get("QUORATE_ALL_CASES") else 1):

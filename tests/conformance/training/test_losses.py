@@ -62,6 +62,7 @@ def train(name, way, out, engine="simulate"):
     return load_file(out / "parameters.safetensors"), [each["train_loss"] for each in lines if each["step"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "way"), CASES)
 def test_equals_a_plain_loop_on_the_whole_batch(name, way, tmp_path):
     parameters, recorded = train(name, way, tmp_path / "run")
@@ -70,6 +71,7 @@ def test_equals_a_plain_loop_on_the_whole_batch(name, way, tmp_path):
     assert recorded == pytest.approx(curve, rel=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("name", ["tokens", "masked mean"])
 def test_real_processes_give_the_bits_of_the_simulator(name, tmp_path, monkeypatch):

@@ -123,6 +123,7 @@ def test_the_rare_expert_is_unused_in_some_steps():
         assert False in used[used.index(True) :]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "optimizer", "accumulate", "workers"), combinations())
 def test_a_run_equals_the_plain_loop(kind, optimizer, accumulate, workers, tmp_path):
     compare(task_of(kind), tmp_path, workers, OPTIMIZERS[optimizer], training={"accumulate": accumulate})
@@ -154,6 +155,7 @@ def test_a_model_keeps_its_dtype(kind, dtype, tolerance, tmp_path):
     compare(task_of(kind, dtype), tmp_path, 1, OPTIMIZERS["momentum"], tolerance=tolerance)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "workers"),
     [(models.Constrained, 1), (models.Constrained, 3), (models.SpectralNorm, 1), (models.SpectralNorm, 3)],
@@ -190,6 +192,7 @@ def test_a_lazy_module_is_initialized(tmp_path):
     torch.testing.assert_close(runs[0].parameters, runs[1].parameters)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "tables"),
     [
@@ -213,6 +216,7 @@ def test_a_parameter_that_is_never_used_stays(program, tables, tmp_path):
     assert not torch.equal(found.head.weight, task.model().head.weight)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw", "one_cycle", "by_epoch", "by_lambda"])
 def test_a_clients_scheduler_continues_in_each_round(optimizer, tmp_path):
     """All clients have the same samples, so it does not matter which one is selected."""
@@ -269,6 +273,7 @@ def test_real_workers_skip_parameters_that_none_has_used(tmp_path):
     torch.testing.assert_close(run.model.state_dict(), expected, rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", ["nadam", "momentum", "one_cycle", "hand_written"])
 def test_a_resumed_run_equals_the_plain_loop(optimizer, tmp_path):
     def stop(step, measures):

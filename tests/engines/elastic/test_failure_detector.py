@@ -60,6 +60,7 @@ def test_a_failure_ends_the_epoch_and_pending_calls_of_all_members(worker):
     assert views[1].reason_to_leave(3) == "rank 0 lost its peer"
 
 
+@pytest.mark.integration
 def test_a_member_that_computes_is_not_aborted(worker):
     a, b = worker("a"), worker("b")
     a.begin(epoch(0, "a", "b"))
@@ -70,6 +71,7 @@ def test_a_member_that_computes_is_not_aborted(worker):
     assert not b.aborted.is_set()
 
 
+@pytest.mark.integration
 def test_a_member_that_may_write_the_results_has_more_time(worker):
     a, b = worker("a"), worker("b")
     view = a.begin(epoch(0, "a", "b"))
@@ -82,6 +84,7 @@ def test_a_member_that_may_write_the_results_has_more_time(worker):
     until(lambda: view.ended)
 
 
+@pytest.mark.integration
 def test_a_member_without_heartbeats_is_named(worker):
     a, b = worker("a"), worker("b")
     view = a.begin(epoch(0, "a", "b"))
@@ -97,6 +100,7 @@ def test_a_member_without_heartbeats_is_named(worker):
     assert view.alive() == ["a"]
 
 
+@pytest.mark.integration
 def test_a_worker_joins_after_a_step_that_all_members_reach(worker):
     a, b, c = worker("a"), worker("b"), worker("c")
     views = [a.begin(epoch(0, "a", "b")), b.begin(epoch(1, "a", "b"))]
@@ -115,6 +119,7 @@ def test_a_worker_joins_after_a_step_that_all_members_reach(worker):
     assert c.detector.disconnected is False
 
 
+@pytest.mark.integration
 def test_a_member_that_waits_in_a_call_reports_its_step_when_a_worker_joins(worker):
     a, b = worker("a"), worker("b")
     view = a.begin(epoch(0, "a"))
@@ -135,6 +140,7 @@ def test_events_are_numbered_and_the_end_of_the_run_is_reported(worker):
     assert json.loads(worker.store.get("event/1")) == {"stall": 1.0}
 
 
+@pytest.mark.integration
 def test_an_epoch_ends_if_all_members_wait_but_not_while_one_computes(worker):
     a, b = worker("a"), worker("b")
     view = a.begin(epoch(0, "a", "b"), stall_timeout=5.0)
@@ -147,6 +153,7 @@ def test_an_epoch_ends_if_all_members_wait_but_not_while_one_computes(worker):
     assert view.ended == "all members have waited for one another for 6 s: the network between them has failed"
 
 
+@pytest.mark.integration
 def test_connections_are_tested_again_and_again_if_all_members_wait(worker):
     a, b, tested = worker("a"), worker("b"), []
     view = a.begin(epoch(0, "a", "b"))
@@ -183,6 +190,7 @@ def test_a_store_that_stops_to_reply_ends_the_epoch():
     assert view.ended == "the coordinator can't be reached"
 
 
+@pytest.mark.integration
 def test_a_newcomer_interrupts_the_members_only_when_it_can_join():
     store, ready = HashStore(), threading.Event()
     detector = FailureDetector(store, "new", requests_to_join=ready.is_set)
@@ -200,6 +208,7 @@ def test_a_newcomer_interrupts_the_members_only_when_it_can_join():
         detector.close()
 
 
+@pytest.mark.integration
 def test_the_others_continue_without_a_member_whose_call_does_not_end_when_aborted():
     pytest.importorskip("torchft")
     coordinator = Coordinator("127.0.0.1", minimum=1)

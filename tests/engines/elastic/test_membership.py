@@ -64,6 +64,7 @@ def complete_rendezvous(*members: Membership, step: int) -> list[Epoch]:
     raise AssertionError(f"not all members joined: {epochs}")
 
 
+@pytest.mark.integration
 def test_all_members_get_the_same_epoch_with_ranks_by_seniority(member):
     writer, joiner, first = member(batch=7), member(writes=False), member()
     epochs = complete_rendezvous(writer, joiner, first, step=5)
@@ -80,6 +81,7 @@ def test_all_members_get_the_same_epoch_with_ranks_by_seniority(member):
     assert again[0].stamp > epochs[0].stamp
 
 
+@pytest.mark.integration
 def test_a_member_without_heartbeats_is_excluded_after_the_timeout(member):
     members = [member() for _ in range(3)]
     before = rendezvous(*members)
@@ -91,6 +93,7 @@ def test_a_member_without_heartbeats_is_excluded_after_the_timeout(member):
     assert after[0].number > before[0].number
 
 
+@pytest.mark.integration
 def test_a_rendezvous_waits_for_a_live_member(member):
     members = [member() for _ in range(3)]
     rendezvous(*members)
@@ -100,12 +103,14 @@ def test_a_rendezvous_waits_for_a_live_member(member):
     late.join()
 
 
+@pytest.mark.integration
 def test_fewer_than_the_quorum_do_not_continue(member):
     (error,) = rendezvous(member(), patience=1.5)
     assert isinstance(error, QuorumLost)
     assert "there were fewer than 2 workers, the minimum of this run" in str(error)
 
 
+@pytest.mark.integration
 def test_a_lease_ends_before_the_lighthouse_counts_the_member_as_failed(coordinator, member):
     assert LEASE < FAILURE_TIMEOUT
     lone = member()
@@ -128,6 +133,7 @@ def test_a_coordinator_that_has_ended_is_named():
         connect(address)
 
 
+@pytest.mark.integration
 def test_a_lost_dns_query_does_not_make_the_coordinator_unreachable(coordinator, monkeypatch):
     def open_store_late(*arguments, **settings):
         time.sleep(5)  # the default `timeout` of resolv.conf(5)

@@ -84,6 +84,7 @@ def require_exact(run: Path, result: dict[str, Any]) -> None:
     assert int((used > 0).sum()) == result["samples"]
 
 
+@pytest.mark.slow
 def test_each_sample_is_used_once_though_workers_fail_and_join(tmp_path):
     recipe, run = recipe_in(tmp_path, 120), tmp_path / "run"
     variables = SLOW | {"HASHES": tmp_path / "hashes"}
@@ -110,6 +111,7 @@ def test_each_sample_is_used_once_though_workers_fail_and_join(tmp_path):
     assert (run / "report.html").exists()
 
 
+@pytest.mark.slow
 def test_a_reduce_scatter_connects_again_when_a_worker_joins(tmp_path):
     recipe, run = recipe_in(tmp_path, 100, "streaming_sgd"), tmp_path / "run"
     recipe.write_text(
@@ -124,6 +126,7 @@ def test_a_reduce_scatter_connects_again_when_a_worker_joins(tmp_path):
     assert "joined; 3 workers continue" in err
 
 
+@pytest.mark.slow
 def test_a_run_stops_without_a_quorum_or_coordinator_and_resumes_with_fewer_workers(tmp_path):
     recipe, run = recipe_in(tmp_path, 60, "synchronous_sgd", patience=2.5), tmp_path / "run"
     with started("run", recipe, "--workers", 2, "--elastic", "--out", run, **SLOW) as process:
@@ -153,6 +156,7 @@ def test_a_run_stops_without_a_quorum_or_coordinator_and_resumes_with_fewer_work
     require_exact(run, result(out))
 
 
+@pytest.mark.slow
 def test_gossip_continues_when_a_worker_is_suspended_and_resumed(tmp_path):
     recipe, run, fast = recipe_in(tmp_path, 800, "gossip"), tmp_path / "run", tmp_path / "fast"
     variables = SLOW | {"FAST": fast}  # the worker must be back before the end, however busy this machine is
@@ -346,6 +350,7 @@ def test_a_worker_that_joins_a_finished_run_does_not_restart_it():
     coordinator.close()
 
 
+@pytest.mark.slow
 def test_a_worker_keeps_the_run_if_the_first_machine_is_lost_and_spares_a_foreign_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     recipe, run = recipe_in(tmp_path, 800, "synchronous_sgd"), tmp_path / "run"

@@ -49,6 +49,7 @@ def stop_at(last):
     return stop
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "privacy"),
     [

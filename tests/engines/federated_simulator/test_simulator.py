@@ -33,6 +33,7 @@ from tests.engines.federated_simulator.simulations import (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.parametrize("coded", [False, True])
 def test_a_resumed_run_equals_the_undisturbed_one_bitwise(name, coded, tmp_path):
@@ -64,6 +65,7 @@ def test_a_resumed_run_equals_the_undisturbed_one_bitwise(name, coded, tmp_path)
         assert read_rounds(tmp_path / "rounds") == lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 @pytest.mark.usefixtures("shared_tensors")
 def test_clients_write_to_nothing_that_they_received(name):

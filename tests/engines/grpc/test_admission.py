@@ -52,6 +52,7 @@ noise_multiplier = 1.0
     return parse(text, "recipe", Path())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("server", "client", "problem"),
     [
@@ -78,6 +79,7 @@ def test_client_limits_may_be_stricter_than_the_recipe_but_not_looser(server, cl
     assert found is None if problem is None else found.endswith(problem)
 
 
+@pytest.mark.integration
 def test_a_stricter_client_of_another_version_is_compared_as_before():
     facts = {
         name: each
@@ -96,6 +98,7 @@ def test_a_client_that_protects_running_statistics_in_another_way_is_rejected():
     assert recipe_problem(new, {}, {}) is None  # the run is over
 
 
+@pytest.mark.integration
 def test_each_client_decides_whether_to_leave_out_damaged_samples():
     recipe = recipe_of()
     table = {**recipe.tables["task"], "skip": True}

@@ -98,7 +98,7 @@ def require_charged(found, disk):
     assert {key: len(versions) for key, versions in found.items()} == dict.fromkeys(found, 1)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "points"),
     [

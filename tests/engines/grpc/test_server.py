@@ -50,6 +50,7 @@ def simulated(tmp_path_factory: pytest.TempPathFactory) -> dict:
     return runs.simulate(recipe(), 3, tmp_path_factory.mktemp("simulated") / "run")
 
 
+@pytest.mark.integration
 def test_equals_the_simulation_bitwise(tmp_path, identities, simulated):
     async def main() -> None:
         async with lab(tmp_path, recipe(), identities) as it:
@@ -156,6 +157,7 @@ async def bad_numbers(client, request):
     return "-1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "reason"),
     [
@@ -193,6 +195,7 @@ def test_an_invalid_reply_is_attributed_to_its_client_and_the_round_continues(tm
     assert act in (nan, bad_numbers) or reason in ended
 
 
+@pytest.mark.integration
 def test_a_client_that_never_replies_delays_a_round_until_the_timeout_only(tmp_path, identities):
     async def main() -> None:
         chosen = recipe(rounds="rounds = 1", stall="answer = 1.5\nstall = 1.0")
@@ -206,6 +209,7 @@ def test_a_client_that_never_replies_delays_a_round_until_the_timeout_only(tmp_p
     assert line["gone"] == [{"client": 2, "why": "it has not replied within 1.5 seconds", "hostile": False}]
 
 
+@pytest.mark.integration
 def test_a_client_is_excluded_for_good_after_three_protocol_violations(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(gathering="gathering = 2.0"), identities) as it:
@@ -227,6 +231,7 @@ def test_a_client_is_excluded_for_good_after_three_protocol_violations(tmp_path,
     assert {each["client"] for each in rounds(tmp_path / "run")[0]["refused"]} == {2}
 
 
+@pytest.mark.slow
 def test_revoked_and_foreign_certificates_are_rejected(tmp_path):
     own, foreign = create_identities(tmp_path, 4), create_identities(tmp_path / "foreign", 1)
     provisioning.revoke(own, "c3")
@@ -245,6 +250,7 @@ def test_revoked_and_foreign_certificates_are_rejected(tmp_path):
     assert rounds(tmp_path / "run")[0]["accepted"] == [0, 1, 2]
 
 
+@pytest.mark.integration
 def test_clients_try_again_while_the_list_of_clients_is_damaged(tmp_path):
     own = create_identities(tmp_path, 3)
     whole = (own / "federation.json").read_bytes()
@@ -262,6 +268,7 @@ def test_clients_try_again_while_the_list_of_clients_is_damaged(tmp_path):
     assert rounds(tmp_path / "run")[0]["accepted"] == [0, 1, 2]
 
 
+@pytest.mark.integration
 def test_a_client_with_another_recipe_is_rejected_with_the_names_of_the_settings_that_differ(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1"), identities) as it:
@@ -276,6 +283,7 @@ def test_a_client_with_another_recipe_is_rejected_with_the_names_of_the_settings
     run(main)
 
 
+@pytest.mark.integration
 def test_of_two_connections_with_one_certificate_the_later_one_stays(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1"), identities) as it, ScriptedClient(it, 0) as client:
@@ -289,6 +297,7 @@ def test_of_two_connections_with_one_certificate_the_later_one_stays(tmp_path, i
     run(main)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("knows", [True, False])
 def test_another_process_of_a_client_takes_over_while_a_reply_is_stored(tmp_path, identities, monkeypatch, knows):
     """Whether it knows that reply or not, the request is neither lost nor replied to twice."""
@@ -326,6 +335,7 @@ def test_another_process_of_a_client_takes_over_while_a_reply_is_stored(tmp_path
     assert stored == [bytes(4 * D)]  # the first process's reply
 
 
+@pytest.mark.integration
 def test_a_client_that_reconnects_sends_only_the_rest_of_its_reply(tmp_path, identities):
     async def main() -> None:
         chosen = recipe(rounds="rounds = 1", absence="absence = 20.0")
@@ -353,6 +363,7 @@ def test_a_client_that_reconnects_sends_only_the_rest_of_its_reply(tmp_path, ide
     assert rounds(tmp_path / "run")[0]["accepted"] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_run_stops_when_all_clients_have_disconnected_and_can_be_resumed(
     tmp_path, identities, simulated, monkeypatch
 ):
@@ -379,6 +390,7 @@ def test_a_run_stops_when_all_clients_have_disconnected_and_can_be_resumed(
     run(resume)
 
 
+@pytest.mark.slow
 def test_a_run_that_is_stopped_and_resumed_equals_the_simulation(tmp_path, identities, simulated):
     async def stop() -> None:
         async with lab(tmp_path, recipe(), identities) as it:
@@ -400,7 +412,7 @@ def test_a_run_that_is_stopped_and_resumed_equals_the_simulation(tmp_path, ident
     run(resume)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_an_empty_server_and_an_empty_client_replace_no_progress(tmp_path, identities, simulated):
     async def begin() -> str:
         async with lab(tmp_path, recipe(), identities) as it:
@@ -424,6 +436,7 @@ def test_an_empty_server_and_an_empty_client_replace_no_progress(tmp_path, ident
     run(finish)
 
 
+@pytest.mark.integration
 def test_a_folder_with_a_run_of_another_recipe_is_refused(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1"), identities) as it:
@@ -435,6 +448,7 @@ def test_a_folder_with_a_run_of_another_recipe_is_refused(tmp_path, identities):
     run(main)
 
 
+@pytest.mark.integration
 def test_nobody_waits_for_clients_that_were_rejected_or_have_ended(tmp_path, identities, monkeypatch):
     monkeypatch.setattr(grpc_engine, "_MISSED_SECONDS", 0.2)
 

@@ -61,6 +61,7 @@ def excluded(where: Path) -> bool:
         return False
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_excluded_client_stays_excluded_if_the_server_is_killed_in_the_same_round(tmp_path):
     identities, where = create_identities(tmp_path, 3), tmp_path / "run"

@@ -92,6 +92,7 @@ def require_simulated_sum(tmp_path: Path, recipe: Recipe) -> None:
     assert result["parameters_sha256"] == runs.simulate(recipe, 3, tmp_path / "simulated")["parameters_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_no_update_is_lost_or_used_twice_when_server_and_clients_are_killed(tmp_path):
     rounds = killed(tmp_path, chosen)
@@ -101,6 +102,7 @@ def test_no_update_is_lost_or_used_twice_when_server_and_clients_are_killed(tmp_
     assert [(line["asked"], line["accepted"]) for line in rounds] == [([0, 1, 2], [0, 1, 2])] * ROUNDS
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("protocol", ["key_holders", "pairwise"])
 def test_the_sum_of_protected_updates_is_right_when_server_and_clients_are_killed(tmp_path, protocol):
@@ -115,6 +117,7 @@ def test_the_sum_of_protected_updates_is_right_when_server_and_clients_are_kille
         require_simulated_sum(longer, recipe())
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_asynchronous_server_fills_every_buffer_once_when_it_is_killed(tmp_path):
     rounds = killed(tmp_path, asynchronous)

@@ -42,6 +42,7 @@ def run_over_network(tmp_path: Path, identities: Path, chosen: Recipe) -> dict:
     return json.loads((tmp_path / "run" / "run.json").read_text())
 
 
+@pytest.mark.integration
 def test_asynchronous_clients_fill_every_buffer(tmp_path, identities):
     chosen = changed(
         ('name = "federated"', 'name = "fed_buff"'), ("cohort = 3\nquorum = 2", "concurrency = 3\nbuffer = 2")
@@ -55,6 +56,7 @@ def test_asynchronous_clients_fill_every_buffer(tmp_path, identities):
     assert facts["comparison"]["federated"]["clients"] == len(accepted)
 
 
+@pytest.mark.slow
 def test_late_replies_are_added_to_later_rounds(tmp_path, identities):
     chosen = changed(
         ("rounds = 3", 'rounds = 30\ndeadline = "0.01 s"\nlate = "buffer"\nmax_staleness = 30'),
@@ -68,6 +70,7 @@ def test_late_replies_are_added_to_later_rounds(tmp_path, identities):
     assert sum(len(line["accepted"]) for line in lines) <= sum(len(line["asked"]) for line in lines)
 
 
+@pytest.mark.slow
 def test_local_only_clients_exchange_no_tensors_and_evaluate_as_in_the_simulator(tmp_path, identities):
     pairs = (
         ("[optimizer]", '[algorithm]\nname = "local_only"\n[optimizer]'),
@@ -83,6 +86,7 @@ def test_local_only_clients_exchange_no_tensors_and_evaluate_as_in_the_simulator
         assert facts["comparison"][kind] == simulated["comparison"][kind]
 
 
+@pytest.mark.integration
 def test_a_client_that_was_disconnected_at_the_end_is_informed_by_a_restarted_server(tmp_path, identities, monkeypatch):
     monkeypatch.setattr(grpc_engine, "_RECONNECT_SECONDS", 0.2)
     chosen = recipe(absence="absence = 0.1", cohort="cohort = 3")
@@ -114,6 +118,7 @@ def test_a_client_that_was_disconnected_at_the_end_is_informed_by_a_restarted_se
     assert not ports  # all clients are informed
 
 
+@pytest.mark.slow
 def test_secure_aggregation_logs_no_dropped_messages(tmp_path, identities):
     async def main() -> None:
         chosen = parse(f"{RECIPE}\n[privacy]\nsecure_aggregation = true\n", "federation", Path())
@@ -124,6 +129,7 @@ def test_secure_aggregation_logs_no_dropped_messages(tmp_path, identities):
     run(main)
 
 
+@pytest.mark.integration
 def test_a_run_that_is_stopped_is_recorded_as_stopped(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1000"), identities) as it:
@@ -141,6 +147,7 @@ def test_a_run_that_is_stopped_is_recorded_as_stopped(tmp_path, identities):
     assert (facts["status"], facts["error"]) == ("stopped", "an operator has stopped the server")
 
 
+@pytest.mark.integration
 def test_the_server_logs_that_it_ignores_availability(tmp_path, identities):
     async def main() -> None:
         chosen = changed(("[record]", '[availability]\nname = "always"\n[record]'))
@@ -150,6 +157,7 @@ def test_the_server_logs_that_it_ignores_availability(tmp_path, identities):
     run(main)
 
 
+@pytest.mark.integration
 def test_clients_keep_reconnecting_when_the_server_is_interrupted(tmp_path, identities):
     async def main() -> None:
         async with lab(tmp_path, recipe(rounds="rounds = 1000"), identities) as it:

@@ -45,6 +45,7 @@ def test_requests_of_one_round_may_differ_in_their_numbers_and_share_their_tenso
     run(main)
 
 
+@pytest.mark.integration
 def test_a_busy_client_keeps_its_request_until_it_is_released(tmp_path, identities):
     async def act(server):
         await connected(server, 0)
@@ -167,6 +168,7 @@ def test_a_client_that_reconnects_before_its_request_is_repeated_has_not_failed(
     run(main)
 
 
+@pytest.mark.integration
 def test_a_dropped_request_is_sent_again_when_the_program_repeats_it(tmp_path, identities):
     """Both have the same id, and the client was informed that the first one is dropped."""
 
@@ -243,6 +245,7 @@ def test_a_client_that_failed_is_sent_the_same_request_again(tmp_path, identitie
     run(main)
 
 
+@pytest.mark.integration
 def test_waiting_for_a_reply_ends_by_its_timeout_or_when_none_is_expected(tmp_path, identities):
     async def act(server):
         assert await server.reply() is None

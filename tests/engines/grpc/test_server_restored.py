@@ -13,6 +13,7 @@ from tests.engines.federation_lab import create_identities
 from tests.engines.grpc.federation_processes import PROCESSES, ROUNDS, chosen, join, lines, serve
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_clients_repeat_the_rounds_that_a_restored_server_has_lost(tmp_path):
     identities, where, backup = create_identities(tmp_path, 3), tmp_path / "run", tmp_path / "backup"

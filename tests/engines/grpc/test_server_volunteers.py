@@ -31,6 +31,7 @@ CHOSEN = parse(
 )
 
 
+@pytest.mark.slow
 def test_all_replies_are_genuine_and_a_resumed_server_continues_with_the_same_clients(tmp_path, monkeypatch):
     monkeypatch.setattr(grpc_engine, "_RECONNECT_SECONDS", 0.3)
     identities = create_identities(tmp_path, 3)
@@ -62,6 +63,7 @@ def test_all_replies_are_genuine_and_a_resumed_server_continues_with_the_same_cl
     assert metrics[-1]["train_loss"] < metrics[0]["train_loss"]
 
 
+@pytest.mark.integration
 def test_both_connections_of_a_forger_are_excluded_at_once(tmp_path):
     forged = parse(
         f'{CHOSEN.to_toml()}\n[attack]\nname = "sign_flip"\n[adversary]\nf = 1\nknowledge = "own"\n',

@@ -17,6 +17,7 @@ def identities(tmp_path_factory):
     return create_identities(tmp_path_factory.mktemp("identities"), 3)
 
 
+@pytest.mark.integration
 def test_a_frozen_client_is_waited_for_as_long_as_keepalive_and_absence_say(tmp_path, identities):
     async def act(server):
         await connected(server, 0)
@@ -37,6 +38,7 @@ def test_a_frozen_client_is_waited_for_as_long_as_keepalive_and_absence_say(tmp_
     run(main)
 
 
+@pytest.mark.integration
 def test_client_heartbeat_interval_may_exceed_the_server_keepalive(tmp_path, identities):
     async def act(server):
         await connected(server, 0)

@@ -43,6 +43,7 @@ def pretend(folder: Path, monkeypatch: pytest.MonkeyPatch, script: str) -> None:
     monkeypatch.setenv("PATH", f"{folder}{os.pathsep}{os.environ['PATH']}")
 
 
+@pytest.mark.integration
 @pytest.mark.engine_run
 def test_a_run_on_several_machines_has_the_result_of_a_simulated_one(tmp_path, monkeypatch):
     pretend(tmp_path, monkeypatch, 'exec sh -c "$2"')
@@ -62,6 +63,7 @@ SEPARATE = 'printf "Welcome"; XDG_STATE_HOME="$XDG_STATE_HOME/$1 \'s" exec sh -c
 """Each machine has a folder of its own."""
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("without_reports")
 def test_a_run_survives_the_loss_of_the_machine_that_started_it(tmp_path, monkeypatch):
@@ -88,6 +90,7 @@ def test_a_run_survives_the_loss_of_the_machine_that_started_it(tmp_path, monkey
     assert list((tmp_path / "state").glob("*/quorate/hosts/*")) == []
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("without_reports")
 def test_a_stopped_run_continues_on_this_machine_with_the_state_of_all_workers(tmp_path, monkeypatch):
@@ -138,6 +141,7 @@ def test_a_file_that_arrives_incomplete_replaces_nothing(tmp_path, monkeypatch):
     assert {each.name: each.read_text() for each in (tmp_path / "run").iterdir()} == {"model": "before"}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("script", "says"),
     [
@@ -216,6 +220,7 @@ def test_host_list_needs_two_valid_names(names):
         pass
 
 
+@pytest.mark.integration
 def test_remote_probe_imports_neither_torch_nor_numpy():
     script = "import sys, quorate.engines.hosts.remote; print('torch' in sys.modules or 'numpy' in sys.modules)"
     found = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)

@@ -9,6 +9,7 @@ from torch.nn import functional
 from quorate.engines.local_training.losses import BatchedLoss, StepLosses
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("loss", [functional.cross_entropy, lambda output, y: functional.cross_entropy(output, y) * 2])
 @given(sizes=st.lists(st.lists(st.integers(1, 4), min_size=0, max_size=3), min_size=1, max_size=4), data=st.data())
 @settings(max_examples=25, deadline=None)

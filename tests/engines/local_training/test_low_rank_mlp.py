@@ -42,6 +42,7 @@ def trained(made: Training, sizes: list[int], batch: int, *trainable: str) -> li
     return found
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("trainable", [(), ("weight",), ("bias",), ("0.weight", "4.bias")])
 @given(sizes=st.lists(st.integers(1, 12), min_size=1, max_size=4), batch=st.integers(1, 5))
 @settings(max_examples=10, deadline=None)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -8,6 +9,7 @@ from quorate.engines.local_training.matmul import add_product, linear
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(
     k=st.integers(1, 90),
     o=st.integers(1, 300),

@@ -43,6 +43,7 @@ def has_ended(process: int, seconds: float = 10.0) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS_AND_SIZES)
 def test_one_process_and_two_have_the_same_bits_and_no_process_is_left(name):
     made = training(name, torch.float32)
@@ -59,6 +60,7 @@ def test_one_process_and_two_have_the_same_bits_and_no_process_is_left(name):
     assert same(alone, together(works))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGTERM])
 def test_the_work_of_a_killed_process_is_repeated_and_recorded(stop):
     made = training("cnn", torch.float32)
@@ -76,6 +78,7 @@ def test_the_work_of_a_killed_process_is_repeated_and_recorded(stop):
     together.close()
 
 
+@pytest.mark.integration
 def test_a_process_that_hangs_is_ended(monkeypatch):
     monkeypatch.setattr("quorate.engines.local_training.process_pool._TIMEOUT", 0.5)
     monkeypatch.setattr("quorate.engines.local_training.process_pool._GRACE", 0.5)
@@ -88,6 +91,7 @@ def test_a_process_that_hangs_is_ended(monkeypatch):
     assert has_ended(other)
 
 
+@pytest.mark.integration
 def test_a_loss_that_is_not_finite_is_the_error_of_its_client_only():
     made = training("cnn", torch.float32)
     works = planned(made, [12] * 4, factor=1.0)
@@ -117,6 +121,7 @@ def test_a_loss_that_can_not_be_pickled_leaves_the_work_to_one_process():
     assert "no further process could be started" in together.lost[0]
 
 
+@pytest.mark.slow
 def test_a_process_ends_with_the_one_that_started_it():
     program = (
         "import os, signal, torch;"

@@ -35,6 +35,7 @@ def assert_near(got: list[object], wanted: list[Trained], tolerance: float) -> N
         assert (slow.parameters - each.parameters).norm() <= tolerance * slow.parameters.norm()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", MODELS)
 @pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float64, 1e-10), (torch.float32, 1e-5)])
 @pytest.mark.parametrize("sizes", [[12] * 5, [1, 9, 4, 0, 17], [30]])
@@ -45,6 +46,7 @@ def test_clients_side_by_side_agree_with_sequential_computation(name, dtype, tol
     assert together.reasons == {}
 
 
+@pytest.mark.slow
 @given(
     name=st.sampled_from(sorted(MODELS)),
     sizes=st.lists(st.integers(0, 20), min_size=1, max_size=6),
@@ -99,6 +101,7 @@ def squared(output: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
     return (output - functional.one_hot(y, 3)).square().mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows", [4, 9, 30, 200])
 @pytest.mark.parametrize("trainable", [None, (slice(0, 130 * 520),), (slice(130 * 520, 130 * 521),)])
 def test_windows_of_any_length_agree_with_sequential_computation(rows, trainable, monkeypatch):

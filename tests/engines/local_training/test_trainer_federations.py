@@ -26,6 +26,7 @@ from tests.tiny import training as made_ready
 SGD = Optimizer("sgd", {"lr": 0.2})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", [FedAvg(), FedProx(mu=0.1), Scaffold(), FedNova(), Ditto()])
 @pytest.mark.parametrize("name", ["wide", "large"])
 @pytest.mark.parametrize("codec", [Identity(), ErrorFeedback(TopK(0.2))])

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from torch.distributed import HashStore
 
 from quorate.core.errors import RunError
@@ -24,6 +25,7 @@ def errors(size: int, timeout: float = 60.0, present: int | None = None) -> list
         return list(threads.map(test, range(present or size)))
 
 
+@pytest.mark.integration
 def test_two_ranks_that_cannot_connect_are_named_on_all(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     assert errors(3) == ["", "", ""]
@@ -40,6 +42,7 @@ def test_two_ranks_that_cannot_connect_are_named_on_all(monkeypatch):
     assert "hint: allow TCP connections between these machines" in first
 
 
+@pytest.mark.integration
 def test_a_rank_that_does_not_come_is_named(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     assert errors(2, timeout=0.1, present=1) == ["rank 0 (host0): no sign of rank 1 within 0.1 seconds"]

@@ -45,6 +45,7 @@ def assert_equal(one, other):
         assert torch.equal(a, b)
 
 
+@pytest.mark.integration
 @given(message=messages)
 def test_decoding_inverts_encoding(message):
     assert_equal(transferred(message, tuple(map(torch.zeros_like, message))), message)

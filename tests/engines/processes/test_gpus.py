@@ -25,6 +25,7 @@ def results(tmp_path_factory):
     return [json.loads((folder / f"results-{rank}.json").read_text()) for rank in range(3)]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("experiment", [each.__name__ for each in EXPERIMENTS])
 def test_node_operations_pass_between_gpus(experiment, results):

@@ -19,6 +19,7 @@ def results(tmp_path_factory):
     return [json.loads((folder / f"results-{rank}.json").read_text()) for rank in range(SIZE)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("experiment", [each.__name__ for each in EXPERIMENTS])
 def test_group_operations_pass_on_real_workers(experiment, results):
     assert [each[experiment] for each in results] == ["passed"] * SIZE

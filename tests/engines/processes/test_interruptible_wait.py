@@ -16,6 +16,7 @@ def test_it_returns_when_the_call_does_and_raises_its_error():
         wait(lambda: (_ for _ in ()).throw(RuntimeError("broken")).__next__(), pytest.fail)
 
 
+@pytest.mark.integration
 def test_it_ends_while_the_call_blocks_if_the_check_fails():
     blocked, checks = threading.Event(), []
 

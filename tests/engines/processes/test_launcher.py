@@ -43,6 +43,7 @@ DIES = python("os.kill(os.getpid(), signal.SIGKILL)")
 MEMORY = "\nhint: was it short of memory? See `dmesg`"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "message"),
     [
@@ -92,6 +93,7 @@ def test_a_worker_reports_its_error_to_the_launcher(monkeypatch, capsys, tmp_pat
     assert capsys.readouterr().err == "error: a bad sample\nhint: look at it\n"
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_killed_worker_ends_the_run_and_is_named(tmp_path):
     recipe, run = write_task(tmp_path, 120), tmp_path / "run"
@@ -114,6 +116,7 @@ def test_a_killed_worker_ends_the_run_and_is_named(tmp_path):
     assert [line["step"] for line in metrics(run)] == [line["step"] for line in metrics(tmp_path / "whole")]
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_suspended_worker_is_named_with_its_host_its_step_and_the_collective(tmp_path):
     recipe, run = write_task(tmp_path, 200, timeout=6.0), tmp_path / "run"
@@ -130,6 +133,7 @@ def test_a_suspended_worker_is_named_with_its_host_its_step_and_the_collective(t
     assert "; the last one was from step " in err
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("new_interpreters")
 def test_an_error_on_one_rank_is_reported_as_that_ranks(monkeypatch, capfd, tmp_path):

@@ -76,6 +76,7 @@ def test_the_largest_group_is_that_of_a_search_through_all_groups():
         assert largest_group(size, broken) == list(min(complete, key=lambda group: (-len(group), group)))
 
 
+@pytest.mark.integration
 def test_all_members_know_which_connections_fail(make, firewall):
     workers = by_address([make(name) for name in "abc"])
     assert reported(workers, "epoch") == [[], [], []]
@@ -88,6 +89,7 @@ def test_all_members_know_which_connections_fail(make, firewall):
     )
 
 
+@pytest.mark.integration
 def test_a_broken_connection_is_found_while_all_wait(make, firewall):
     low, high = by_address([make(name) for name in "ab"])
     members, reported, told = [low.own, high.own], [], threading.Event()
@@ -103,6 +105,7 @@ def test_a_broken_connection_is_found_while_all_wait(make, firewall):
     assert reported == [str(BrokenLink(high.own, low.own, "timed out"))]
 
 
+@pytest.mark.integration
 def test_members_stop_to_wait_when_the_epoch_ends(make):
     class Ended(Exception): ...
 
@@ -114,11 +117,13 @@ def test_members_stop_to_wait_when_the_epoch_ends(make):
         alone.find_broken_links("epoch", [alone.own, Endpoint("b", "b", "127.0.0.1:1")], end)
 
 
+@pytest.mark.integration
 def test_connections_with_a_worker_of_an_older_release_are_not_tested(make):
     alone = make("a")
     assert alone.find_broken_links("epoch", [alone.own, Endpoint("old", "old", "")], lambda: None) == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("newcomer_connects", [True, False])
 def test_both_sides_know_why_a_newcomer_is_left_out(make, firewall, newcomer_connects):
     logged, told = [], threading.Event()
@@ -140,6 +145,7 @@ def test_both_sides_know_why_a_newcomer_is_left_out(make, firewall, newcomer_con
     ]
 
 
+@pytest.mark.integration
 def test_forged_requests_of_newcomers_have_no_effect(make):
     member, newcomer = by_address([make(name) for name in "ab"])[::-1]  # the member connects
     for forged in ("", "3", "{}", json.dumps({"endpoint": {"name": "x"}, "members": [member.own.name]})):

@@ -66,6 +66,7 @@ def gather(folder, experiment, size, may_leave=()):
     return [each and {key: each[key] for key in ("result", "threads")} for each in found]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.processes
 @pytest.mark.parametrize("size", [2, 3])
@@ -107,6 +108,7 @@ def test_pending_gathers_fail_with_the_name_of_a_failed_peer(tmp_path):
         assert results[rank]["threads"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.processes
 @pytest.mark.parametrize(

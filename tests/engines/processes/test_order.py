@@ -20,6 +20,7 @@ def results(tmp_path_factory):
     return [json.loads((folder / f"results-{rank}.json").read_text()) for rank in range(2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [each.__name__ for each in PROGRAMS])
 def test_messages_may_be_received_in_another_order_than_they_were_sent(program, results):
     assert [each[program] for each in results] == ["equal"] * 2

@@ -28,6 +28,7 @@ tensors = st.tuples(st.sampled_from(DTYPES), shapes, st.integers(0, 10**6)).map(
 messages = st.lists(tensors, min_size=1, max_size=4).map(tuple)
 
 
+@pytest.mark.integration
 @given(message=messages)
 def test_unpack_inverts_pack(message):
     packed, buffer = pack(message), receive_buffer(message)

@@ -35,6 +35,7 @@ def recipe(folder, steps, **program):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("staleness", [0, 2])
 def test_a_failed_worker_ends_only_its_own_connections(tmp_path, staleness):
@@ -53,6 +54,7 @@ def test_a_failed_worker_ends_only_its_own_connections(tmp_path, staleness):
     assert [line["ranks"] for line in read_lines(run / "metrics.jsonl")][-1] < 4
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_failed_server_ends_the_run_and_is_named(tmp_path):
     run = tmp_path / "run"
@@ -94,6 +96,7 @@ def receivers(monkeypatch):
     return made
 
 
+@pytest.mark.integration
 def test_posted_receives_of_many_sizes_take_the_memory_of_a_few_messages(monkeypatch, receivers):
     """All powers of two up to the largest message, up and down, then messages of one length for a while."""
     like, largest = Ragged((torch.empty(0, 2), torch.empty(0, dtype=torch.uint8))), 1 << 20
@@ -164,6 +167,7 @@ def content_of(kind, number):
 KINDS = ["header", "payload", "large", "ragged"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("room", [mailbox.UNEXPECTED_BYTES, 5000, -1])
 def test_messages_are_received_in_any_order_of_their_tags(monkeypatch, room):
     """With room for all of them, for some, and for none: then their payloads stay with the sender."""
@@ -194,6 +198,7 @@ def test_messages_are_received_in_any_order_of_their_tags(monkeypatch, room):
         check()
 
 
+@pytest.mark.integration
 def test_unexpected_send_completes_at_once_if_it_can_be_buffered(monkeypatch):
     many = tuple(torch.full((10_000,), float(i)) for i in range(60))
     with two_workers(monkeypatch) as both:
@@ -204,6 +209,7 @@ def test_unexpected_send_completes_at_once_if_it_can_be_buffered(monkeypatch):
         assert all(map(torch.equal, both[0].mailbox.take(1, 2, many, 30.0)[1], many))
 
 
+@pytest.mark.integration
 def test_after_many_unexpected_messages_no_more_are_read(monkeypatch):
     monkeypatch.setattr(mailbox, "UNEXPECTED_MESSAGES", 5)
     with two_workers(monkeypatch) as (worker, peer):
@@ -231,6 +237,7 @@ def test_a_worker_that_closes_does_not_keep_a_peer_waiting_for_a_receive(monkeyp
         assert time.monotonic() - began < point_to_point._CLOSE_TIMEOUT / 2
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("room", [mailbox.UNEXPECTED_BYTES, -1])
 def test_a_send_that_is_not_awaited_arrives_and_holds_up_no_other(monkeypatch, room):
     monkeypatch.setattr(mailbox, "UNEXPECTED_BYTES", room)
@@ -248,6 +255,7 @@ def test_a_send_that_is_not_awaited_arrives_and_holds_up_no_other(monkeypatch, r
     assert time.monotonic() - began < point_to_point._CLOSE_TIMEOUT / 2
 
 
+@pytest.mark.integration
 def test_a_send_that_is_never_received_names_its_tag(monkeypatch):
     monkeypatch.setattr(mailbox, "RAGGED_BYTES", 1000)
     with (
@@ -257,6 +265,7 @@ def test_a_send_that_is_never_received_names_its_tag(monkeypatch):
         peer.send(0, (torch.zeros(1000),), 4)()
 
 
+@pytest.mark.integration
 def test_a_buffer_is_reused_when_no_tensor_refers_to_it():
     pool = BufferPool()
     first = pool.take(100)
@@ -291,6 +300,7 @@ def test_buffers_of_sizes_without_recent_requests_are_freed():
     assert set(pool._buffers) == {7}
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_service_in_the_background_waits_as_long_as_the_training_continues(tmp_path):
     """Workers of equal speed never get the message that one of them is late, for which both listen."""

@@ -39,6 +39,7 @@ def test_a_host_that_does_not_exist_has_no_interface(monkeypatch):
     assert interface_towards("nowhere") is None
 
 
+@pytest.mark.integration
 def test_missing_ranks_of_a_process_group_are_named():
     with pytest.raises(RunError) as error:
         join(0, 3, HashStore(), "127.0.0.1", "cpu", 1.0)
@@ -53,6 +54,7 @@ def test_a_missing_gpu_is_reported(monkeypatch):
         join(0, 1, HashStore(), "127.0.0.1", "cuda", 1.0)
 
 
+@pytest.mark.integration
 def test_processes_agree_on_an_attempt_though_one_has_restarted_more_often(tmp_path):
     store = FileStore(str(tmp_path / "store"), 3)
 

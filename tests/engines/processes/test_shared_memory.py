@@ -42,6 +42,7 @@ def on_all(memories: list[SharedMemory], call) -> None:
         thread.join()
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=25)
 @given(
     size=st.integers(2, 5),
@@ -89,6 +90,7 @@ def test_a_tensor_that_is_not_contiguous_is_summed_in_its_own_order():
     assert torch.equal(results[0], results[1])
 
 
+@pytest.mark.integration
 def test_memory_is_freed_on_all_ranks_with_its_last_tensor():
     memories = connected(2)
     tensors = [each.zeros(5_000, torch.float32) for each in memories]
@@ -144,6 +146,7 @@ def test_closed_rank_fails_only_later_all_reduces():
     closed(memories[:2])
 
 
+@pytest.mark.integration
 def test_a_sum_that_others_never_start_times_out():
     memories = connected(2, timeout=0.2)
     with pytest.raises(RuntimeError, match="timed out"):
@@ -151,6 +154,7 @@ def test_a_sum_that_others_never_start_times_out():
     closed(memories)
 
 
+@pytest.mark.integration
 def test_buffers_keep_no_files_open():
     memories = connected(3)
     gc.collect()

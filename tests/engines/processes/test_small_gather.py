@@ -10,6 +10,7 @@ import torch.distributed as dist
 from quorate.engines.processes._small_gather import SmallGather
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [3, 4, 7])
 def test_each_rank_gets_all_rows_in_the_order_of_the_ranks(size, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")

@@ -41,6 +41,7 @@ def swap(mesh, leaving, sizes):
     return coming
 
 
+@pytest.mark.integration
 def test_each_rank_gets_its_bytes_in_rounds_of_any_size(pool, create):
     _, meshes = create(4)
     list(pool.map(SocketMesh.connect, meshes))

@@ -192,6 +192,7 @@ PROGRAMS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "settings"), PROGRAMS)
 @pytest.mark.parametrize("size", [1, 4])
 @pytest.mark.parametrize("optimizer", [Optimizer("adam", {"lr": 0.01}), Optimizer("adafactor")])

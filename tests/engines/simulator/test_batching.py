@@ -56,6 +56,7 @@ def one_by_one(made, parameters, sizes):
     return [made.gradient(parameters[rank], made.batch(rank, 0, size)) for rank, size in enumerate(sizes)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("build", "shape"), MODELS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("shared", [True, False])
@@ -69,6 +70,7 @@ def test_one_pass_agrees_with_sequential_computation(build, shape, dtype, shared
     assert_near(got, one_by_one(made, parameters, sizes), dtype)
 
 
+@pytest.mark.integration
 @given(seed=st.integers(0, 99), sizes=st.lists(st.integers(1, 10), min_size=WORKERS, max_size=WORKERS))
 @settings(deadline=None, max_examples=15)
 def test_one_pass_agrees_for_any_sizes(seed, sizes):
@@ -86,6 +88,7 @@ def test_many_workers_are_divided_into_chunks(build, shape, monkeypatch):
     assert_near(gradients(made, parameters, sizes, exact=False)[0], whole, torch.float64)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("build", "shape"), MODELS)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_exact_batching_gives_the_bits_of_sequential_computation(build, shape, dtype):
@@ -209,6 +212,7 @@ SETTINGS = [
 ]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("name", "settings"), [(name, {}) for name in sorted(torch_optimizers())] + SETTINGS)
 @pytest.mark.parametrize("at_once", [1 << 22, 100])
 def test_batched_optimizer_updates_equal_sequential_ones_bitwise(name, settings, at_once, monkeypatch):
@@ -232,6 +236,7 @@ def test_batched_optimizer_updates_equal_sequential_ones_bitwise(name, settings,
         assert all(torch.equal(state[key], slow_state[key]) for key in state)
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 70), n=st.integers(2, 6), seed=st.integers(0, 999))
 @settings(deadline=None, max_examples=25)
 @pytest.mark.parametrize("name", ["sgd", "adam", "adagrad"])

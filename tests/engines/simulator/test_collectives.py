@@ -45,6 +45,7 @@ def slow_ring_sum(rows: list[torch.Tensor]) -> list[float]:
     return result
 
 
+@pytest.mark.integration
 @given(n=st.integers(3, RING), d=st.integers(1, 200), seed=st.integers(0, 999))
 @settings(deadline=None, max_examples=30)
 def test_ring_sum_equals_a_plain_loop_over_chunks(n, d, seed):

@@ -159,6 +159,7 @@ def test_a_collective_waits_until_a_partition_heals():
     assert found == pytest.approx([each + 3.0 for each in undisturbed])
 
 
+@pytest.mark.slow
 @given(
     name=st.sampled_from(["synchronous_sgd", "local_sgd", "gossip", "parameter_server"]),
     cuts=st.lists(
@@ -333,6 +334,7 @@ def test_joining_workers_require_membership_epochs():
 SERVER = {"servers": 1, "colocated": False}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("staleness", [0, 2, inf])
 @pytest.mark.parametrize("kind", ["crash", "cut"])
 def test_a_server_continues_without_a_worker(staleness, kind):
@@ -365,6 +367,7 @@ def by_hand(first, rest):
     return parameters
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("time", "rounds"), [(0.22, 1), (0.33, 2)])
 def test_a_server_s_result_is_that_of_the_updates_that_it_received(time, rounds):
     """Rounds of all workers, and then of the others; in the second case the update arrived, and the reply was lost."""
@@ -388,6 +391,7 @@ SURVIVING = {
 }
 
 
+@pytest.mark.slow
 @given(
     name=st.sampled_from(sorted(SURVIVING)),
     crashes=st.dictionaries(st.integers(1, 3), st.integers(0, 25), min_size=1, max_size=3),

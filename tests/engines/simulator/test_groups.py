@@ -20,6 +20,7 @@ def group_of(node):
     return node.among(next(ranks for ranks in GROUPS if node.rank in ranks))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check_aliasing", [False, True])
 @pytest.mark.parametrize(("size", "dimensions"), [(4, (ROWS, COLUMNS)), (5, (THREE_OF_FIVE,))])
 @pytest.mark.usefixtures("shared_tensors")

@@ -93,6 +93,7 @@ def schedules(draw):
     return events
 
 
+@pytest.mark.slow
 @given(events=schedules())
 @settings(deadline=None, max_examples=40)
 def test_each_sample_is_used_once_through_all_membership_changes(events):
@@ -106,6 +107,7 @@ def test_each_sample_is_used_once_through_all_membership_changes(events):
     assert sorted(training.cursor.order(0)[:samples].tolist()) == used.nonzero()[:, 0].tolist()
 
 
+@pytest.mark.slow
 @given(events=schedules())
 @settings(deadline=None, max_examples=20)
 def test_the_result_is_that_of_a_plain_loop_over_the_same_batches(events):
@@ -113,6 +115,7 @@ def test_the_result_is_that_of_a_plain_loop_over_the_same_batches(events):
     assert torch.allclose(found, by_hand(memory, training), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 @given(events=schedules())
 @settings(deadline=None, max_examples=8)
@@ -130,6 +133,7 @@ def test_every_program_continues_and_repeats_to_the_bit(name, events):
         assert before.step <= after.step
 
 
+@pytest.mark.slow
 @given(events=schedules())
 @settings(deadline=None, max_examples=15)
 def test_no_worker_s_seconds_are_counted_twice(events):
@@ -187,6 +191,7 @@ def test_a_member_that_lags_behind_copies_the_newest_state():
     assert {rank for rank, step in memory.commits[1] if step == after.step} == {0, 1, 2}  # committed in the new epoch
 
 
+@pytest.mark.integration
 def test_rank_0_may_leave_and_rejoin():
     found, memory, _, training = simulated(
         PROGRAMS["synchronous_sgd"], event("crash", 0.3, 0), event("join", 1.0, 0), check_aliasing=True
@@ -223,6 +228,7 @@ def test_a_machine_that_joins_before_the_first_step_may_start_without_the_others
     assert [(each.members, each.step) for each in memory.epochs] == [((0,), 0), ((1,), 0)]
 
 
+@pytest.mark.integration
 def test_a_crash_after_the_end_changes_nothing():
     plain, _, before, _ = simulated(PROGRAMS["local_sgd"])
     found, memory, after, _ = simulated(PROGRAMS["local_sgd"], event("crash", 50.0, 1), event("join", 60.0, 1))

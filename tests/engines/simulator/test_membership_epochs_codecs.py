@@ -37,6 +37,7 @@ def sparse(node, training, _):
     return synchronous_sgd(node, training, Exchange(CODEC), **EACH)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("check_aliasing", [False, True])
 @pytest.mark.usefixtures("shared_tensors")
 def test_members_that_stay_keep_their_residuals_and_new_ones_start_without(check_aliasing, monkeypatch):

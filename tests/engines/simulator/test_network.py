@@ -119,12 +119,14 @@ groups = st.frozensets(st.integers(0, N - 1), min_size=1)
 some_flows = st.lists(pairs | groups | st.none(), min_size=1, max_size=8)
 
 
+@pytest.mark.integration
 @given(flows=some_flows, up=limits, down=limits)
 @settings(deadline=None)
 def test_rates_are_those_of_progressive_filling(flows, up, down):
     assert rates_of(flows, up, down) == pytest.approx(slow_rates(flows, up, down), rel=1e-9)
 
 
+@pytest.mark.integration
 @given(flows=some_flows, up=limits, down=limits)
 @settings(deadline=None)
 def test_no_port_carries_too_much_and_every_flow_has_a_bottleneck(flows, up, down):
@@ -154,12 +156,14 @@ transfers_over_time = st.lists(
 )
 
 
+@pytest.mark.integration
 @given(transfers=transfers_over_time, up=limits, down=limits)
 @settings(deadline=None, max_examples=200)
 def test_ends_are_those_of_progressive_filling_over_time(transfers, up, down):
     assert ends_of(transfers, up, down) == pytest.approx(slow_ends(transfers, up, down), rel=1e-7, abs=1e-9)
 
 
+@pytest.mark.integration
 @given(transfers=st.lists(st.tuples(st.integers(0, 9), st.integers(0, 60), pairs), min_size=1), up=limits, down=limits)
 @settings(deadline=None)
 def test_separate_networks_do_not_influence_each_other(transfers, up, down):
@@ -242,6 +246,7 @@ def test_a_collective_waits_until_no_link_is_cut():
     assert network.next_end(4.0) == 7.0
 
 
+@pytest.mark.integration
 @given(transfers=transfers_over_time, up=limits, down=limits)
 @settings(deadline=None)
 def test_a_partition_of_unused_links_changes_no_bit(transfers, up, down):

@@ -198,6 +198,7 @@ def test_a_collective_starts_with_the_last_rank_at_the_rate_of_the_slowest_link(
     assert simulate(program, 2, cluster) == [11.0, 11.0]
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 9), d=st.integers(1, 9), seed=st.integers(0, 999))
 @settings(deadline=None)
 def test_an_all_reduce_gives_all_ranks_the_same_bits(n, d, seed):
@@ -343,6 +344,7 @@ def test_results_are_in_the_order_of_ranks_and_ends_are_recorded():
     assert (sent.start, sent.end) == (0.5, 3.0)
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(1, 6),
     rate=st.floats(10.0, 1e6),

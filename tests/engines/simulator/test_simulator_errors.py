@@ -35,6 +35,7 @@ async def swap(node):
     await node.send(1 - node.rank, (got,))
 
 
+@pytest.mark.integration
 def test_a_deadlock_names_ranks_and_places():
     place = line_of(swap, "# both wait")
     assert stops(swap) == (
@@ -48,6 +49,7 @@ async def waits_for_an_ended_rank(node):
         await node.recv(0, (ONE,))  # of one that has ended
 
 
+@pytest.mark.integration
 def test_a_deadlock_names_the_ranks_that_have_ended():
     assert stops(waits_for_an_ended_rank) == (
         "deadlock: no message is on its way, and rank 1 waits in recv at"
@@ -59,6 +61,7 @@ async def waits_for_any_rank(node):
     await node.recv(None, (ONE,))  # from any
 
 
+@pytest.mark.integration
 def test_a_deadlock_of_many_is_truncated():
     message = stops(waits_for_any_rank, 20)
     assert message.count("waits in recv at") == 8
@@ -73,6 +76,7 @@ async def skips_a_collective(node):
         await node.all_reduce(ONE.clone())  # collective
 
 
+@pytest.mark.integration
 def test_a_deadlock_in_a_collective_names_the_missing_ranks_and_the_step():
     message, place = stops(skips_a_collective, 4), line_of(skips_a_collective, "# collective")
     assert message == (
@@ -88,6 +92,7 @@ async def deep_deadlock(node):
     await node.spawn(inner())  # parent
 
 
+@pytest.mark.integration
 def test_a_deadlock_in_a_spawned_task_names_both_places():
     message = stops(deep_deadlock, 1)
     assert f"rank 0 waits in spawn at {line_of(deep_deadlock, '# parent')}" in message
@@ -112,6 +117,7 @@ async def other_dtype(node):
 HINT = "\nhint: all ranks must call the same collectives, in the same order, on tensors of equal shape and dtype"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("check_aliasing", [False, True])
 @pytest.mark.usefixtures("shared_tensors")
 def test_collectives_that_differ_name_both_ranks_and_places(check_aliasing):
@@ -144,6 +150,7 @@ async def forgets_a_computation(node):
         node.compute(torch.zeros, 1)  # forgotten
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("program", "rank", "what"), [(forgets_a_send, 0, "send"), (forgets_a_computation, 1, "compute")]
 )
@@ -167,6 +174,7 @@ async def keeps_an_exchange(node):
     return kept is None
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("program", "rank", "mark"), [(forgets_an_exchange, 1, "# dropped"), (keeps_an_exchange, 0, "# kept")]
 )
@@ -189,6 +197,7 @@ async def awaits_a_future(node):
     await Foreign()  # foreign
 
 
+@pytest.mark.integration
 def test_awaiting_a_non_node_object_is_an_error_with_its_location():
     assert stops(awaits_a_future) == (
         f"rank 0 awaits 'a future' at {line_of(awaits_a_future, '# foreign')}, which is not a call to its node\nhint: a"
@@ -200,6 +209,7 @@ async def sleeps(node):
     await asyncio.sleep(0)
 
 
+@pytest.mark.integration
 def test_asyncio_is_refused():
     assert stops(sleeps).endswith("which is not a call to its node\nhint: a program may await nothing else; no asyncio")
 
@@ -212,6 +222,7 @@ async def receives_from_a_missing_rank(node):
     await node.recv(-1, (ONE,))  # missing
 
 
+@pytest.mark.integration
 def test_a_rank_that_does_not_exist_is_named():
     place = line_of(sends_to_a_missing_rank, "# missing")
     assert stops(sends_to_a_missing_rank) == f"rank 0 sends to rank 2 at {place}, but there are 2 ranks"
@@ -227,6 +238,7 @@ async def expects_something_else(node):
         await node.recv(0, (torch.zeros(3, 2), ONE.double()))  # other
 
 
+@pytest.mark.integration
 def test_a_message_of_another_shape_is_named():
     assert stops(expects_something_else) == (
         "rank 1 expected float32[3, 2], float64[1] from rank 0"
@@ -234,6 +246,7 @@ def test_a_message_of_another_shape_is_named():
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rank", [0, 2])
 def test_an_exception_keeps_its_kind_and_gains_rank_and_step(rank):
     async def raises(node):
@@ -249,6 +262,7 @@ def test_an_exception_keeps_its_kind_and_gains_rank_and_step(rank):
     gc.collect()
 
 
+@pytest.mark.integration
 def test_a_user_s_error_gains_rank_and_step():
     async def refuses(node):
         node.commit(1, 0.0, {}, {})
@@ -257,6 +271,7 @@ def test_a_user_s_error_gains_rank_and_step():
     assert stops(refuses) == "rank 0, step 2: too slow\nhint: go faster"
 
 
+@pytest.mark.integration
 def test_a_failing_computation_names_its_rank():
     def fails(rank):
         if rank == 1:
@@ -268,6 +283,7 @@ def test_a_failing_computation_names_its_rank():
     assert stops(program, 3) == "rank 1, step 1: no gradient"
 
 
+@pytest.mark.integration
 def test_settings_of_the_interpreter_are_restored():
     before = (sys.get_coroutine_origin_tracking_depth(), warnings.showwarning, list(warnings.filters))
     stops(forgets_a_send)

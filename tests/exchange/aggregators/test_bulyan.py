@@ -33,6 +33,7 @@ def slow_bulyan(updates, f):
     return slow_mean_around_median(updates[selected], len(updates) - 4 * f)
 
 
+@pytest.mark.integration
 @given(f_n=sizes, d=st.integers(2, 5), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=50)
 def test_follows_the_definition(f_n, d, seed):

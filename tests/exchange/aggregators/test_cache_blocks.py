@@ -13,6 +13,7 @@ from tests.threads import on_threads
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(d=st.integers(0, 40), block=st.integers(1, 12), threads=st.integers(1, 5))
 @settings(max_examples=50)
 def test_every_coordinate_is_processed_once(d, block, threads):

@@ -31,6 +31,7 @@ def test_an_excluded_update_does_not_stall_the_filter():
     torch.testing.assert_close(caf(updates, f=4), slow_caf(updates, 4), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.integration
 @given(n=st.integers(3, 12), largest_f=st.integers(0, 4), d=st.integers(2, 6), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=50)
 def test_agrees_with_the_definition(n, largest_f, d, seed):

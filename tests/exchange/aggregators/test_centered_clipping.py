@@ -23,6 +23,7 @@ def slow_centered_clipping(updates, radius, steps, last):
     return v
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(1, 9),
     d=st.integers(1, 5),
@@ -45,6 +46,7 @@ def test_with_a_large_radius_is_the_mean():
     torch.testing.assert_close(centered_clipping(updates, f=0, radius=1e9), updates.mean(dim=0))
 
 
+@pytest.mark.integration
 @given(f=st.integers(1, 4), seed=st.integers(0, 999), radius=st.floats(0.1, 2), far=st.sampled_from([1.0, 1e3, 1e38]))
 def test_converges_near_honest_updates_that_are_equal(f, seed, radius, far):
     """From any starting point, for any forged updates: the worst ones are all equal, as here."""
@@ -73,6 +75,7 @@ def test_updates_that_are_not_finite_have_no_effect():
     torch.testing.assert_close(found, centered_clipping(others, f=0, radius=1.0, last=last))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
 def test_the_same_bits_on_any_number_of_threads(dtype):
     updates, found = randn(5, 3 * BLOCK + 7).to(dtype), []

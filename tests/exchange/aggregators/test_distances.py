@@ -42,6 +42,7 @@ def agree(found, expected, rtol):
     torch.testing.assert_close(found, expected, rtol=rtol, atol=0)
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(1, 9),
     d=st.sampled_from([1, 3, 50, LENGTH + 5]),
@@ -59,6 +60,7 @@ def test_agree_with_the_definition_at_any_magnitude(n, d, seed, size):
     torch.testing.assert_close(found.gram / scale, expected / scale, rtol=0, atol=1e-5)
 
 
+@pytest.mark.integration
 @given(
     sizes=st.lists(st.sampled_from([1e-6, 1e-4, 1e-2, 1.0, 1e4]), min_size=2, max_size=8),
     offset=st.sampled_from([0.0, 1.0, 1e4]),
@@ -116,6 +118,7 @@ def test_gram_matrix_can_be_recentered_on_any_row():
         )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("n", [7, 20, 45])
 @pytest.mark.parametrize("rule", [geometric_median, caf])
 def test_result_is_independent_of_the_thread_count_which_is_restored(n, rule):
@@ -147,6 +150,7 @@ def test_connected_groups_are_the_components_of_the_graph(n, seed):
     assert {tuple(group) for group in connected_groups(close.tolist())} == {group for group in groups if len(group) > 1}
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(1, 9),
     d=st.sampled_from([0, 1, 60_000]),

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -8,6 +9,7 @@ from quorate.exchange.aggregators.dnc import dnc
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(n=st.integers(3, 9), largest_f=st.integers(0, 4), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=25)
 def test_agrees_with_the_definition(n, largest_f, seed):

@@ -18,6 +18,7 @@ def rule(updates, weights=None, *, f):
     return updates[0]
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(1, 6),
     d=st.sampled_from([1, 7, 2 * BLOCK + 3]),

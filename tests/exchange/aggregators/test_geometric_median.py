@@ -27,6 +27,7 @@ def slow_median(updates, steps=3000):
     return y
 
 
+@pytest.mark.slow
 @given(n=st.integers(1, 12), d=st.integers(2, 8), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=30)
 def test_costs_no_more_than_the_result_of_weiszfeld_or_any_update(n, d, seed):
@@ -36,6 +37,7 @@ def test_costs_no_more_than_the_result_of_weiszfeld_or_any_update(n, d, seed):
         assert found <= cost(updates, other) * (1 + 1e-12)
 
 
+@pytest.mark.integration
 @given(
     n=st.integers(2, 12),
     d=st.integers(2, 6),
@@ -56,6 +58,7 @@ def test_is_a_minimum_for_any_arrangement_of_updates(n, d, seed, tight, apart):
     assert pull <= int(there.sum()) + 1e-6 or cost(updates, y) <= cost(updates, slow_median(updates)) * (1 + 1e-11)
 
 
+@pytest.mark.integration
 @given(values=st.lists(st.integers(-50, 50), min_size=1, max_size=9))
 @settings(deadline=None)
 def test_collinear_updates_give_the_ordinary_median(values):

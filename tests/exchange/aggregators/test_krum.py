@@ -13,6 +13,7 @@ from tests.tiny import randn
 sizes = st.integers(0, 3).flatmap(lambda f: st.tuples(st.just(f), st.integers(2 * f + 3, 2 * f + 6)))
 
 
+@pytest.mark.integration
 @given(f_n=sizes, d=st.integers(2, 5), seed=st.integers(0, 9999), more=st.sampled_from([None, 1]))
 @settings(deadline=None)
 def test_agree_with_the_definition(f_n, d, seed, more):

@@ -86,6 +86,7 @@ def test_components_are_discovered():
     assert "mean" in NAMES
 
 
+@pytest.mark.slow
 @law
 def test_the_order_of_workers_does_not_matter(name, n, d, seed, number):
     aggregate, updates, weights = drawn(name, n, d, seed, number)
@@ -94,6 +95,7 @@ def test_the_order_of_workers_does_not_matter(name, n, d, seed, number):
     close(aggregate(updates[order], weights[order]), aggregate(updates, weights))
 
 
+@pytest.mark.slow
 @law
 def test_is_equivariant_under_shifts_and_scales(name, n, d, seed, number):
     aggregate, updates, weights = drawn(name, n, d, seed, number)
@@ -107,6 +109,7 @@ def test_is_equivariant_under_shifts_and_scales(name, n, d, seed, number):
         close(scaled(aggregate, -3)(-3 * updates, along), -3 * aggregate(updates, along))
 
 
+@pytest.mark.slow
 @law
 def test_equal_weights_have_no_effect(name, n, d, seed, number):
     aggregate, updates, _ = drawn(name, n, d, seed, number)
@@ -114,6 +117,7 @@ def test_equal_weights_have_no_effect(name, n, d, seed, number):
         close(aggregate(updates, torch.full((n,), weight, dtype=torch.float64)), aggregate(updates))
 
 
+@pytest.mark.slow
 @law
 def test_keeps_dtype_and_length_and_changes_no_argument(name, n, d, seed, number):
     aggregate, updates, weights = drawn(name, n, d, seed, number)
@@ -126,6 +130,7 @@ def test_keeps_dtype_and_length_and_changes_no_argument(name, n, d, seed, number
         assert torch.equal(given_weights, weights)
 
 
+@pytest.mark.slow
 @law
 def test_of_equal_updates_is_that_update(name, n, d, seed, number):
     aggregate, updates, weights = drawn(name, n, d, seed, number)
@@ -140,6 +145,7 @@ def test_declares_its_visibility_and_name(name):
         assert aggregator_name(aggregate) == name
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 def test_on_a_gpu_everything_stays_there(name, monkeypatch):
     emulated_gpu.install(monkeypatch)

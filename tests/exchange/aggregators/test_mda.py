@@ -24,6 +24,7 @@ def slow_best(updates, f):
     return min(combinations(range(len(updates)), len(updates) - f), key=size)
 
 
+@pytest.mark.integration
 @given(f_n=sizes, d=st.integers(1, 6), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=60)
 def test_equals_enumeration(f_n, d, seed):
@@ -33,6 +34,7 @@ def test_equals_enumeration(f_n, d, seed):
     torch.testing.assert_close(mda(updates, f=f), expected, rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.integration
 @given(f_n=sizes, seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=60)
 def test_has_the_smallest_diameter_where_distances_are_equal(f_n, seed):

@@ -19,6 +19,7 @@ from tests.threads import on_threads
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("n", range(1, 13))
 def test_the_network_sorts(n):
     """By the 0-1 principle (Knuth, volume 3, section 5.3.4, theorem Z), zeros and ones are all that need be tried."""
@@ -29,6 +30,7 @@ def test_the_network_sorts(n):
         assert values == [0] * (n - before) + [1] * before
 
 
+@pytest.mark.integration
 @given(data=st.data(), n=st.integers(1, 40), seed=st.integers(0, 999))
 @settings(max_examples=60)
 def test_requested_ranks_are_those_of_sorting(data, n, seed):
@@ -68,6 +70,7 @@ def test_unneeded_comparators_are_removed():
     assert plan_selection(45, frozenset(), frozenset(range(45))).steps == ()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("n", [5, LANES, LANES + 1])
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 def test_the_same_bits_on_any_number_of_threads_and_with_any_other_coordinates(n, dtype):

@@ -131,6 +131,7 @@ def test_every_rule_is_found_and_has_a_constant_or_a_reason():
     assert set(PRE) <= set(KAPPA_AFTER) | set(UNBOUNDED_AFTER)
 
 
+@pytest.mark.slow
 @pairs
 @few
 @drawn
@@ -153,6 +154,7 @@ def test_is_equivariant_under_shifts_and_scales(name, before, n, largest_f, seed
         close(found / scale, expected, exactness(name))
 
 
+@pytest.mark.integration
 @names
 @few
 @drawn
@@ -166,6 +168,7 @@ def test_the_order_of_workers_does_not_matter(name, n, largest_f, seed, kind):
     close(rule(name, f)(updates[order]), rule(name, f)(updates), exactness(name))
 
 
+@pytest.mark.slow
 @pairs
 @few
 @drawn
@@ -186,6 +189,7 @@ def test_is_f_kappa_robust(name, before, n, largest_f, seed, kind):
         assert (found - mean).square().sum() <= (kappa + 1e-9) * spread * (1 + 1e-6) + 1e-20
 
 
+@pytest.mark.integration
 @pairs
 @few
 @drawn
@@ -204,6 +208,7 @@ def test_f_forged_updates_move_it_by_a_multiple_of_the_honest_diameter(name, bef
     assert (found.double() - true.mean(dim=0)).norm() <= reach
 
 
+@pytest.mark.integration
 @names
 @few
 @drawn
@@ -265,6 +270,7 @@ def test_weights_are_checked_and_ignored(name):
             rule(name, f)(updates, torch.tensor(wrong))
 
 
+@pytest.mark.integration
 @names
 def test_the_same_bits_on_any_number_of_threads(name):
     updates, f, found = randn(7, 2 * BLOCK + 11), allowed(name, 7, 2), []

@@ -27,6 +27,7 @@ def slow_smea(updates, f):
     return min(map(list, chosen), key=lambda rows: float(eigenvalue(updates[rows])))
 
 
+@pytest.mark.integration
 @given(f_n=sizes, d=st.integers(1, 6), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=30)
 def test_equals_enumeration(f_n, d, seed):
@@ -36,6 +37,7 @@ def test_equals_enumeration(f_n, d, seed):
     torch.testing.assert_close(smea(updates, f=f), expected, rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.integration
 @given(f_n=sizes, seed=st.integers(0, 9999), tolerance=st.sampled_from([0.0, 0.05, 1.0]))
 @settings(deadline=None, max_examples=30)
 def test_approximate_search_stays_within_the_tolerance(f_n, seed, tolerance):

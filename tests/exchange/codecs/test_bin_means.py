@@ -15,6 +15,7 @@ from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=20)
 @given(d=st.integers(1, 70), bits=st.integers(2, 4), seed=st.integers(0, 999))
 def test_each_value_is_the_mean_of_the_entries_that_it_stands_for(d, bits, seed):

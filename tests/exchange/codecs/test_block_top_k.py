@@ -12,6 +12,7 @@ from tests.exchange.codecs.sparse import AT, left
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(d=st.integers(0, 3000), block=st.integers(2, 3001), seed=st.integers(0, 99))
 def test_the_largest_entry_of_each_block_is_sent(d, block, seed):
     x, codec = randn(d, seed=seed), BlockTopK(block)

@@ -129,6 +129,7 @@ def test_chain_error_bound_combines_those_of_its_codecs():
     assert Chain(()).bound(100) == 0
 
 
+@pytest.mark.integration
 @given(d=st.integers(0, 60), seed=st.integers(0, 999), ratio=st.floats(0.02, 1))
 def test_quantization_error_of_selected_entries_stays_in_the_residual(d, seed, ratio):
     x = randn(d, seed=seed)

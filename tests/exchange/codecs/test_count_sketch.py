@@ -45,6 +45,7 @@ def slow_sketch(codec, x, shape, rand):
     return table
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 60), seed=st.integers(0, 99), columns=st.sampled_from([2, 8, 32]), rows=st.sampled_from([1, 3]))
 @settings(deadline=None, max_examples=20)
 def test_a_table_adds_each_entry_to_one_cell_of_each_row(d, seed, columns, rows):
@@ -74,6 +75,7 @@ def test_hashes_do_not_depend_on_how_entries_are_cut_into_chunks():
     assert torch.equal(whole, few)
 
 
+@pytest.mark.integration
 def test_cells_and_signs_are_spread_evenly_and_pairs_of_entries_are_independent():
     """Over many streams: 2 of 16 entries share a cell in 1 of 16 cases, with equal signs in half of them."""
     streams, columns = 4000, 16
@@ -109,6 +111,7 @@ def test_heavy_hitters_of_the_sum_are_recovered_even_where_no_worker_has_one():
     torch.testing.assert_close(got[0][0][heavy], updates[0].mean(dim=0)[heavy], rtol=0.1, atol=0.05)
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 4), seed=st.integers(0, 99), weighted=st.booleans(), rows=st.sampled_from([1, 3, 5]))
 @settings(deadline=None, max_examples=20)
 def test_all_workers_get_the_same_bits_and_sketches_hold_the_residual(n, seed, weighted, rows):

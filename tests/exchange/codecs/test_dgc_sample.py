@@ -12,6 +12,7 @@ from tests.exchange.codecs.sparse import AT, are_the_largest, energy, left
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(
     d=st.integers(1, 30_000),
     seed=st.integers(0, 99),

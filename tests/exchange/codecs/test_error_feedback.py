@@ -27,6 +27,7 @@ from tests.exchange.codecs.laws import at
 from tests.tiny import randn, simulate
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 40), seed=st.integers(0, 999), ratio=st.floats(0.05, 1))
 def test_the_largest_of_update_plus_residual_are_sent_and_the_others_are_the_new_residual(d, seed, ratio):
     feedback = ErrorFeedback(TopK(ratio))
@@ -109,12 +110,14 @@ def distance(codec, targets) -> float:
     return max(simulate(program, len(targets)))
 
 
+@pytest.mark.slow
 def test_with_error_feedback_workers_reach_the_common_optimum():
     """Biased signs, one bit per entry, do not reach the optimum; with error feedback they do."""
     targets = torch.tensor([[6.0, -1.0, 0.1], [-2.0, -1.0, 0.3], [-1.0, 5.0, 0.2]])
     assert distance(ErrorFeedback(Sign()), targets) < 0.3 < distance(Sign(), targets)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Qsgd(levels=1), Terngrad()], ids=str)
 def test_workers_with_scaled_error_feedback_come_closer_than_without(codec):
     """QSGD of one level has a bound of 8 for 64 entries, so messages are scaled by 1/9."""
@@ -133,6 +136,7 @@ TOO_MUCH = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", TOO_MUCH, ids=str)
 def test_the_residual_stays_bounded_although_the_codec_errs_by_more_than_the_update(codec):
     """Unscaled, the residual of `qsgd` has 10^4 times the norm of an update after 200 steps, with 1 level 10^14."""

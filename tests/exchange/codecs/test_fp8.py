@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -10,6 +11,7 @@ from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 70), seed=st.integers(0, 999), dtype=st.sampled_from([torch.float32, torch.float64]))
 def test_entries_are_rounded_as_torch_rounds(d, seed, dtype):
     x = randn(d, seed=seed, dtype=dtype) ** 5

@@ -47,6 +47,7 @@ def plain(x, ratio: float, corrections: int = 3):
     return (wide.abs() > threshold).nonzero()[:, 0], lowest
 
 
+@pytest.mark.integration
 @given(
     d=st.integers(1, 20_000),
     seed=st.integers(0, 99),
@@ -77,6 +78,7 @@ def test_the_usual_distributions_give_about_k(make, seed):
     assert codec.bell_shaped_bound(300_000) == pytest.approx(0.999**2)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [lambda d, s: randn(d, seed=s), heavy, laplace, lambda d, s: randn(d, seed=s) ** 3])
 @pytest.mark.parametrize("seed", [0, 1, 2])
 def test_sampled_threshold_selects_about_as_many_as_the_exact_one(make, seed):

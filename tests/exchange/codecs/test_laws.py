@@ -26,6 +26,7 @@ def test_components_are_discovered():
     assert set(NAMES) >= LOSSLESS
 
 
+@pytest.mark.slow
 @law
 def test_decoding_keeps_shape_and_dtype_and_does_not_write_to_like(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -36,6 +37,7 @@ def test_decoding_keeps_shape_and_dtype_and_does_not_write_to_like(name, d, dtyp
     assert torch.equal(like, updates[1])
 
 
+@pytest.mark.slow
 @law
 def test_messages_have_the_declared_shapes(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -51,6 +53,7 @@ def test_messages_have_the_declared_shapes(name, d, dtype, seed, number):
             assert [(each.shape, each.dtype) for each in message] == [(each.shape, each.dtype) for each in declared]
 
 
+@pytest.mark.slow
 @law
 def test_equal_arguments_give_equal_messages_and_the_global_generator_is_untouched(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -65,6 +68,7 @@ def test_equal_arguments_give_equal_messages_and_the_global_generator_is_untouch
     assert torch.equal(torch.get_rng_state(), before)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", PEER_CODECS)
 def test_on_a_gpu_everything_stays_there(name, monkeypatch):
     emulated_gpu.install(monkeypatch)
@@ -77,6 +81,7 @@ def test_on_a_gpu_everything_stays_there(name, monkeypatch):
         codec.add(update.clone(), head, side, 0.25, at(0, 0, step))
 
 
+@pytest.mark.slow
 @law
 def test_state_survives_a_checkpoint(name, d, dtype, seed, number):
     """Checkpoints are flat; an encoder that resumes from one gives the same messages."""
@@ -92,6 +97,7 @@ def test_state_survives_a_checkpoint(name, d, dtype, seed, number):
         assert all(torch.equal(after[key], after_again[key]) for key in after)
 
 
+@pytest.mark.slow
 @law
 def test_the_state_shares_no_memory_with_the_update_or_its_message(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -101,6 +107,7 @@ def test_the_state_shares_no_memory_with_the_update_or_its_message(name, d, dtyp
     assert not others & {tensor.untyped_storage().data_ptr() for _, tensor in leaves(state)}
 
 
+@pytest.mark.slow
 @law
 def test_message_and_residual_add_up_to_the_update(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -114,6 +121,7 @@ def test_message_and_residual_add_up_to_the_update(name, d, dtype, seed, number)
     assert flatten(state).keys() == flatten(state_again).keys()
 
 
+@pytest.mark.slow
 @law
 def test_a_message_is_added_as_it_is_decoded(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -124,6 +132,7 @@ def test_a_message_is_added_as_it_is_decoded(name, d, dtype, seed, number):
     torch.testing.assert_close(total, updates[1] + 0.25 * decoded)
 
 
+@pytest.mark.slow
 @law
 def test_messages_declared_summable_can_be_summed_before_decoding(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -141,6 +150,7 @@ def test_messages_declared_summable_can_be_summed_before_decoding(name, d, dtype
         torch.testing.assert_close(together, one_by_one, rtol=rounding, atol=rounding * float(updates.abs().max()))
 
 
+@pytest.mark.integration
 @law(names=NAMES)
 def test_properties_and_state_shapes_do_not_depend_on_the_update(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)

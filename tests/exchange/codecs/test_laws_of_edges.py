@@ -32,6 +32,7 @@ def test_zeros_stay_zeros(name, dtype, d):
         assert not decoded.any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PEER_CODECS)
 @pytest.mark.parametrize("value", [1e-45, -1e-38, 1e-20, 3.0, -1e20, 1e30])
 @pytest.mark.parametrize("d", [1, 9, 5000])
@@ -44,6 +45,7 @@ def test_constants_from_the_smallest_to_the_largest_are_decoded_to_finite_number
         assert torch.isfinite(left).all()
 
 
+@pytest.mark.slow
 @law
 def test_an_update_may_have_any_offset_in_memory(name, d, dtype, seed, number):
     codec, updates = drawn(name, d, dtype, seed, number)
@@ -91,6 +93,7 @@ def random_bytes(like: Tensor, rows: int, seed: int) -> Tensor:
     return drawn.view(like.dtype).view(shape) if count else torch.empty(shape, dtype=like.dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PEER_CODECS)
 @given(data=st.data(), d=st.integers(0, 60), seed=st.integers(0, 10**6), number=st.integers(0, 10**6))
 @settings(deadline=None, max_examples=30)

@@ -38,6 +38,7 @@ def is_random(codec: Codec) -> bool:
     return contraction(codec, x, seed=0) != contraction(codec, x, seed=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES)
 @given(
     d=st.integers(1, 40),
@@ -58,6 +59,7 @@ def test_loses_no_more_than_its_bound(name, d, dtype, seed, number, shape, scale
     assert 0 <= float(lost.mean()) <= bound * (1 + 1e-5) + 5 * spread / math.sqrt(draws) + 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in PEER_CODECS if any(codec.unbiased for codec in of_name(name))])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_codec_declared_unbiased_has_zero_mean_error(name, dtype):
@@ -71,6 +73,7 @@ def test_codec_declared_unbiased_has_zero_mean_error(name, dtype):
             assert (along.mean(dim=0).abs() <= 6 * error + 1e-5 * directions.norm(dim=0)).all(), codec
 
 
+@pytest.mark.integration
 def test_a_bias_of_a_twentieth_is_found():
     """The test of expectations notices updates that are 5 % too long."""
     x = randn(64)
@@ -79,6 +82,7 @@ def test_a_bias_of_a_twentieth_is_found():
     assert along.mean().abs() > 6 * along.std() / math.sqrt(300) + 1e-5 * x.norm()
 
 
+@pytest.mark.slow
 @law
 def test_error_feedback_loses_nothing(name, d, dtype, seed, number):
     """Residual and decoded message add up to the input: to the bit for sparsifiers."""

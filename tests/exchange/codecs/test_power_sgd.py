@@ -106,6 +106,7 @@ codecs = st.builds(
 )
 
 
+@pytest.mark.integration
 @given(codec=codecs, d=st.integers(0, 90), n=st.integers(1, 4), seed=st.integers(0, 999), weighted=st.booleans())
 @settings(deadline=None, max_examples=60)
 def test_all_workers_get_the_same_bits_and_sum_and_residuals_are_the_weighted_mean(codec, d, n, seed, weighted):
@@ -133,6 +134,7 @@ def test_an_update_of_low_rank_is_exact_after_a_few_steps(alternate):
     assert (got[0][-1] - low).norm() < 1e-9 * low.norm()
 
 
+@pytest.mark.integration
 def test_with_error_feedback_nothing_is_lost():
     """The mean of the sent updates tends to the update, even with factors of rank 1."""
     update = randn(1, 2, LAYOUT.numel, dtype=torch.float64).expand(200, -1, -1)
@@ -142,6 +144,7 @@ def test_with_error_feedback_nothing_is_lost():
     assert errors[1] < 0.2 * errors[0]
 
 
+@pytest.mark.integration
 @given(codec=codecs, value=st.sampled_from([0.0, 1.0, -1e-30, 1e30]), d=st.integers(1, 60))
 @settings(deadline=None, max_examples=40)
 def test_constant_updates_and_those_of_nothing_but_zeros_make_no_nan(codec, value, d):
@@ -169,6 +172,7 @@ def test_any_floating_type_is_kept(dtype):
     assert bool(torch.isfinite(got[0].float()).all())
 
 
+@pytest.mark.integration
 @given(codec=codecs, split=st.integers(1, 4))
 @settings(deadline=None, max_examples=20)
 def test_it_goes_on_from_a_checkpoint_to_the_bit(codec, split):

@@ -11,6 +11,7 @@ from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 70), levels=st.integers(1, 127), seed=st.integers(0, 999))
 def test_entries_become_one_of_the_two_levels_around_them(d, levels, seed):
     x = randn(d, seed=seed, dtype=torch.float64)

@@ -65,6 +65,7 @@ def test_takes_the_bytes_of_its_codes_and_a_number_or_two_per_block(codec):
     assert size_in_bytes((head, *side)) == wanted
 
 
+@pytest.mark.slow
 @every
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_block_encoding_does_not_depend_on_its_position(codec, dtype):
@@ -84,6 +85,7 @@ def test_block_encoding_does_not_depend_on_its_position(codec, dtype):
         assert torch.equal(decoded[last:], decoded_of(codec, x[last:], at(0, 0)))
 
 
+@pytest.mark.slow
 @every
 @given(exponent=st.integers(-35, 30), seed=st.integers(0, 999))
 def test_keeps_its_bound_whatever_the_unit_is(codec, exponent, seed):
@@ -159,6 +161,7 @@ def test_16_bit_updates_are_quantised_like_their_values_in_float32(codec, dtype)
         torch.testing.assert_close(send(each, x), send(each, x.float()).to(dtype))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [Int8(), Sign(), Natural(), Chain((TopK(0.1), Int8()))], ids=str)
 def test_with_error_feedback_nothing_is_lost_in_the_long_run(codec):
     """The mean of the sent updates approaches a constant update; the rest is the residual, which does not grow."""
@@ -216,6 +219,7 @@ def test_entries_are_rounded_to_the_nearest_level(top, d, seed, scale):
     assert (decoded - x).abs().max() <= 0.5 + 1e-9
 
 
+@pytest.mark.integration
 @given(top=tops, seed=st.integers(0, 999))
 def test_entries_out_of_range_are_clipped(top, seed):
     x = 3 * top * randn(50, seed=seed, dtype=torch.float64)

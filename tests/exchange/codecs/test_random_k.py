@@ -22,6 +22,7 @@ def test_distinct_numbers_are_drawn_ascending(d, part, seed):
     assert not k or (int(drawn[0]) >= 0 and int(drawn[-1]) < d)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("k", [3, 9])  # by drawing and by shuffling
 def test_every_number_and_every_pair_is_drawn_equally_often(k):
     d, rounds = 12, 2000
@@ -60,6 +61,7 @@ def test_only_k_values_are_sent_and_all_reduced():
         assert int((total != 0).sum()) == 20
 
 
+@pytest.mark.slow
 def test_mean_and_error_match_the_formula_with_and_without_scaling():
     x, d = randn(40, dtype=torch.float64), 40
     for scaled in (True, False):

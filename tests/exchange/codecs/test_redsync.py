@@ -29,6 +29,7 @@ def plain(x, ratio: float, tolerance: float):
     return (magnitudes > threshold).nonzero()[:, 0]
 
 
+@pytest.mark.integration
 @given(
     d=st.integers(1, 5_000),
     seed=st.integers(0, 99),

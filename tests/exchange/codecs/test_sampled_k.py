@@ -13,6 +13,7 @@ from tests.exchange.codecs.sparse import AT, are_the_largest, energy, left
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(
     d=st.integers(1, 60_000),
     seed=st.integers(0, 99),
@@ -29,6 +30,7 @@ def test_whatever_the_update_about_k_of_the_largest_are_chosen_and_their_energy_
     assert left(codec, x) <= codec.bound(d) + 1e-6
 
 
+@pytest.mark.integration
 def test_a_few_more_than_k_are_chosen_on_average_so_that_energy_is_kept():
     x, codec = randn(2_000_000), SampledK(0.001)
     ratios = [len(codec.select(x, StepContext(0, rank, 10, Rand(0)))) / 2000 for rank in range(10)]

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -9,6 +10,7 @@ from tests.exchange.codecs.laws import at, decoded_of
 from tests.tiny import randn
 
 
+@pytest.mark.integration
 @given(d=st.integers(1, 70), seed=st.integers(0, 999))
 def test_entries_are_ternary_multiples_of_the_block_maximum(d, seed):
     x = randn(d, seed=seed, dtype=torch.float64)
@@ -21,6 +23,7 @@ def test_entries_are_ternary_multiples_of_the_block_maximum(d, seed):
         assert piece[block.abs().argmax()] != 0
 
 
+@pytest.mark.slow
 def test_the_bound_is_reached_by_one_large_entry_among_equal_ones():
     b = 64
     x = torch.full((b,), 1 / (b**0.5 + 1), dtype=torch.float64)

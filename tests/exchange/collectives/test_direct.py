@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -11,6 +12,7 @@ from quorate.exchange.collectives.direct import cost, direct
 from tests.tiny import FREE, randn, simulate
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 6), sums=st.integers(1, 5), backwards=st.booleans(), seed=st.integers(0, 999))
 @settings(deadline=None)
 def test_several_sums_may_run_at_once_and_be_awaited_in_any_order(n, sums, backwards, seed):

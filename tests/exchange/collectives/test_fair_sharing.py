@@ -12,6 +12,7 @@ from tests.tiny import simulate
 KINDS = st.lists(st.tuples(st.integers(1, 3), st.integers(1, 20), st.integers(1, 20)), min_size=1, max_size=3)
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None)
 @given(KINDS, st.data())
 def test_transfers_take_as_long_as_on_the_simulator(kinds, data):

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,6 +13,7 @@ from tests.tiny import randn, simulate
 SIZES = st.lists(st.integers(0, 5), min_size=1, max_size=5).filter(any)
 
 
+@pytest.mark.integration
 @settings(max_examples=20, deadline=None)
 @given(SIZES)
 def test_both_halves_together_give_the_bits_of_an_all_reduce(sizes):

@@ -38,6 +38,7 @@ def test_components_are_discovered():
     assert {"auto", "backend", "halving_doubling", "naive", "ring", "tree"} <= set(NAMES)
 
 
+@pytest.mark.slow
 @every_collective
 @pytest.mark.parametrize("n", SIZES)
 def test_all_workers_get_the_same_bits_of_the_scaled_sum(name, n):
@@ -52,6 +53,7 @@ def test_all_workers_get_the_same_bits_of_the_scaled_sum(name, n):
             torch.testing.assert_close(got[0], wanted.to(dtype), **tolerance)
 
 
+@pytest.mark.slow
 @every_collective
 @settings(deadline=None, max_examples=40)
 @drawn(
@@ -80,6 +82,7 @@ def test_a_late_worker_changes_no_bit_and_the_next_sum_may_follow_at_once(name, 
     torch.testing.assert_close(ends[0], wanted, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.slow
 @every_collective
 @pytest.mark.parametrize("n", SIZES)
 @pytest.mark.usefixtures("shared_tensors")
@@ -89,6 +92,7 @@ def test_no_collective_writes_to_tensors_of_other_workers(name, n):
         assert all(torch.equal(one[key], other[key]) for key in one)
 
 
+@pytest.mark.slow
 @every_collective
 @pytest.mark.parametrize("n", [*SIZES, 11, 15])
 @pytest.mark.parametrize(("latency", "rate"), [(1.0, 1e9), (1e-6, 1e3), (1.0, 5e3), (0.5, 5e4)])
@@ -108,6 +112,7 @@ def test_the_simulated_time_is_that_of_the_closed_form(name, n, latency, rate):
     assert predicted * least * (1 - 1e-6) <= took <= (predicted + more * 4 * DIVISIBLE / rate) * (1 + 1e-6) + uneven
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_workers_get_the_bits_of_simulated_ones(tmp_path):
     size = 6

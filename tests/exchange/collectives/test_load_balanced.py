@@ -42,6 +42,7 @@ def took(collective, cluster, n, d=D):
     return max(simulate(program, n, cluster))
 
 
+@pytest.mark.integration
 def test_two_servers_and_six_homes_take_the_time_of_the_linear_program():
     cluster = links(*HOMES)
     seconds = took(partial(load_balanced, cluster=cluster), cluster, 8)
@@ -50,6 +51,7 @@ def test_two_servers_and_six_homes_take_the_time_of_the_linear_program():
     assert took(ring, cluster, 8) >= 1.7 * seconds
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(RATES, st.sampled_from([0.0, 1e-3, 30e-3]))
 def test_it_is_never_slower_than_a_ring(rates, latency):
@@ -59,6 +61,7 @@ def test_it_is_never_slower_than_a_ring(rates, latency):
     assert plan(cluster, range(n), 80_000).shares is None or seconds <= 1.1 * predicted(cluster, n, 80_000)
 
 
+@pytest.mark.integration
 @settings(max_examples=50, deadline=None)
 @given(RATES)
 def test_the_closed_form_solves_the_linear_program(rates):
@@ -72,6 +75,7 @@ def test_the_closed_form_solves_the_linear_program(rates):
     assert all(1 + (n - 2) * share <= least * min(pair) * (1 + 1e-9) for share, pair in zip(shares, rates, strict=True))
 
 
+@pytest.mark.integration
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.integers(0, 5), min_size=2, max_size=5).filter(any), st.integers(0, 40), st.integers(1, 8))
 def test_shares_and_pieces_change_no_bit_even_if_some_are_empty(parts, d, pieces):
@@ -100,6 +104,7 @@ def test_a_group_uses_the_links_of_its_members():
     assert plan(cluster, members, 4 * D).shares[1] > 0.9
 
 
+@pytest.mark.slow
 def test_a_recipe_s_collective_gets_the_described_links_and_check_predicts_its_time(monkeypatch, capsys, tmp_path):
     servers = {"ranks": [0, 1], "uplink": "1 Gbit/s", "downlink": "1 Gbit/s"}
     homes = {"uplink": "20 Mbit/s", "downlink": "100 Mbit/s", "latency": 0, "node": [servers]}

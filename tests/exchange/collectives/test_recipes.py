@@ -56,6 +56,7 @@ def test_a_user_s_collective_is_used(tmp_path):
     assert recipe.exchange.collective.keywords == {"times": 2}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["backend", "halving_doubling", "auto", "own.py:mine"])
 def test_check_predicts_the_time_of_an_exchange(name, monkeypatch, capsys, tmp_path):
     (tmp_path / "own.py").write_text("from quorate.exchange.collectives.naive import naive as mine\n")
@@ -82,6 +83,7 @@ def test_check_predicts_the_time_of_an_exchange(name, monkeypatch, capsys, tmp_p
         assert f"{other} {seconds[other]}" in rows
 
 
+@pytest.mark.integration
 def test_check_predicts_nothing_for_a_collective_without_a_cost(monkeypatch, capsys, tmp_path):
     (tmp_path / "own.py").write_text("def mine(node, tensor, scale=1.0):\n    return node.all_reduce(tensor, scale)\n")
     path = write_recipe(tmp_path, {"collective": {"name": "own.py:mine"}})
@@ -91,6 +93,7 @@ def test_check_predicts_nothing_for_a_collective_without_a_cost(monkeypatch, cap
     assert "naive 0 s 0 s 0 s" in rows
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("forked_workers")
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "size"), [("halving_doubling", 3), ("auto", 2)])

@@ -56,6 +56,7 @@ def assert_equal(found, expected):
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [1, 7, 1024, 5001])
 @pytest.mark.parametrize("codec", QUANTIZERS, ids=str)
 def test_sums_of_messages(codec, length):
@@ -132,6 +133,7 @@ def make_view(seed):
     return view, layout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [*QUANTIZERS, ErrorFeedback(Int4())], ids=str)
 @pytest.mark.parametrize("place", [slice(0, 130_404), slice(1001, 110_000), slice(20_000, 20_005)], ids=str)
 @torch.no_grad()

@@ -21,6 +21,7 @@ def chosen(draw):
     return d, torch.tensor(sorted(indices), dtype=torch.int64)
 
 
+@pytest.mark.integration
 @given(chosen())
 @example((index_coding.LARGEST, torch.tensor([index_coding.LARGEST - 1])))
 @settings(max_examples=200)
@@ -48,6 +49,7 @@ def test_density_of_one_per_thousand_takes_twelve_bits_per_index():
     assert index_coding.size(10_000, 10_000_000) * 8 == pytest.approx(12 * 10_000, rel=0.01)
 
 
+@pytest.mark.integration
 @given(count=st.integers(0, 300), d=st.integers(0, 10**6), data=st.data())
 @settings(max_examples=300)
 def test_hostile_bytes_give_proper_indices_or_are_refused(count, d, data):
@@ -66,6 +68,7 @@ def test_hostile_bytes_give_proper_indices_or_are_refused(count, d, data):
     assert not count or (int(indices[0]) >= 0 and int(indices[-1]) < d)
 
 
+@pytest.mark.integration
 @given(drawn=chosen(), place=st.integers(0, 10**6), bit=st.integers(0, 7))
 @settings(max_examples=200)
 def test_one_flipped_bit_gives_proper_indices_or_is_refused(drawn, place, bit):

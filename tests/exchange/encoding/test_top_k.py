@@ -46,6 +46,7 @@ def test_above_gives_the_result_of_its_definition(d, seed, dtype, kind, threshol
     assert torch.equal(higher.magnitudes, x[higher.indices].abs().to(higher.magnitudes.dtype))
 
 
+@pytest.mark.integration
 @given(
     d=lengths, seed=st.integers(0, 99), dtype=dtypes, kind=kinds, ratio=st.sampled_from([0, 0.001, 0.03, 0.3, 0.9, 1])
 )
@@ -64,6 +65,7 @@ def test_largest_finds_entries_as_large_as_its_definition_does(d, seed, dtype, k
     assert torch.equal(top_k.keep_largest(more, k).indices, found.indices)
 
 
+@pytest.mark.integration
 @given(d=lengths.filter(bool), seed=st.integers(0, 99), wrong=st.sampled_from([math.nan, math.inf, -math.inf]))
 @settings(max_examples=40)
 def test_nan_and_infinity_never_make_more_or_fewer_than_asked_for(d, seed, wrong):
@@ -109,6 +111,7 @@ def test_strided_sample_covers_all_columns_of_a_matrix():
     assert len(top_k.strided_sample(x, 10_000).unique()) == 784
 
 
+@pytest.mark.integration
 @given(d=lengths.filter(bool), seed=st.integers(0, 99), dtype=dtypes, kind=kinds)
 @settings(max_examples=40)
 def test_moments_are_those_of_the_definition(d, seed, dtype, kind):
@@ -123,6 +126,7 @@ def test_moments_are_those_of_the_definition(d, seed, dtype, kind):
     assert top == float(x.abs().max())
 
 
+@pytest.mark.integration
 @given(d=lengths, seed=st.integers(0, 99), dtype=dtypes, kind=kinds, block=st.sampled_from([1, 2, 7, 256, 9_000]))
 @settings(max_examples=40)
 def test_each_block_gives_its_largest(d, seed, dtype, kind, block):

@@ -20,6 +20,7 @@ def test_every_update_is_in_one_bucket_of_its_size(n, size, seed):
     torch.testing.assert_close(means.sum(dim=1), torch.ones(len(means), dtype=torch.float64))
 
 
+@pytest.mark.integration
 def test_all_pairs_share_a_bucket_equally_often():
     n, draws, together = 6, 2000, torch.zeros(6, 6)
     for seed in range(draws):

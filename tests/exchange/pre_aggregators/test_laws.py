@@ -31,6 +31,7 @@ def test_examples_set_all_required_arguments(name):
         assert {each.name for each in needed if each.default is inspect.Parameter.empty} <= filled
 
 
+@pytest.mark.integration
 @every
 @draws
 def test_changes_no_argument_and_keeps_dtype_and_width(name, n, f, seed, kind):
@@ -44,6 +45,7 @@ def test_changes_no_argument_and_keeps_dtype_and_width(name, n, f, seed, kind):
         assert torch.equal(updates.nan_to_num(nan=7.0), before.nan_to_num(nan=7.0))
 
 
+@pytest.mark.integration
 @every
 @draws
 def test_no_norm_grows_and_at_most_f_rows_are_not_finite(name, n, f, seed, kind):
@@ -55,6 +57,7 @@ def test_no_norm_grows_and_at_most_f_rows_are_not_finite(name, n, f, seed, kind)
     assert good.norm(dim=1).max() <= longest * (1 + 1e-5)
 
 
+@pytest.mark.integration
 @every
 @draws
 def test_is_equivariant_under_scales(name, n, f, seed, kind):

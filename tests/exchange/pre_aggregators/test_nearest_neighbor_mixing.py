@@ -17,6 +17,7 @@ def slow_mixing(updates, f):
     )
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 11), largest_f=st.integers(0, 4), d=st.sampled_from([2, 5, 20_000]), seed=st.integers(0, 9999))
 @settings(deadline=None, max_examples=40)
 def test_agrees_with_the_definition(n, largest_f, d, seed):

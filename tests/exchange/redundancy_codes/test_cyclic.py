@@ -22,6 +22,7 @@ def decoded(code, batches, byzantine, kind, seed):
 workers = st.integers(1, 4).flatmap(lambda s: st.tuples(st.just(s), st.integers(2 * s + 1, 21)))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=150)
 @given(s_n=workers, kind=st.sampled_from(KINDS), seed=st.integers(0, 10**6), real=st.booleans(), data=st.data())
 def test_up_to_s_forged_results_of_any_kind_are_located_and_change_no_more_than_rounding(s_n, kind, seed, real, data):
@@ -34,6 +35,7 @@ def test_up_to_s_forged_results_of_any_kind_are_located_and_change_no_more_than_
     assert relative_error(found.mean, batches) < (1e-5 if numbers == "real" else 1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("numbers", ["real", "complex"])
 @pytest.mark.parametrize("s", [1, 3, 5, 8])
@@ -48,6 +50,7 @@ def test_locates_s_of_45_for_any_ranks(s, numbers, kind):
             assert relative_error(found.mean, batches) < (1e-7 if numbers == "complex" else 1e-6)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=40)
 @given(s_n=workers, seed=st.integers(0, 10**6))
 def test_double_transport_is_exact_to_double_precision(s_n, seed):
@@ -58,6 +61,7 @@ def test_double_transport_is_exact_to_double_precision(s_n, seed):
     assert relative_error(found.mean, batches) < 1e-11
 
 
+@pytest.mark.integration
 def test_errors_of_very_different_magnitudes_are_all_located():
     code, batches = Cyclic(5), gradients(45, 80, 4)
     results = honest_results(code, batches)
@@ -68,6 +72,7 @@ def test_errors_of_very_different_magnitudes_are_all_located():
     assert relative_error(found.mean, batches) < 1e-7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("s", "n", "more"), [(1, 9, 1), (2, 15, 1), (3, 20, 2), (5, 45, 3)])
 def test_more_than_s_forged_results_are_detected(s, n, more):
     for seed in range(2):
@@ -92,6 +97,7 @@ def test_missing_results_count_among_the_s():
         code.decode([None] * 11, batches[0])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=40)
 @given(seed=st.integers(0, 10**6), size=st.sampled_from([0.0, 1e-44, 1e-40, 1e-20, 1e20, 1e37]))
 def test_rounding_makes_no_worker_faulty(seed, size):

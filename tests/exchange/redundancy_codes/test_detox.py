@@ -12,6 +12,7 @@ from quorate.exchange.redundancy_codes.repetition import Repetition
 from tests.exchange.redundancy_codes.forgeries import KINDS, gradients, honest_results, with_forged
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(
     s=st.integers(0, 5),
@@ -30,6 +31,7 @@ def test_forged_results_move_the_mean_no_farther_than_honest_groups_are_apart(s,
     assert (found.mean - groups.mean(0)).norm() <= 2 * spread
 
 
+@pytest.mark.integration
 def test_a_forged_result_in_the_minority_changes_nothing_and_is_identified():
     batches = gradients(15, 10, 0)
     code = Detox(1)

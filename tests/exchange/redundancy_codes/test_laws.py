@@ -65,6 +65,7 @@ def test_all_workers_compute_equally_many_batches_and_each_batch_has_equally_man
         assert {sum(batch in each for each in held) for batch in range(n)} == {len(held[0])}
 
 
+@pytest.mark.slow
 @law
 @settings(deadline=None, max_examples=15)
 @given(data=st.data(), d=st.integers(1, 40), seed=st.integers(0, 10**6))
@@ -88,6 +89,7 @@ def test_only_byzantine_workers_are_faulty(code, data, d, seed):
         assert decoded.faulty == ()
 
 
+@pytest.mark.integration
 @law
 def test_without_byzantine_workers_it_is_the_mean_up_to_rounding(code):
     for n in sizes(code):
@@ -123,6 +125,7 @@ def test_a_result_of_another_shape_or_dtype_is_faulty(code, malformed):
     assert decoded.faulty == (0,)
 
 
+@pytest.mark.slow
 @law
 @pytest.mark.parametrize("kind", ["small", "missing"])
 def test_the_bits_do_not_depend_on_the_number_of_threads(code, kind):

@@ -12,6 +12,7 @@ from quorate.exchange.replica_votes import digest
 from tests.exchange.redundancy_codes.forgeries import KINDS, gradients, honest_results, relative_error, with_forged
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(
     s=st.integers(1, 3),
@@ -92,6 +93,7 @@ def test_refuses_a_vote_by_digests_with_a_tolerance():
         code.vote([digest(torch.zeros(2))] * 3)
 
 
+@pytest.mark.integration
 @settings(deadline=None, max_examples=60)
 @given(
     s=st.integers(1, 2),

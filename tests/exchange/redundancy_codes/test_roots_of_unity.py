@@ -25,6 +25,7 @@ def waves(n, frequencies):
     return torch.polar(torch.ones_like(turns), 2 * math.pi / n * turns)
 
 
+@pytest.mark.slow
 @circles
 def test_weights_are_the_unique_solution_that_is_zero_where_a_batch_is_not_computed(n, s, real):
     weights, held_by = _roots_of_unity.weights(n, s, real), _roots_of_unity.holders(n, s)
@@ -40,6 +41,7 @@ def test_weights_are_the_unique_solution_that_is_zero_where_a_batch_is_not_compu
         torch.testing.assert_close(weights[:, batch].to(span.dtype), (span @ solved)[:, 0], rtol=1e-6, atol=1e-7)
 
 
+@pytest.mark.integration
 @circles
 def test_weights_are_small_and_sum_to_one(n, s, real):
     weights = _roots_of_unity.weights(n, s, real)
@@ -51,6 +53,7 @@ def test_weights_are_small_and_sum_to_one(n, s, real):
         assert weights.min() >= 0
 
 
+@pytest.mark.integration
 def test_batches_on_neighbouring_nodes_would_make_large_weights(monkeypatch):
     monkeypatch.setattr(
         _roots_of_unity, "holders", lambda n, s: [[(j + t) % n for t in range(2 * s + 1)] for j in range(n)]
@@ -58,6 +61,7 @@ def test_batches_on_neighbouring_nodes_would_make_large_weights(monkeypatch):
     assert _roots_of_unity.weights.__wrapped__(45, 5, False).abs().max() > 1e3
 
 
+@pytest.mark.slow
 @circles
 @settings(deadline=None, max_examples=10)
 @given(data=st.data())
@@ -75,6 +79,7 @@ def test_parity_checks_are_zero_for_honest_results_and_detect_all_errors(n, s, r
     assert torch.linalg.matrix_rank(checks[:, wrong], rtol=1e-14) == len(checks)
 
 
+@pytest.mark.integration
 @circles
 @settings(deadline=None, max_examples=10)
 @given(data=st.data())

@@ -46,6 +46,7 @@ def test_the_choice_follows_workers_density_and_links(n, k, latency, rate, tree_
     assert choose_algorithm(n, load(10**6, k), latency, rate, tree_too=tree_too) == wanted
 
 
+@pytest.mark.integration
 @given(n=st.integers(1, 500), load=loads, latency=st.floats(0, 1), rate=st.floats(1e3, 1e12), tree_too=st.booleans())
 def test_nothing_is_predicted_to_be_more_than_a_fifth_faster_than_the_choice(n, load, latency, rate, tree_too):
     taken = {name: on_gloo(name, n, load, latency, rate) for name in WAYS if tree_too or name != "tree"}
@@ -87,6 +88,7 @@ def test_predicted_message_size_matches_the_encoded_one(codec):
     assert (load.d, load.width) == (100_000, 4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("feedback", [True, False])
 @pytest.mark.parametrize("choice", WAYS)
 def test_auto_behaves_like_the_algorithm_it_chooses(choice, feedback, monkeypatch):

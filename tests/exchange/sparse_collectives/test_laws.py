@@ -47,6 +47,7 @@ def test_components_are_discovered():
     assert set(NAMES) - set(WHOLE) == {"tree"}
 
 
+@pytest.mark.slow
 @every_one
 @settings(deadline=None, max_examples=40)
 @drawn(
@@ -72,6 +73,7 @@ def test_total_and_dropped_entries_add_up_to_the_updates(name, n, d, kept, step,
         assert not left.any()
 
 
+@pytest.mark.integration
 @every_one
 @sizes
 def test_messages_of_chains_are_decoded_before_they_are_summed(name, n):
@@ -94,6 +96,7 @@ class Halved(TopK):
         return head / 2, side, state
 
 
+@pytest.mark.integration
 @every_one
 @pytest.mark.parametrize("late", [(0, 0, 0, 0, 0), (3, 0, 1, 0, 2), (0, 1, 2, 3, 4)])
 def test_a_late_worker_changes_no_bit(name, late):
@@ -115,6 +118,7 @@ def test_a_late_worker_changes_no_bit(name, late):
     assert all(torch.equal(each, ends[0]) for each in ends)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gather", "ring", "tree", "dense"])
 @pytest.mark.parametrize("n", [2, 4, 8, 16])
 @pytest.mark.parametrize(("ratio", "latency", "rate"), [(0.01, 1e-6, 1e6), (0.01, 1.0, 1e9), (0.2, 0.01, 1e6)])
@@ -143,6 +147,7 @@ def test_messages_are_never_longer_than_dense_ones(name):
     assert max(trace.sent_bytes) <= {"ring": 2 * (n - 1) * 4 * d // n, "tree": 2 * 4 * d}[name]
 
 
+@pytest.mark.integration
 def test_the_number_of_sparse_collectives_at_once_is_limited():
     async def program(node, count):
         exchange = made("ring")
@@ -163,6 +168,7 @@ def test_the_number_of_sparse_collectives_at_once_is_limited():
         simulate(lambda node: program(node, AT_ONCE + 1), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_workers_get_the_bits_of_simulated_ones(tmp_path):
     size = 3

@@ -35,6 +35,7 @@ def exchange_all(codec, updates, weights=None, cluster=FREE):
     return simulate(program, updates.shape[1], cluster, check_aliasing=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("length", [1, 257, 3001])
 def test_the_result_is_the_rounded_mean_of_the_rounded_updates(size, length):
@@ -44,6 +45,7 @@ def test_the_result_is_the_rounded_mean_of_the_rounded_updates(size, length):
         torch.testing.assert_close((totals[0] - mean).abs(), (round_to_4_bits(mean) - mean).abs())  # there are ties
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", [Int4(8), Int8(24), OneBit(16), Qsgd(levels=1, block=64)], ids=str)
 def test_both_rounding_errors_stay_in_the_residuals(codec):
     weights = torch.tensor([0.2, 0.5, 0.3], dtype=torch.float64)

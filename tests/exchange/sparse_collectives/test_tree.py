@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -29,6 +30,7 @@ def global_top_k(updates: torch.Tensor, k: int) -> dict[int, float]:
     return level[0]
 
 
+@pytest.mark.integration
 @given(levels=st.integers(0, 3), d=st.integers(1, 30), k=st.integers(1, 10), seed=st.integers(0, 999))
 @settings(deadline=None)
 def test_the_result_is_that_of_the_definition(levels, d, k, seed):

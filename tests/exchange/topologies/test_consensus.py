@@ -83,6 +83,7 @@ def premixed(topology, size, periods):
     return torch.from_numpy(rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("topology", "before", "steps"),
     [
@@ -99,6 +100,7 @@ def test_a_thousand_workers_converge_at_the_rate_of_the_spectral_gap(topology, b
     torch.testing.assert_close(after.mean(dim=0), start.mean(dim=0), rtol=0, atol=1e-15)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("topology", "size", "steps"), [(one_peer_exponential, 1024, 10), (complete, 128, 1)])
 def test_all_workers_have_the_exact_mean_if_the_gap_is_one(topology, size, steps):
     start = torch.randn(size, WIDTH, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

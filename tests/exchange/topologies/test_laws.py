@@ -28,6 +28,7 @@ def test_components_are_discovered():
     assert {"ring", "torus", "one_peer_exponential"} | DIRECTED <= set(NAMES)
 
 
+@pytest.mark.integration
 @every_topology
 @every_size
 def test_rows_are_weights_of_a_mean_in_the_order_of_ranks_with_the_worker_itself(name, size):
@@ -41,6 +42,7 @@ def test_rows_are_weights_of_a_mean_in_the_order_of_ranks_with_the_worker_itself
         assert sum(weight for _, weight in neighbors) == pytest.approx(1, abs=1e-12)
 
 
+@pytest.mark.integration
 @every_topology
 @every_size
 def test_the_mixing_matrix_is_doubly_stochastic(name, size):
@@ -51,6 +53,7 @@ def test_the_mixing_matrix_is_doubly_stochastic(name, size):
     assert topology_spectrum.doubly_stochastic(topology(name), size)
 
 
+@pytest.mark.integration
 @every_topology
 @every_size
 def test_undirected_topologies_are_symmetric(name, size):
@@ -63,6 +66,7 @@ def test_undirected_topologies_are_symmetric(name, size):
         assert not topology_spectrum.symmetric(topology(name), size)
 
 
+@pytest.mark.integration
 @every_topology
 @every_size
 def test_out_neighbors_are_the_column_of_the_mixing_matrix(name, size):
@@ -93,6 +97,7 @@ def test_is_connected(name, size):
     assert topology_spectrum.spectral_gap(topology(name), size) > 0
 
 
+@pytest.mark.slow
 @every_topology
 @pytest.mark.parametrize("size", range(1, 10))
 def test_mixing_converges_to_the_mean(name, size):

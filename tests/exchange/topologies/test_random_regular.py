@@ -46,6 +46,7 @@ def test_the_graph_of_a_seed_never_changes():
     assert neighbors(8, 3, seed=1) != PINNED
 
 
+@pytest.mark.integration
 def test_the_second_eigenvalue_is_near_the_bound_of_alon_and_boppana():
     """2 sqrt(d - 1) for the adjacency matrix; with the worker itself, (1 + that) / (d + 1)."""
     bound = (1 + 2 * math.sqrt(3)) / 5

@@ -30,6 +30,7 @@ def by_the_book(bowls: Bowls, rounds: list[list[int]], pull: float, lr: float, s
     return w, own
 
 
+@pytest.mark.integration
 @settings(max_examples=10)
 @given(pull=st.sampled_from([0.0, 0.1, 2.0]), own_epochs=st.sampled_from([None, 1, 4]), seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(pull, own_epochs, seed):
@@ -53,6 +54,7 @@ def test_the_servers_model_is_that_of_federated_averaging():
     assert torch.equal(ours.parameters, other.parameters)
 
 
+@pytest.mark.integration
 def test_a_stronger_pull_keeps_the_personal_model_nearer():
     bowls, ways = Bowls([4, 4]), []
     for pull in (0.0, 0.5, 2.0, 8.0):
@@ -72,6 +74,7 @@ def test_both_models_share_the_allowed_steps():
     assert far(federation.personal(0), made.initial()) > 0
 
 
+@pytest.mark.slow
 def test_it_beats_a_global_model_if_clients_have_conflicting_labels():
     federation = Federation(Ditto(0.01), quarrel(), lr=0.5, epochs=3, batch=10)
     for _ in range(10):

@@ -29,6 +29,7 @@ def by_the_book(bowls: Bowls, rounds: list[list[int]], alpha: float, lr: float, 
     return theta
 
 
+@pytest.mark.integration
 @settings(max_examples=10)
 @given(alpha=st.sampled_from([0.1, 1.0]), seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(alpha, seed):
@@ -39,6 +40,7 @@ def test_it_equals_the_papers_algorithm(alpha, seed):
     assert far(federation.parameters, by_the_book(bowls, rounds, alpha, 0.1, 3)) <= 1e-12
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("asked", [4, 2])
 def test_it_ends_at_the_optimum_where_federated_averaging_does_not(asked):
     bowls = Bowls([2, 2, 2, 2])

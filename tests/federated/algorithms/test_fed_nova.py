@@ -47,6 +47,7 @@ def by_the_book(bowls: Bowls, rounds: list[list[int]], kind: str):
     return x
 
 
+@pytest.mark.integration
 @settings(max_examples=15)
 @given(kind=st.sampled_from(["plain", "momentum", "proximal"]), seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(kind, seed):
@@ -94,6 +95,7 @@ def ends(algorithm, bowls: Bowls, lr: float):
     return federation.parameters
 
 
+@pytest.mark.slow
 def test_unequal_steps_bias_federated_averaging_but_not_fed_nova():
     bowls = Bowls([1, 1, 8])
     ours, other = (far(ends(each, bowls, 0.02), bowls.pooled) for each in (FedNova(), FedAvg()))

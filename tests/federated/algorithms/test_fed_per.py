@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -24,6 +25,7 @@ def by_the_book(made, rounds: list[list[int]], lr: float, epochs: int):
     return base, heads
 
 
+@pytest.mark.integration
 @settings(max_examples=5)
 @given(seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(seed):
@@ -47,6 +49,7 @@ def test_only_the_shared_layers_are_sent():
     assert leaf(branch(federation.memories[0], "algorithm"), "layers").numel() == 18
 
 
+@pytest.mark.slow
 def test_it_beats_a_global_model_if_clients_have_conflicting_labels():
     made = quarrel()
     ours, other = (Federation(each, made, lr=0.5, epochs=3, batch=10) for each in (FedPer(), FedAvg()))

@@ -26,6 +26,7 @@ def by_the_book(bowls: Bowls, rounds: list[list[int]], mu: float, lr: float, epo
     return w
 
 
+@pytest.mark.integration
 @settings(max_examples=10)
 @given(mu=st.sampled_from([0.01, 0.5, 2.0]), seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(mu, seed):

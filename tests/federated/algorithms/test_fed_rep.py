@@ -29,6 +29,7 @@ def by_the_book(made, rounds: list[list[int]], lr: float, head_epochs: int, epoc
     return body, heads
 
 
+@pytest.mark.integration
 @settings(max_examples=5)
 @given(seed=st.integers(0, 1000))
 def test_it_equals_the_papers_algorithm(seed):
@@ -59,6 +60,7 @@ def test_head_and_representation_share_the_allowed_steps():
     assert float(answer.message("update")[0].norm()) > 0
 
 
+@pytest.mark.slow
 def test_it_beats_a_global_model_if_clients_have_conflicting_labels():
     made = quarrel()
     ours, other = (Federation(each, made, lr=0.5, epochs=3, batch=10) for each in (FedRep(head_epochs=3), FedAvg()))

@@ -72,6 +72,7 @@ def test_it_is_a_frozen_value_that_a_recipe_can_state(algorithm):
     assert registry.build("algorithm", {"name": registry.component_name(algorithm)} | stated) == algorithm
 
 
+@pytest.mark.integration
 @law
 @DTYPES
 def test_updates_and_numbers_are_as_declared(algorithm, dtype):
@@ -89,6 +90,7 @@ def test_updates_and_numbers_are_as_declared(algorithm, dtype):
         assert (made.personal(client).shape, made.personal(client).dtype) == (made.parameters.shape, dtype)
 
 
+@pytest.mark.integration
 @law
 def test_clients_neither_write_to_their_arguments_nor_keep_them(algorithm):
     made = begun(algorithm)
@@ -113,6 +115,7 @@ def test_clients_neither_write_to_their_arguments_nor_keep_them(algorithm):
     assert len({tensor.untyped_storage().data_ptr() for tensor in kept}) == len(kept)
 
 
+@pytest.mark.integration
 @law
 def test_the_server_does_not_write_to_its_arguments(algorithm):
     made = begun(algorithm)
@@ -130,6 +133,7 @@ def test_the_server_does_not_write_to_its_arguments(algorithm):
     assert shapes[0] == shapes[1]
 
 
+@pytest.mark.slow
 @law
 def test_a_clients_memory_can_be_saved_and_loaded(algorithm):
     made = begun(algorithm, exchange=Exchange(ErrorFeedback(TopK(0.2))))
@@ -141,6 +145,7 @@ def test_a_clients_memory_can_be_saved_and_loaded(algorithm):
         assert answer.numbers == repeated.numbers
 
 
+@pytest.mark.integration
 @law
 def test_the_servers_state_can_be_saved_and_loaded(algorithm):
     made, other = begun(algorithm), federation(algorithm)
@@ -151,6 +156,7 @@ def test_the_servers_state_can_be_saved_and_loaded(algorithm):
     assert same(made.model.state(), other.model.state())
 
 
+@pytest.mark.slow
 @law
 def test_a_reply_that_was_not_accepted_has_no_effect(algorithm):
     made = begun(algorithm)
@@ -167,6 +173,7 @@ def test_a_reply_that_was_not_accepted_has_no_effect(algorithm):
     assert all(same(made.memories[client], untouched.memories[client]) for client in range(3))
 
 
+@pytest.mark.integration
 @law
 def test_clients_do_not_depend_on_the_rest_of_the_cohort(algorithm):
     made = begun(algorithm)
@@ -178,6 +185,7 @@ def test_clients_do_not_depend_on_the_rest_of_the_cohort(algorithm):
         assert answer.numbers == together[client][1].numbers
 
 
+@pytest.mark.integration
 @law
 def test_few_steps_or_none_give_finite_updates(algorithm):
     made = begun(algorithm)
@@ -193,6 +201,7 @@ def test_few_steps_or_none_give_finite_updates(algorithm):
             assert torch.equal(made.parameters, before)
 
 
+@pytest.mark.integration
 @law
 def test_random_streams_differ_by_client_and_round_and_the_global_one_is_unused(algorithm):
     made, before = begun(algorithm), torch.get_rng_state()
@@ -205,6 +214,7 @@ def test_random_streams_differ_by_client_and_round_and_the_global_one_is_unused(
     assert memory is not asked.memory
 
 
+@pytest.mark.slow
 @law
 def test_it_learns(algorithm):
     """Each client's own loss, by the parameters that it uses, falls."""
@@ -225,6 +235,7 @@ def _loss(made: Federation) -> float:
     return total
 
 
+@pytest.mark.integration
 @law
 def test_a_broadcast_has_the_shapes_that_clients_expect(algorithm):
     made = begun(algorithm)
@@ -235,6 +246,7 @@ def test_a_broadcast_has_the_shapes_that_clients_expect(algorithm):
     }
 
 
+@pytest.mark.integration
 @law
 def test_personal_parameters_are_returned_without_writing_to_arguments(algorithm):
     made = begun(algorithm)
@@ -248,6 +260,7 @@ def test_personal_parameters_are_returned_without_writing_to_arguments(algorithm
     assert torch.equal(algorithm.personal(parameters, memory, layout), found)
 
 
+@pytest.mark.integration
 @law
 def test_a_cohort_trained_together_has_the_same_results(algorithm):
     task = classes(lambda: nn.Sequential(nn.Linear(6, 5), nn.ReLU(), nn.Linear(5, 3)).double(), dtype=torch.float64)

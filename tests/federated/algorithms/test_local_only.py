@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 
 from quorate.federated.algorithms.fed_avg import FedAvg
@@ -35,6 +36,7 @@ def test_a_client_converges_to_its_own_optimum():
     assert max(far(federation.personal(client), bowls.b[client]) for client in range(3)) <= 1e-4
 
 
+@pytest.mark.integration
 def test_it_beats_a_global_model_only_if_clients_have_conflicting_labels():
     made = quarrel()
     ours, other = (Federation(each, made, lr=0.5, epochs=3, batch=10) for each in (LocalOnly(), FedAvg()))

@@ -25,6 +25,7 @@ def test_each_algorithm_has_a_recipe_of_its_name():
     assert {name: TABLES[name]["algorithm"]["name"] for name in NAMES} == {name: name for name in NAMES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SMALL)
 def test_it_runs_on_the_simulator(name, tmp_path):
     tables = tomllib.loads((FOLDER / f"{name}.toml").read_text())

@@ -35,6 +35,7 @@ def by_the_book(bowls: Bowls, rounds: list[list[int]], lr: float, epochs: int, s
     return x, c, controls
 
 
+@pytest.mark.integration
 @settings(max_examples=10)
 @given(seed=st.integers(0, 1000), server_lr=st.sampled_from([1.0, 0.5]))
 def test_it_equals_the_papers_algorithm(seed, server_lr):
@@ -50,6 +51,7 @@ def test_it_equals_the_papers_algorithm(seed, server_lr):
         assert far(leaf(federation.memories[client]["algorithm"], "control"), own) <= 1e-12
 
 
+@pytest.mark.slow
 def test_it_ends_at_the_optimum_where_federated_averaging_does_not():
     bowls = Bowls([2, 2, 2, 2, 2])
     ours, other = (Federation(each, bowls.training, batch=1, epochs=5) for each in (Scaffold(), FedAvg()))
@@ -60,6 +62,7 @@ def test_it_ends_at_the_optimum_where_federated_averaging_does_not():
     assert far(ours.parameters, bowls.pooled) <= 1e-10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weighted", [False, True])
 def test_with_small_cohorts_and_unequal_clients_it_ends_at_the_optimum_of_its_weights(weighted):
     bowls = Bowls([1, 3, 2, 6])

@@ -39,6 +39,7 @@ def replied(each, client=0, of=None, memory=None):
     return each(ClientTask(client, memory or {}, of, MADE.shards[client]))[1], of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [None, Int8(), Qsgd(), RandomK(0.5), TopK(0.5)], ids=str)
 @pytest.mark.parametrize("held_out", [0.0, 0.3])
 def test_an_honest_reply_equals_the_recomputed_one_for_any_request(codec, held_out):
@@ -85,6 +86,7 @@ def test_without_tolerance_one_bit_is_a_forgery():
     assert Auditor(each, MADE.shards, tolerance=1e-4).find_forgery(forged, of) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lr", [0.1, 1e-7])
 def test_a_tolerance_allows_batched_training_even_after_convergence(lr):
     made = tiny(classes(n=120), 4)

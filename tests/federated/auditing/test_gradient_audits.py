@@ -3,6 +3,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 import torch
 
 from quorate.core.prng import Rand
@@ -59,6 +60,7 @@ def test_genuine_replies_pass_and_their_clients_are_known():
     assert each.done == SIZE
 
 
+@pytest.mark.integration
 def test_replies_far_from_the_mean_are_recomputed_more_often_but_not_those_of_few_samples():
     replies, requests = replied()
     (update,) = replies[3].message("update")

@@ -76,6 +76,7 @@ def attack(name, forgers=1):
     return {"attack": {"name": name}, "adversary": {"f": forgers, "knowledge": "own"}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("protocol", "changes"),
     [
@@ -115,6 +116,7 @@ def collect_notes(recipe):
     return describe_expected_effects(recipe, Training(recipe.task(None), recipe.partition, SIZE, Rand(0)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ratio", [0.001, 0.2, 0.6])  # the model has 43 entries, 9 of which are running statistics
 def test_a_message_may_have_fewer_entries_than_the_model_has_running_statistics(tmp_path, ratio):
     codec = [{"name": "random_k", "ratio": ratio}]
@@ -161,6 +163,7 @@ def forge_words(monkeypatch, protocol, change):
     monkeypatch.setattr(PROTOCOLS[protocol], "protect", forged)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "tolerance", "is_excluded"),
     [

@@ -23,6 +23,7 @@ EVERY = [
 times = st.floats(0, 1e4)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("availability", EVERY, ids=["always", "day and night", "always day", "on and off"])
 @given(client=st.integers(0, 50), time=times, share=st.floats(0, 1, exclude_max=True))
 def test_nothing_changes_before_the_next_change(availability, client, time, share):
@@ -35,6 +36,7 @@ def test_nothing_changes_before_the_next_change(availability, client, time, shar
         assert presence.present(change) != presence.present(time)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("availability", EVERY, ids=["always", "day and night", "always day", "on and off"])
 @given(client=st.integers(0, 50), asked=st.lists(times, min_size=2, max_size=5))
 def test_the_order_of_queries_does_not_matter(availability, client, asked):
@@ -50,6 +52,7 @@ def share_of_time(availability, clients=200, step=0.37, until=200.0):
     return sum(way.present(time) for way in ways for time in moments) / (clients * len(moments))
 
 
+@pytest.mark.integration
 def test_clients_are_available_for_their_share_of_the_day():
     assert abs(share_of_time(EVERY[1]) - 7 / 24) < 0.02
 

@@ -47,6 +47,7 @@ def test_a_missing_trace_is_refused_before_the_run(tmp_path):
         load(changed("fed_buff", tmp_path, availability={"name": "trace", "file": "none.csv"}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["fed_buff", "stragglers"])
 def test_an_interrupted_run_has_the_same_result(name, tmp_path):
     recipe = load(changed(name, tmp_path))

@@ -25,6 +25,7 @@ def often(selection, candidates, count, known, draws=400):
     return {client: chosen.count(client) / draws for client in candidates}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("selection", EVERY, ids=["uniform", "weighted", "power_of_choice", "by_speed"])
 @given(clients, st.integers(1, 40), st.integers(0, 99), numbers, numbers, numbers)
 def test_every_rule_selects_the_wanted_number_of_distinct_candidates_in_order(

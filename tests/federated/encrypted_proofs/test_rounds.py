@@ -31,6 +31,7 @@ def read_parameters(folder):
     return load_file(folder / "parameters.safetensors")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -54,6 +55,7 @@ def test_the_model_is_that_of_plain_training(tmp_path, changes):
     assert [each["train_loss"] for each in found] == pytest.approx([each["train_loss"] for each in expected], abs=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "round"), [("sign_flip", 1), ("replay", 2)])
 def test_a_forger_is_excluded_before_its_update_is_summed(tmp_path, attack, round):
     result = simulate(tmp_path, attack={"name": attack}, adversary={"ranks": [2], "knowledge": "own"})
@@ -71,17 +73,20 @@ def test_a_run_ends_at_once_if_exclusions_leave_too_few_clients_for_a_sum(tmp_pa
         simulate(tmp_path, attack={"name": "sign_flip"}, adversary={"ranks": [1, 2], "knowledge": "own"})
 
 
+@pytest.mark.slow
 def test_a_client_that_crashes_is_no_forger(tmp_path):
     attack = {"attack": {"name": "crash"}, "adversary": {"ranks": [2], "knowledge": "own"}}
     assert not simulate(tmp_path, program={"rounds": 1}, **attack).get("excluded")
     assert read_rounds(tmp_path)[0]["accepted"] == [0, 1, 3]
 
 
+@pytest.mark.slow
 def test_rows_are_proven_to_be_those_committed_but_not_to_be_true(tmp_path):
     attack = {"attack": {"name": "label_flip"}, "adversary": {"ranks": [2], "knowledge": "own"}}
     assert not simulate(tmp_path, program={"rounds": 1}, **attack).get("excluded")
 
 
+@pytest.mark.slow
 def test_a_client_that_reports_far_too_many_rows_does_not_stop_the_others(tmp_path, monkeypatch):
     facts = FederationSimulator.facts
     monkeypatch.setattr(FederationSimulator, "facts", lambda self, n: {"samples": 1e9} if n == 2 else facts(self, n))
@@ -89,12 +94,14 @@ def test_a_client_that_reports_far_too_many_rows_does_not_stop_the_others(tmp_pa
     assert {0, 1, 3} <= set(read_rounds(tmp_path)[0]["accepted"])
 
 
+@pytest.mark.slow
 def test_only_a_share_of_the_uploads_is_checked(tmp_path):
     simulate(tmp_path, privacy={"secure_aggregation": {"name": "encrypted_proofs", "share": 0.4}})
     lines = read_lines(tmp_path / "metrics.jsonl")
     assert 0 < sum(each["checked"] for each in lines) < sum(each["clients"] for each in lines) == 8
 
 
+@pytest.mark.slow
 def test_a_run_ends_without_verdicts_and_is_resumed_to_the_same_bits(tmp_path, monkeypatch):
     expected, answer = simulate(tmp_path / "whole"), key_holder.answer_queries
 
@@ -113,6 +120,7 @@ def test_a_run_ends_without_verdicts_and_is_resumed_to_the_same_bits(tmp_path, m
     assert not result.get("excluded")
 
 
+@pytest.mark.slow
 def test_other_rows_unsigned_ciphertexts_and_other_batches_are_refused(tmp_path, monkeypatch):
     make_upload = ProvenUpdates.make_upload
 

@@ -41,6 +41,7 @@ def test_sites_that_are_not_all_neighbors_have_the_same_sum():
     assert total(answers) == exact(range(20))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["keys", "shares", "parts", "survivors", "sum"])
 def test_a_query_is_repeated_with_all_sites_if_one_drops_out(kind):
     world = World()

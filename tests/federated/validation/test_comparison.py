@@ -40,6 +40,7 @@ def test_a_sample_is_the_same_every_time_and_all_if_there_are_few():
     assert chosen != sample_clients(1000, 20, Rand(1))
 
 
+@pytest.mark.integration
 def test_all_three_are_measured_on_the_same_clients(tmp_path):
     made = training()
     write_rounds(tmp_path, 5)
@@ -88,6 +89,7 @@ def test_personal_models_are_evaluated_with_the_clients_memory(tmp_path):
         assert home.values(memories[client]["algorithm"]["parameters"], [own]) == [value]
 
 
+@pytest.mark.integration
 def test_limits_shorten_both_baselines_and_are_noted(tmp_path):
     made = training()
     write_rounds(tmp_path, 50)
@@ -120,6 +122,7 @@ def test_training_that_diverges_is_noted(tmp_path):
     assert [("not finite" in note, "failed" in note) for note in found["notes"]] == [(True, True)] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("after", "left"), [(1, 6), (2, 6), (3, 4), (4, 4), (5, 2), (6, 1)])
 def test_an_interrupted_comparison_has_the_same_result(tmp_path, after, left, monkeypatch):
     """Two times for each of two pairs of clients are two pieces that are kept; then there are two of pooled data."""
@@ -146,6 +149,7 @@ def test_an_interrupted_comparison_has_the_same_result(tmp_path, after, left, mo
     assert calls == 100 + left
 
 
+@pytest.mark.integration
 def test_checkpoints_of_other_settings_are_ignored(tmp_path):
     made = training()
     write_rounds(tmp_path, 5)

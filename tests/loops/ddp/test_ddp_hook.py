@@ -7,6 +7,7 @@ from quorate.loops.ddp import ddp_hook as module
 from tests.forked import as_torchrun
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_gradients_compressed_by_overlap_and_by_the_ddp_hook(tmp_path):
     # The assertions are in compressed_program.py, which both ranks run; one start of two processes serves all.

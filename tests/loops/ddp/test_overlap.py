@@ -6,6 +6,7 @@ from quorate.engines.processes.one_machine import VARIABLE
 from tests.forked import as_torchrun
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("shared", ["0", "1"])
 def test_overlap_the_ddp_hook_and_distributed_loops_have_ddps_bits(tmp_path, shared):

@@ -37,6 +37,7 @@ from tests.loops.federation.machines import (
 from tests.loops.federation.scripts import create_plain
 
 
+@pytest.mark.integration
 def case_three_workers_equal_diloco_by_hand(folder):
     with Federation(folder) as net:
         workers = [net.join(train, each, count=100, steps=10, workers=3, **EXACT) for each in range(3)]
@@ -61,6 +62,7 @@ def train_until(number, stop, **settings):
     return model.state_dict(), loop.steps
 
 
+@pytest.mark.integration
 def case_a_stream_survives_the_loss_of_the_server_and_of_a_worker(folder):
     def count_tens(number):
         return max((int(each.name.split("-")[2]) for each in folder.glob(f"step-{number}-*")), default=0)
@@ -115,6 +117,7 @@ def case_other_setups_revisions_and_revoked_workers_are_refused_by_name(folder):
         until(lambda: f"the run has done {last} rounds" in resumed.log, 60)
 
 
+@pytest.mark.integration
 def case_a_worker_may_fork_and_its_connection_has_a_process_that_ends_with_it(folder):
     def fork_often(number, **settings):
         model, optimizer = create()
@@ -139,6 +142,7 @@ def case_a_worker_may_fork_and_its_connection_has_a_process_that_ends_with_it(fo
         assert net.rounds()[-1]["step"] == 40
 
 
+@pytest.mark.integration
 def case_a_stream_reaches_a_gpu_and_all_processes_of_a_worker(folder):
     def train_part(number, rank, size, **settings):
         if size > 1:

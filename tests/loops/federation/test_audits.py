@@ -83,6 +83,7 @@ def start(world, step=take_step, dtype=torch.float32, seconds=1.0, arrival=0.5, 
     return world.start(audit, 8, at=arrival, dtype=dtype, keys=known(keys))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("masks", [False, True])
 def test_honest_workers_are_confirmed_and_train_as_by_hand(world, masks):
     auditor = start(world, secure_aggregation=masks, codec="identity", arrival=50)
@@ -104,6 +105,7 @@ def test_honest_workers_are_confirmed_and_train_as_by_hand(world, masks):
     require_same(states, mean, 1e-4)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(("masks", "tolerance"), [(False, 0.0), (True, 0.01)])
 @pytest.mark.parametrize("cheat", [skip_work, flip_labels, forge_state, forge_statistics])
 def test_a_cheat_is_excluded_before_its_update_counts(world, cheat, masks, tolerance):
@@ -114,6 +116,7 @@ def test_a_cheat_is_excluded_before_its_update_counts(world, cheat, masks, toler
     assert sum("relative error" in each for each in auditor.lines) == 1
 
 
+@pytest.mark.slow
 def test_a_forged_change_is_found_although_its_optimizer_is_right():
     def shift(model, optimizer, x, y):
         loss = take_step(model, optimizer, x, y)
@@ -128,6 +131,7 @@ def test_a_forged_change_is_found_although_its_optimizer_is_right():
         assert sum("confirmed: its change has" in each for each in auditor.lines) == 1
 
 
+@pytest.mark.integration
 def test_an_exclusion_outlasts_the_worker_and_the_server(world):
     start(world, known=lambda keys: [*keys[:3], keys[0]])
     world.at(2.5, lambda: world.crash(1))
@@ -136,6 +140,7 @@ def test_an_exclusion_outlasts_the_worker_and_the_server(world):
     assert [worker for worker, kind, _ in world.problems if kind == "excluded"] == [3, 3]
 
 
+@pytest.mark.integration
 def test_a_worker_that_evades_an_audit_gets_no_further_update_past_one(world, monkeypatch):
     def refuse(packet):
         return (
@@ -149,6 +154,7 @@ def test_a_worker_that_evades_an_audit_gets_no_further_update_past_one(world, mo
     assert world.count_steps() == dict.fromkeys(range(3), STEPS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("commitment", "kind"), [(None, "excluded"), ("ab", "fault")])
 def test_a_state_that_is_forged_between_periods_is_found(world, monkeypatch, commitment, kind):
     pack = AuditedPacker.pack
@@ -166,6 +172,7 @@ def test_a_state_that_is_forged_between_periods_is_found(world, monkeypatch, com
     assert 3 not in world.rounds[1].steps
 
 
+@pytest.mark.integration
 def test_a_period_that_begins_with_other_weights_than_it_claims_is_found(world, monkeypatch):
     take_own_step = AuditedPacker.take_step
     digest = packer.digest_of_state
@@ -194,7 +201,7 @@ def test_draws_have_their_probability():
     assert sum(draws.draw(0.2) for _ in range(10_000)) == pytest.approx(2000, abs=280)  # seven deviations
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(100 if ALL_CASES else 10))
 def test_no_failure_gets_an_honest_worker_accused(world, seed):
     chance = random.Random(seed)
@@ -214,7 +221,7 @@ def test_no_failure_gets_an_honest_worker_accused(world, seed):
     assert all(each.endswith("is confirmed") for each in auditor.lines)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_cheat_is_found_with_the_stated_probability():
     forged = found = 0

@@ -26,6 +26,7 @@ def start(world, number, model_steps, steps=120, **settings):
     return world.start(count_up, number, **own | settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model_steps", "least", "most"), [(0.01, 2, 2), (0.5, 2, 2), (3, 4, 6), (10, 12, 16)])
 def test_fragments_are_as_frequent_as_the_link_allows_and_nobody_waits(world, model_steps, least, most):
     for number in range(2):
@@ -38,6 +39,7 @@ def test_fragments_are_as_frequent_as_the_link_allows_and_nobody_waits(world, mo
     assert columns[:2].tolist() == pytest.approx([60, 60], rel=0.02)  # no step is lost in a change of the pace
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model_steps", "is_coarse"), [(0.01, False), (10, True)])
 def test_a_slow_link_gets_the_coarse_codec_unless_the_user_has_named_one(world, model_steps, is_coarse):
     for number in range(2):
@@ -49,6 +51,7 @@ def test_a_slow_link_gets_the_coarse_codec_unless_the_user_has_named_one(world, 
     assert columns[:2].tolist() == pytest.approx([60, 60], rel=0.02)
 
 
+@pytest.mark.integration
 def test_a_long_round_trip_gets_a_longer_cycle(world):
     for number in range(2):
         start(world, number, 0.01, workers=2, latency=2.5 * STEP)
@@ -56,6 +59,7 @@ def test_a_long_round_trip_gets_a_longer_cycle(world):
     assert 6 <= world.rounds[-2].pace.cycle <= 8
 
 
+@pytest.mark.slow
 def test_the_choice_follows_a_slow_link_that_joins_and_leaves(world):
     start(world, 0, 0.1, steps=400)
     slow = start(world, 1, 3, steps=400, at=3.0)
@@ -90,6 +94,7 @@ def train_own_entries(machine, kind, steps=60, shared_from=None, **settings):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "workers", "boost", "stretch"),
     [
@@ -109,6 +114,7 @@ def test_independent_changes_get_a_raised_rate_that_the_script_does_not_see(worl
     assert ("adaptive rate" in world.machines[0].lines[-1]) == (kind in (torch.optim.AdamW, torch.optim.RMSprop))
 
 
+@pytest.mark.integration
 def test_the_rate_falls_back_within_a_few_steps_when_the_changes_agree(world):
     for number in range(4):
         own = {"program": "streaming_sgd", "fragments": 1, "adaptive_rate": True}
@@ -118,6 +124,7 @@ def test_the_rate_falls_back_within_a_few_steps_when_the_changes_agree(world):
     assert factors[47] < 1.1
 
 
+@pytest.mark.integration
 def test_a_newcomer_begins_with_the_raised_rate(world):
     for number in range(3):
         world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=3)
@@ -125,6 +132,7 @@ def test_a_newcomer_begins_with_the_raised_rate(world):
     assert world.run()[3][0][0] == pytest.approx(3**0.7 / 10, rel=0.1)  # the first step of its warm-up
 
 
+@pytest.mark.integration
 def test_a_restarted_server_keeps_the_raised_rate(world):
     for number in range(3):
         world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=3)
@@ -133,6 +141,7 @@ def test_a_restarted_server_keeps_the_raised_rate(world):
     assert next(each for each in world.rounds if each.time > 5).pace.boost == pytest.approx(3**0.7, rel=0.1)
 
 
+@pytest.mark.integration
 def test_a_long_cycle_raises_the_rate_of_the_common_model_alone(world):
     settings = {"program": "streaming_sgd", "fragments": 1, "interval": 8, "adaptive_rate": True, "steps": 160}
     for number in range(4):
@@ -141,6 +150,7 @@ def test_a_long_cycle_raises_the_rate_of_the_common_model_alone(world):
     assert (world.rounds[-2].pace.cycle, world.rounds[-2].pace.boost) == pytest.approx((8, 4**0.7), rel=0.02)
 
 
+@pytest.mark.integration
 def test_a_robust_aggregator_limits_the_raised_rate(world):
     for number in range(5):
         world.start(train_own_entries, number, kind=torch.optim.RMSprop, workers=5, aggregator="multi_krum")
@@ -148,6 +158,7 @@ def test_a_robust_aggregator_limits_the_raised_rate(world):
     assert max(each.pace.boost for each in world.rounds) == 2
 
 
+@pytest.mark.integration
 def test_the_choice_forgets_a_slow_link_at_once_when_its_worker_leaves(world):
     start(world, 0, 0.1, workers=2)
     world.at(6.0, start(world, 1, 6, workers=2).kill)
@@ -157,6 +168,7 @@ def test_the_choice_forgets_a_slow_link_at_once_when_its_worker_leaves(world):
     assert cycles[80] == 2
 
 
+@pytest.mark.integration
 def test_a_liar_does_not_make_the_rounds_rare(world):
     def claim_a_slow_link(packet):
         if packet.header.kind != "update":
@@ -169,6 +181,7 @@ def test_a_liar_does_not_make_the_rounds_rare(world):
     assert world.rounds[-2].pace.cycle == 2
 
 
+@pytest.mark.slow
 def test_a_worker_that_waits_for_the_end_learns_of_a_new_pace(world):
     settings = {"program": "auto", "steps": 300, "workers": 2, "codec": "identity", "copies": 64}
     world.start(count_up, 0, count=286, **settings)
@@ -180,6 +193,7 @@ def test_a_worker_that_waits_for_the_end_learns_of_a_new_pace(world):
     assert torch.equal(first, second)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["up", "down"])
 def test_the_slower_direction_of_a_link_decides(world, way):
     def carry_slowly(machine, carry):
@@ -196,6 +210,7 @@ def test_the_slower_direction_of_a_link_decides(world, way):
     assert 12 <= world.rounds[-2].pace.cycle <= 16
 
 
+@pytest.mark.integration
 def test_workers_of_nearly_equal_speeds_end_their_steps_together(world):
     for number, seconds in enumerate((STEP, 1.02 * STEP)):
         start(world, number, 0.5, workers=2, seconds=seconds)
@@ -203,6 +218,7 @@ def test_workers_of_nearly_equal_speeds_end_their_steps_together(world):
     assert not any(each.late for each in world.rounds)
 
 
+@pytest.mark.integration
 def test_a_fast_worker_waits_at_most_a_small_share_of_its_time(world):
     for number, seconds in enumerate((STEP, 1.4 * STEP)):
         start(world, number, 6, workers=2, seconds=seconds)
@@ -211,6 +227,7 @@ def test_a_fast_worker_waits_at_most_a_small_share_of_its_time(world):
     assert 1.02 < (last.time - first.time) / (last.step - first.step) / STEP < 1.05
 
 
+@pytest.mark.slow
 def test_a_shorter_cycle_that_the_link_has_not_carried_is_not_tried_again_soon(world):
     machines = [start(world, number, 0.01, steps=200, workers=2) for number in range(2)]
     world.at(3.0, lambda: [setattr(each, "rate", BYTES / STEP / 3) for each in machines])
@@ -221,6 +238,7 @@ def test_a_shorter_cycle_that_the_link_has_not_carried_is_not_tried_again_soon(w
     assert world.rounds[-2].pace.cycle == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claim", [{"delay": 100.0}, {"delay": 1e-6}, {"step_seconds": 100.0}, {"speed": 0.0}])
 def test_a_liars_times_change_no_cycle(world, claim):
     machines = [start(world, number, 3, steps=60, workers=3, aggregator="median", codec="int2") for number in range(3)]
@@ -231,6 +249,7 @@ def test_a_liars_times_change_no_cycle(world, claim):
     assert 4 <= world.rounds[-2].pace.cycle <= 8
 
 
+@pytest.mark.integration
 def test_an_outage_of_the_server_is_not_taken_for_a_slow_link(world):
     for number in range(2):
         world.start(count_up, number, program="auto", count=60, steps=60, workers=2)
@@ -260,7 +279,7 @@ def start_busy(world, number, model_steps, **settings):
     return machine
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("model_steps", [0.3, 3])
 @pytest.mark.parametrize("replaced", [0, 5])
 def test_noise_and_replaced_workers_rarely_change_the_pace(world, model_steps, replaced):
@@ -274,6 +293,7 @@ def test_noise_and_replaced_workers_rarely_change_the_pace(world, model_steps, r
     assert world.rounds[-2].pace.number <= 3
 
 
+@pytest.mark.slow
 def test_a_lasting_change_of_a_noisy_link_is_followed_in_both_directions(world):
     machines = [start_busy(world, number, 0.3, steps=400) for number in range(2)]
     world.at(5.0, lambda: setattr(machines[1], "rate", BYTES / STEP / 12))

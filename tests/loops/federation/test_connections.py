@@ -137,6 +137,7 @@ def run(tmp_path, monkeypatch):
     return lambda function: asyncio.run(serve(function))
 
 
+@pytest.mark.integration
 def test_a_stopped_server_stores_its_newest_round_and_its_clock_continues(run):
     async def train(lab, step):
         worker = await lab.join(0)
@@ -152,6 +153,7 @@ def test_a_stopped_server_stores_its_newest_round_and_its_clock_continues(run):
     assert second.seconds > first.seconds > 0.3
 
 
+@pytest.mark.integration
 def test_a_new_process_replaces_the_old_one_and_can_be_revoked(run):
     async def test(lab):
         old = await lab.join(0)
@@ -171,6 +173,7 @@ def test_a_new_process_replaces_the_old_one_and_can_be_revoked(run):
     run(test)
 
 
+@pytest.mark.integration
 def test_a_worker_that_breaks_the_protocol_too_often_is_excluded(run):
     async def test(lab):
         for _ in range(wire.TIMEOUTS.max_protocol_violations):
@@ -185,6 +188,7 @@ def test_a_worker_that_breaks_the_protocol_too_often_is_excluded(run):
     run(test)
 
 
+@pytest.mark.integration
 def test_only_a_silent_worker_is_disconnected(run, monkeypatch):
     async def test(lab):
         silent, alive = [await lab.join(number) for number in range(2)]
@@ -202,6 +206,7 @@ def test_only_a_silent_worker_is_disconnected(run, monkeypatch):
     run(test)
 
 
+@pytest.mark.integration
 def test_the_last_model_is_stored_at_once_and_waits_for_an_absent_worker(run):
     async def test(lab):
         first, absent = [await lab.join(number) for number in range(2)]
@@ -223,6 +228,7 @@ def test_the_last_model_is_stored_at_once_and_waits_for_an_absent_worker(run):
     run(test)
 
 
+@pytest.mark.integration
 def test_an_idle_server_stores_its_last_round(run, monkeypatch):
     async def test(lab):
         worker = await lab.join(0)
@@ -234,6 +240,7 @@ def test_an_idle_server_stores_its_last_round(run, monkeypatch):
     run(test)
 
 
+@pytest.mark.integration
 def test_the_next_worker_decides_the_setup_only_if_the_run_has_no_model_yet(run):
     async def test(lab):
         first = lab.setup
@@ -315,6 +322,7 @@ def test_a_round_that_fails_is_not_stored(run, monkeypatch):
     assert run(test).state["model"]["parameters"].any()
 
 
+@pytest.mark.integration
 def test_joins_and_departures_are_recorded_and_the_status_counts_rounds_and_bytes(run, tmp_path):
     async def test(lab):
         worker, other = [await lab.join(number) for number in range(2)]
@@ -334,6 +342,7 @@ def test_joins_and_departures_are_recorded_and_the_status_counts_rounds_and_byte
     assert read_lines(tmp_path / "events.jsonl")[:3] == events
 
 
+@pytest.mark.integration
 def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
     async def end(lab):
         (await lab.join(0)).report(9, has_ended=True, is_done=True)
@@ -350,6 +359,7 @@ def test_a_restarted_server_keeps_the_last_model_for_a_minute(run, monkeypatch):
     run(wait)
 
 
+@pytest.mark.integration
 def test_all_displays_follow_a_run_that_hangs_loses_its_worker_and_is_rewound(run, tmp_path):
     values = {"Acc@1": 1.0, "Acc_1": 2.0, "<b>[red]损失": 3.0}
 
@@ -398,6 +408,7 @@ def test_another_optimizer_is_shown_while_its_worker_is_connected(run, monkeypat
     run(test)
 
 
+@pytest.mark.integration
 def test_a_worker_of_another_run_neither_decides_the_setup_nor_evicts_another(run):
     async def refuse(lab):
         leftover = Stream(lab, 0, 99, run=wire.RunClaim(name="earlier", folder="id:named"))
@@ -414,6 +425,7 @@ def test_a_worker_of_another_run_neither_decides_the_setup_nor_evicts_another(ru
     run(test)
 
 
+@pytest.mark.integration
 def test_a_large_upload_waits_for_its_worker_after_a_break(run):
     async def test(lab):
         worker = await lab.join(0)
@@ -429,6 +441,7 @@ def test_a_large_upload_waits_for_its_worker_after_a_break(run):
     run(test)
 
 
+@pytest.mark.integration
 def test_a_later_worker_completes_the_names_that_an_earlier_version_has_not_stored(run):
     async def join(lab, changes):
         lab.setup = lab.setup.model_copy(update=changes)
@@ -439,6 +452,7 @@ def test_a_later_worker_completes_the_names_that_an_earlier_version_has_not_stor
     assert run(lambda lab: join(lab, {"naming": naming})).setup.naming == naming
 
 
+@pytest.mark.integration
 def test_a_finished_run_is_not_taken_for_a_lost_one(run, tmp_path):
     async def test(lab):
         worker = await lab.join(0)

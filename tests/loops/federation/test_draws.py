@@ -51,6 +51,7 @@ def test_a_given_loader_or_generator_gets_a_new_seed():
     assert not torch.equal(torch.cat(list(loader)), before)
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 def test_each_process_that_repeats_a_seed_gets_its_own_also_after_a_restart(world, monkeypatch):
     seeds = {"generator": [], "samplers": []}

@@ -44,6 +44,7 @@ def train(machine, device, count=6, before_step=lambda model, loop, step: None, 
     return model.cpu().state_dict(), works, kept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -66,6 +67,7 @@ def test_a_worker_on_a_gpu_gives_the_run_of_one_on_the_cpu(monkeypatch, settings
     assert any(each.startswith(("_encode_uniform", "_encode ")) for work in works for each in work)
 
 
+@pytest.mark.integration
 def test_a_gpu_without_room_for_an_optimizers_coming_state_keeps_the_runs_on_the_host(world, monkeypatch):
     size = sum(each.nbytes for each in create(torch.float32)[0].parameters())
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: ((1 << 29) + 4 * size, 1 << 34))
@@ -74,6 +76,7 @@ def test_a_gpu_without_room_for_an_optimizers_coming_state_keeps_the_runs_on_the
     assert any("stay in host memory" in line for line in worker.lines)
 
 
+@pytest.mark.integration
 def test_a_codec_with_random_numbers_works_on_the_host_and_says_so(world):
     settings = {"program": "local_sgd", "period": 2, "codec": {"name": "random_k", "ratio": 0.5}}
     worker = world.start(train, 0, device="cuda", **settings)
@@ -82,6 +85,7 @@ def test_a_codec_with_random_numbers_works_on_the_host_and_says_so(world):
     assert any("works on the host" in line for line in worker.lines)
 
 
+@pytest.mark.slow
 def test_nan_on_a_gpu_is_left_out_and_its_worker_reloads(world):
     def spoil(model, loop, step):
         if step == 2:
@@ -95,6 +99,7 @@ def test_nan_on_a_gpu_is_left_out_and_its_worker_reloads(world):
     assert world.list_faults() == [0]
 
 
+@pytest.mark.integration
 def test_a_wrong_copy_on_a_gpu_is_replaced_before_the_end(world):
     fetched = []
 
@@ -124,6 +129,7 @@ def test_the_host_goes_on_shortly_before_its_gpu_has_ended_a_step(monkeypatch):
     assert leads == pytest.approx([0, 0, 0.03, 0.03, 0.03, 0.03], abs=0.003)
 
 
+@pytest.mark.slow
 def test_the_time_of_a_step_is_the_gpus_and_is_no_waiting(world, monkeypatch):
     updates = []
 

@@ -35,6 +35,7 @@ def train_with_faults(machine, steps_of_faults=(), value=1e6, **settings):
     return histories.train(machine.number, before_step, 0.15, steps=80, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [1e3, math.nan])
 @pytest.mark.parametrize(("program", "workers"), [(STREAM, 1), (STREAM, 3), (histories.PROGRAMS[2], 2)])
 def test_a_jump_of_one_weight_is_left_out_and_its_worker_goes_on(world, program, workers, value):
@@ -46,6 +47,7 @@ def test_a_jump_of_one_weight_is_left_out_and_its_worker_goes_on(world, program,
     assert sum("reloads the run's model" in line for line in world.machines[0].lines) == 1
 
 
+@pytest.mark.integration
 def test_the_updates_that_a_worker_has_sent_before_it_knew_of_its_fault_are_no_further_faults(world):
     def script(machine, **settings):
         def before_step(model, step):
@@ -61,11 +63,13 @@ def test_the_updates_that_a_worker_has_sent_before_it_knew_of_its_fault_are_no_f
     assert world.list_faults() == [0]
 
 
+@pytest.mark.integration
 def test_without_a_ratio_no_finite_update_is_left_out(world):
     world.start(train_with_faults, 0, steps_of_faults=[40], outlier_ratio=None, **STREAM)
     assert histories.compute_loss(world.run()[0]) > 1e6
 
 
+@pytest.mark.integration
 def test_a_machine_that_keeps_failing_ends_and_its_invitation_stays_valid(world):
     world.start(train_with_faults, 0, **STREAM)
     broken = world.start(train_with_faults, 1, steps_of_faults=range(20, 80), **STREAM)
@@ -77,12 +81,14 @@ def test_a_machine_that_keeps_failing_ends_and_its_invitation_stays_valid(world)
     assert histories.compute_loss(healthy) < 1.05
 
 
+@pytest.mark.integration
 def test_rare_faults_never_end_a_worker(world):
     world.start(train_with_faults, 0, steps_of_faults=range(10, 70, 12), value=math.inf, **STREAM)
     world.run()
     assert world.list_faults() == [0] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"overlap": 1}, {"aggregator": "median"}])
 def test_a_worker_that_hangs_is_named_and_left_behind_until_it_steps_again(world, settings):
     settings = settings | STREAM | {"count": 60, "steps": 60, "workers": 4, "codec": "identity"}
@@ -95,6 +101,7 @@ def test_a_worker_that_hangs_is_named_and_left_behind_until_it_steps_again(world
     assert 0 in world.rounds[-1].steps
 
 
+@pytest.mark.integration
 def test_long_steps_and_long_rounds_are_no_stall(world):
     for number, seconds in enumerate((20.0, 45.0)):
         world.start(count_up, number, program="local_sgd", period=4, count=16, steps=16, workers=2, seconds=seconds)
@@ -199,7 +206,7 @@ def has_false_alarm(seed):
     return bool(world.list_faults())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_healthy_runs_with_skewed_data_and_warm_up_rarely_have_an_update_left_out():
     runs = 200 if histories.ALL_CASES else 12

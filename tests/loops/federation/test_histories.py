@@ -53,6 +53,7 @@ def require_loss_of_undisturbed_run(seed, loss, steps):
     assert loss < 1.05 * undisturbed[0], settings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1000) if histories.ALL_CASES else [*range(22), 58, 88, 200, 580, 639, 935])
 def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturbed_run(seed):
     settings, events = histories.draw_history(seed)
@@ -60,6 +61,7 @@ def test_a_history_ends_applies_no_update_twice_and_has_the_loss_of_an_undisturb
     require_loss_of_undisturbed_run(seed, *run_history(settings, events, seed))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_the_first_histories_do_so_on_real_processes(tmp_path):
     require_cases_pass("history_cases", tmp_path, package="loops.federation", ranks=1)

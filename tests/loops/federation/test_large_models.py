@@ -12,6 +12,7 @@ from tests.loops.federation.scripts import count_up, train
 from tests.loops.federation.virtual import World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -39,6 +40,7 @@ def test_buckets_and_compiled_kernels_change_no_bit_of_diloco(monkeypatch, setti
     require_same([*whole, *divided])
 
 
+@pytest.mark.integration
 def test_the_server_keeps_only_the_large_results_that_a_present_worker_needs(world, monkeypatch):
     monkeypatch.setattr(history, "_MOST_SPARE_BYTES", 0)
     kept = []
@@ -50,6 +52,7 @@ def test_the_server_keeps_only_the_large_results_that_a_present_worker_needs(wor
     assert not any("parameters" in packet.tensors for each in workers for packet in each.received)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seconds", "fewest", "most"), [(0.0, 1, 3), (1.0, 12, 32)])
 def test_auto_sends_no_more_than_the_server_computes(world, seconds, fewest, most):
     def report_work():

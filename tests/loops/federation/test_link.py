@@ -131,6 +131,7 @@ def test_a_worker_connects_again_unless_it_is_refused_for_good_and_gets_what_has
             drive(own.receive(0.0))
 
 
+@pytest.mark.integration
 def test_the_timeout_counts_from_the_end_of_the_last_connection(calls):
     with connect(timeout=0.3) as own:
         call = calls.get(timeout=20)

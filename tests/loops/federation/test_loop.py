@@ -55,6 +55,7 @@ def test_members_work_or_are_refused_with_a_reason(world):
     assert world.run() == [(1, True)]
 
 
+@pytest.mark.integration
 def test_averaged_shows_the_last_rounds_model_and_changes_nothing(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -75,6 +76,7 @@ def test_averaged_shows_the_last_rounds_model_and_changes_nothing(world):
     require_same(last, machines.train_by_hand(2, 10, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "settings"), [("auto", {}), ("diloco", {"period": 5})])
 def test_slow_and_late_workers_have_the_rate_of_the_runs_step_and_end_with_it(world, program, settings):
     def script(machine, seconds, **own):
@@ -103,6 +105,7 @@ def test_slow_and_late_workers_have_the_rate_of_the_runs_step_and_end_with_it(wo
         assert own == pytest.approx({step: 0.01 * (1 - step / 100) for step in own})
 
 
+@pytest.mark.integration
 def test_a_second_optimizer_gets_the_same_factor_and_keeps_the_last_model(world):
     def script(machine, **settings):
         model = nn.Linear(1, 1, dtype=torch.float64)
@@ -137,6 +140,7 @@ def test_loaded_weights_are_refused_and_shortened_writes_are_reported(world):
         world.run()
 
 
+@pytest.mark.integration
 def test_equal_first_batches_are_reported(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -169,6 +173,7 @@ def test_the_rounding_of_bfloat16_is_no_progress(world):
     assert torch.equal(world.stored[1]["model"]["parameters"], initial * 1.001)
 
 
+@pytest.mark.integration
 def test_other_buffers_get_one_workers_values(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -197,6 +202,7 @@ def hold_statistics(machine, value, seconds=0.1, **settings):
     return float(model[1].running_mean[0])
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 @pytest.mark.parametrize(
     ("settings", "seconds", "expected"),
@@ -226,6 +232,7 @@ def test_a_robust_run_refuses_changed_buffers(world):
         world.run()
 
 
+@pytest.mark.integration
 def test_changed_frozen_parameters_and_skipped_steps_of_an_endless_run_are_reported(world):
     def script(machine, **settings):
         model, _ = create()
@@ -270,6 +277,7 @@ def test_a_timeout_that_is_no_number_is_refused():
         pass
 
 
+@pytest.mark.integration
 def test_a_framework_ends_its_own_loop_and_its_further_steps_keep_the_last_model(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -287,6 +295,7 @@ def test_a_framework_ends_its_own_loop_and_its_further_steps_keep_the_last_model
     require_same(world.run(), machines.train_by_hand(2, 10, 4))
 
 
+@pytest.mark.integration
 def test_a_worker_that_comes_after_the_end_gets_the_last_model_and_a_warning(world):
     for number, at in enumerate((0.0, 9.0)):
         world.start(train, number, at=at, steps=10, period=4)
@@ -295,6 +304,7 @@ def test_a_worker_that_comes_after_the_end_gets_the_last_model_and_a_warning(wor
     assert world.count_steps() == {0: 10}
 
 
+@pytest.mark.integration
 def test_a_newcomer_ends_the_run_with_its_schedule_if_the_length_is_unknown(world):
     def script(machine, **settings):
         model, optimizer = create()
@@ -357,6 +367,7 @@ def test_an_error_within_averaged_restores_the_workers_own_model(world):
     assert world.count_steps() == {0: 2}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("change", "says"),
     [
@@ -378,6 +389,7 @@ def test_changes_of_the_model_are_refused_even_after_the_last_step(world, change
         world.run()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("part", ["1.running_mean", "table"])
 def test_a_worker_that_differs_only_in_a_buffer_begins_with_the_runs(world, part):
     def script(machine, **settings):
@@ -392,6 +404,7 @@ def test_a_worker_that_differs_only_in_a_buffer_begins_with_the_runs(world, part
     assert world.run() == [[3] * 8] * 2
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:another process has begun with the same batch")
 def test_a_slow_parameter_beside_fast_ones_keeps_its_change(world):
     for number in range(2):

@@ -114,6 +114,7 @@ def list_seeds():
     return [0, 1, *(pytest.param(each, marks=pytest.mark.integration) for each in slow)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", list_seeds())
 def test_the_server_gets_exact_sums_and_no_single_update(seed, monkeypatch, tmp_path):
     draws = random.Random(seed)

@@ -51,6 +51,7 @@ def list_updates(world):
     return [packet for _, packet in world.heard if isinstance(packet.header, Update)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("workers", "codec", "tolerance"), [(3, "identity", 1e-4), (5, None, 0.02)])
 def test_masked_diloco_equals_the_algorithm_by_hand(world, workers, codec, tolerance):
     require_same(run(world, workers, codec=codec), train_by_hand(workers, 10, 4), tolerance)
@@ -58,6 +59,7 @@ def test_masked_diloco_equals_the_algorithm_by_hand(world, workers, codec, toler
     assert any("can't reject a harmful one" in each for each in world.machines[0].lines)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("rate", [1e-6, 0.3])
 @pytest.mark.parametrize("program", ["local_sgd", "streaming_sgd"])
 def test_no_step_is_lost_at_any_scale_and_each_sample_counts_once(world, program, rate):
@@ -96,6 +98,7 @@ def test_changes_that_round_to_zero_join_no_sum_until_the_scale_is_finer(world):
     assert [len(each.steps) for each in world.rounds[:4]] == [3, 0, 0, 3]
 
 
+@pytest.mark.integration
 def test_the_server_gets_a_logged_value_only_as_a_mean_of_three(world):
     def add_scheduler(model, optimizer):
         world.schedulers.append(torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer))
@@ -110,6 +113,7 @@ def test_the_server_gets_a_logged_value_only_as_a_mean_of_three(world):
     assert not any("0.4321" in str(packet.header) for _, packet in world.heard)
 
 
+@pytest.mark.integration
 def test_a_server_that_asks_for_plain_updates_and_models_gets_none(world, monkeypatch):
     def make_plain_server(setup, *arguments):
         settings = setup.settings.model_copy(update={"secure_aggregation": False})
@@ -124,12 +128,14 @@ def test_a_server_that_asks_for_plain_updates_and_models_gets_none(world, monkey
     torch.testing.assert_close(later, initial, rtol=0, atol=0)
 
 
+@pytest.mark.integration
 def test_a_worker_with_a_checkpoint_keeps_its_model(world):
     with pytest.raises(RunError, match="may show its data"):
         run(world, prepare=lambda model, optimizer: take_step(model, optimizer, make_batch(0, 0)))
     assert not any(packet.tensors for _, packet in world.heard)
 
 
+@pytest.mark.integration
 def test_a_changed_buffer_is_refused(world):
     with pytest.raises(QuorateError, match="persistent=False"):
         run(
@@ -139,6 +145,7 @@ def test_a_changed_buffer_is_refused(world):
         )
 
 
+@pytest.mark.integration
 def test_a_sum_that_a_crash_has_lost_is_not_repeated_with_one_worker_less(world):
     def crash():
         world.crash(1)
@@ -153,6 +160,7 @@ def test_a_sum_that_a_crash_has_lost_is_not_repeated_with_one_worker_less(world)
     assert len([each for each in list_updates(world) if each.tensors and each.header.step == 4]) == 4
 
 
+@pytest.mark.integration
 def test_a_worker_whose_weights_jump_reloads_the_model(world):
     def spoil(number, model, loop):
         if (number, loop.steps) == (1, 5):
@@ -162,6 +170,7 @@ def test_a_worker_whose_weights_jump_reloads_the_model(world):
     assert [sorted(each.steps) for each in world.rounds] == [[0, 1, 2, 3], [0, 2, 3], [0, 1, 2, 3]]
 
 
+@pytest.mark.integration
 def test_an_upload_with_a_damaged_envelope_is_named_and_the_others_go_on(world):
     def damage(packet):
         if "0" in packet.tensors:
@@ -174,6 +183,7 @@ def test_an_upload_with_a_damaged_envelope_is_named_and_the_others_go_on(world):
     assert world.count_steps() == {0: 10, 1: 10, 3: 10}
 
 
+@pytest.mark.integration
 def test_pinned_workers_send_nothing_to_a_server_that_admits_a_stranger(world, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     keys = make_keys(5)
@@ -190,6 +200,7 @@ def test_pinned_workers_send_nothing_to_a_server_that_admits_a_stranger(world, t
     assert "no valid key" in find_key_problem(3, Hello(process=0), None)
 
 
+@pytest.mark.slow
 def test_auto_raises_the_rate_by_the_masked_agreement(world):
     def work(machine, **settings):
         noise = Noise(machine.number, 75, lambda: machine.sleep(1.0))
@@ -202,7 +213,7 @@ def test_auto_raises_the_rate_by_the_masked_agreement(world):
     assert not any(each.pace.skew for each in world.rounds)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_auto_corrects_different_data_under_masks(world):
     def fit(machine, **settings):
         model = torch.nn.ParameterList([torch.zeros(512)])
@@ -293,6 +304,7 @@ def test_masks_without_a_federation_are_refused():
         pass
 
 
+@pytest.mark.integration
 def test_the_others_are_told_whom_they_wait_for(world):
     for number in range(3):
         world.start(train, number, workers=3, steps=20)
@@ -303,6 +315,7 @@ def test_the_others_are_told_whom_they_wait_for(world):
     assert [each.lines.count(text) for each in world.machines] == [1, 1, 0]
 
 
+@pytest.mark.integration
 def test_a_run_goes_on_after_a_restart_from_an_older_folder_with_one_worker_a_period_ahead(monkeypatch):
     world = virtual.World(monkeypatch, store_every=1000)
 

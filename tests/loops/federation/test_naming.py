@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from torch import nn
 
@@ -15,6 +16,7 @@ def create():
     return model
 
 
+@pytest.mark.integration
 def test_the_servers_model_is_the_scripts_state_dict_without_frozen_weights(world):
     def script(machine, **settings):
         model = create()

@@ -59,6 +59,7 @@ def read_items(machine, make, seen, epochs=1, **settings):
                 optimizer.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", DATA)
 def test_replacements_continue_in_the_runs_epoch_and_data(world, kind):
     seen = []
@@ -72,6 +73,7 @@ def test_replacements_continue_in_the_runs_epoch_and_data(world, kind):
     assert len(seen) - len(second) < 3 * (ITEMS + 5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loses_server", [False, True])
 @pytest.mark.parametrize("has_spare", [False, True])
 def test_the_share_of_a_lost_worker_is_taken_over_by_one_that_is_running(world, has_spare, loses_server):
@@ -87,6 +89,7 @@ def test_the_share_of_a_lost_worker_is_taken_over_by_one_that_is_running(world, 
     assert len(set(seen[: ITEMS + 20])) >= ITEMS - 4 * loses_server  # a new server guesses the lost worker's place
 
 
+@pytest.mark.integration
 def test_a_worker_whose_share_was_given_away_does_not_repeat_it(world):
     seen = [[], []]
     first = world.start(read_items, 0, make=DATA["list"], seen=seen[0])
@@ -125,6 +128,7 @@ def test_a_given_generator_of_numpy_or_python_gets_a_new_seed(make):
     assert len({draw(0, 1), draw(0, 1), draw(0, 2), draw(1, 1)}) == 3
 
 
+@pytest.mark.integration
 def test_a_fresh_adam_causes_no_spike(world):
     def create():
         model = nn.Linear(32, 1, bias=False)
@@ -159,6 +163,7 @@ def test_a_fresh_adam_causes_no_spike(world):
     assert max(second + third) == pytest.approx(train_alone(resets=False), abs=0.02)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -183,6 +188,7 @@ def test_workers_continue_with_the_other_numbers_that_a_new_server_gives_them(wo
     assert columns[0][3:].abs().max() < 1e-3
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "settings",
     [{"program": "local_sgd", "period": 10}, {"program": "streaming_sgd"}, {"program": "auto", "steps": 18}],
@@ -216,6 +222,7 @@ def test_a_worker_saves_the_model_unless_a_server_has_it(world, tmp_path, monkey
     assert all(each.name in f"{worker.error} {worker.lines}" for each in files)
 
 
+@pytest.mark.integration
 def test_what_scripts_with_masks_log_after_the_end_arrives_as_a_mean(world):
     def work(machine, **settings):
         model = nn.Linear(8, 1)

@@ -61,6 +61,7 @@ def fix_generators(patch, seed=0):
     patch.setattr(ours, "make_secret_generator", lambda _: torch.Generator().manual_seed(seed))
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("masks", [False, True])
 def test_workers_learn_and_have_the_epsilon_of_opacus_alone(world, monkeypatch, masks):
     fix_generators(monkeypatch)
@@ -72,6 +73,7 @@ def test_workers_learn_and_have_the_epsilon_of_opacus_alone(world, monkeypatch, 
     assert [name for name, _ in world.setup.parameters] == ["0.weight", "0.bias"]
 
 
+@pytest.mark.integration
 def test_with_equal_noisy_gradients_other_data_and_batches_give_equal_messages():
     heard = []
     for seed in range(2):
@@ -95,6 +97,7 @@ def test_with_equal_noisy_gradients_other_data_and_batches_give_equal_messages()
     assert heard[0] == heard[1]
 
 
+@pytest.mark.integration
 def test_the_scripts_seed_decides_neither_noise_nor_batches():
     scripts = []
     for _ in range(2):
@@ -114,6 +117,7 @@ def test_a_secret_generator_does_not_follow_from_its_seed():
     assert (noise.mean().item(), noise.std().item()) == pytest.approx((0, 1), abs=0.07)
 
 
+@pytest.mark.integration
 def test_parts_of_a_batch_are_one_step_and_a_latecomer_is_warned(world):
     def train(machine, federation):
         script = Script()

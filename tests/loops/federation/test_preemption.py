@@ -5,6 +5,8 @@ import subprocess
 import sys
 from contextlib import ExitStack
 
+import pytest
+
 from quorate.loops._federation.worker import preemption
 
 SCRIPT = """
@@ -33,6 +35,7 @@ time.sleep(20)
 """
 
 
+@pytest.mark.integration
 def test_a_script_is_interrupted_and_then_ended_but_not_for_the_signal_of_its_child():
     ended = subprocess.run(
         [sys.executable, "-c", SCRIPT, preemption.__file__], capture_output=True, text=True, check=False

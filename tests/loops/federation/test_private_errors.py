@@ -68,6 +68,7 @@ def listen(protection, fault, marker):
     return headers, faulty
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("protection", ["masks", "opacus"])
 def test_the_server_hears_the_same_of_a_fault_for_different_data(protection, fault):
@@ -78,6 +79,7 @@ def test_the_server_hears_the_same_of_a_fault_for_different_data(protection, fau
     assert has_failed or fault == "huge logged value"
 
 
+@pytest.mark.integration
 def test_an_error_in_a_key_holder_stays_in_its_own_log(world, monkeypatch, capsys):
     reply = Holder.reply
     failures = [QuorateError("patient 211115", "leave out 734343")]

@@ -23,11 +23,13 @@ def run(world, workers, **settings):
     return world.run()[0]
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("dtypes", [(torch.bfloat16,), (torch.float16, torch.float32)], ids=["bfloat16", "mixed"])
 def test_eight_workers_learn_more_than_one_machine(world, dtypes):
     assert run(world, 8, dtypes=dtypes, **STREAM) < fine_tune(dtypes=dtypes)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offload", [False, True])
 def test_fused_merges_keep_the_remainder_as_the_cpus_do(world, monkeypatch, offload):
     pytest.importorskip("triton", reason="kernels need triton: pip install -e '.[triton]'")
@@ -38,6 +40,7 @@ def test_fused_merges_keep_the_remainder_as_the_cpus_do(world, monkeypatch, offl
     assert run(type(world)(monkeypatch), 2, device="cuda", offload=offload, **STREAM) == pytest.approx(expected)
 
 
+@pytest.mark.slow
 def test_two_workers_with_kahan_summation_are_no_worse_than_one_machine(world):
     assert run(world, 2, rounding="kahan", **STREAM) < fine_tune(rounding="kahan")
 

@@ -52,6 +52,7 @@ def sums(monkeypatch):
     monkeypatch.setattr(rule, "compute_weights", lambda efforts, *_: dict.fromkeys(efforts, 1.0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("weighting", ["samples", "equal"])
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, weighting):
@@ -71,6 +72,7 @@ def test_a_slow_worker_counts_by_its_samples_or_like_the_others(world, program, 
     assert notes == [0, weighting == "samples"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("seconds", "notes"), [(0.1, 0), (0.41, 1)])
 def test_a_newcomer_is_called_slow_only_if_it_is(world, seconds, notes):
     settings = {"count": 300, "steps": 300, "program": "local_sgd", "period": 20}
@@ -80,12 +82,14 @@ def test_a_newcomer_is_called_slow_only_if_it_is(world, seconds, notes):
     assert sum("Each trained sample counts once" in line for line in newcomer.lines) == notes
 
 
+@pytest.mark.integration
 def test_a_worker_with_larger_batches_counts_more(world):
     for number, samples in enumerate((30, 10)):
         world.start(count_up, number, count=40, steps=40, workers=2, samples=samples, **PROGRAMS["streaming_sgd"])
     assert world.run()[0][0][:2].tolist() == pytest.approx([30, 10])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_workers_of_nearly_equal_speeds_are_in_all_rounds(world, program):
     draws = random.Random(0)
@@ -97,6 +101,7 @@ def test_workers_of_nearly_equal_speeds_are_in_all_rounds(world, program):
     assert world.now < 8.6
 
 
+@pytest.mark.integration
 def test_a_distant_worker_that_lags_a_little_stays_in_time(world):
     for number, seconds in enumerate((0.1, 0.105)):
         settings = PROGRAMS["streaming_sgd"] | {"fragments": 12, "latency": 0.15}
@@ -106,6 +111,7 @@ def test_a_distant_worker_that_lags_a_little_stays_in_time(world):
     assert world.rounds[-2].time < 16
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, program, seed):
@@ -121,6 +127,7 @@ def test_broken_connections_lose_no_step_and_count_none_twice(world, applied, pr
         assert applied[number] == pytest.approx(made)
 
 
+@pytest.mark.integration
 def test_an_update_that_arrives_again_after_its_round_counts_once(world, applied, monkeypatch):
     settings = {"count": 40, "steps": 40, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -137,6 +144,7 @@ def test_an_update_that_arrives_again_after_its_round_counts_once(world, applied
     assert applied[1] == pytest.approx(made)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time", [0.15, 0.6, 0.8, 0.9, 1.0, 1.1, 1.2, 1.3])
 def test_a_long_break_loses_no_step_at_the_start_or_when_the_pace_changes(world, applied, time):
     settings = {"program": "auto", "steps": 150, "workers": 2, "codec": "identity"}
@@ -149,6 +157,7 @@ def test_a_long_break_loses_no_step_at_the_start_or_when_the_pace_changes(world,
     assert applied[1] == pytest.approx(50, abs=1e-6)
 
 
+@pytest.mark.integration
 def test_a_worker_catches_up_by_results_after_a_short_break_and_by_the_model_after_a_long_one(world):
     settings = {"count": 100, "steps": 100, "workers": 3, **PROGRAMS["streaming_sgd"]}
     steady, short, long = (world.start(count_up, number, **settings) for number in range(3))
@@ -158,6 +167,7 @@ def test_a_worker_catches_up_by_results_after_a_short_break_and_by_the_model_aft
     assert [count_models(each) for each in (steady, short, long)] == [0, 0, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, applied, program):
     settings = {"count": 200, "steps": 200, "workers": 2, **PROGRAMS[program]}
@@ -173,6 +183,7 @@ def test_a_hung_worker_delays_one_round_and_gets_no_endless_results(world, appli
     assert columns[0] > 140  # alone, its steps have had their full length
 
 
+@pytest.mark.slow
 def test_a_stream_keeps_late_progress_of_the_same_phase_of_the_run(world, applied):
     settings = {"count": 450, "steps": 450, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -182,6 +193,7 @@ def test_a_stream_keeps_late_progress_of_the_same_phase_of_the_run(world, applie
     assert applied[1] == pytest.approx(made)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_newcomer_gets_model_and_step_and_a_killed_worker_stops_nobody(world, program):
     settings = {"count": 100, "steps": 100, **PROGRAMS[program]}
@@ -197,6 +209,7 @@ def test_a_newcomer_gets_model_and_step_and_a_killed_worker_stops_nobody(world, 
     assert float(columns.sum()) == pytest.approx(100, abs=8)
 
 
+@pytest.mark.integration
 def test_the_run_waits_for_its_workers_and_begins_with_the_weights_of_the_first(world):
     def create(seed):
         model, optimizer = machines.create()
@@ -210,6 +223,7 @@ def test_the_run_waits_for_its_workers_and_begins_with_the_weights_of_the_first(
     assert "the run begins when all its `workers` have joined; still missing: 1" in world.lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", PROGRAMS)
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_worker_that_leaves_early_delivers_its_steps_and_the_run_goes_on(world, applied, program, others):
@@ -223,6 +237,7 @@ def test_a_worker_that_leaves_early_delivers_its_steps_and_the_run_goes_on(world
     assert made == pytest.approx(100 if others else 79, abs=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("latency", [0.25, 0.3, 0.35, 0.4])
 def test_a_distant_worker_that_leaves_early_does_not_wait_for_the_end_of_the_run(world, latency):
     settings = {"program": "streaming_sgd", "fragments": 4, "codec": "identity", "steps": 200, "workers": 2}
@@ -232,6 +247,7 @@ def test_a_distant_worker_that_leaves_early_does_not_wait_for_the_end_of_the_run
         world.run()
 
 
+@pytest.mark.integration
 def test_loops_that_end_a_few_steps_early_end_the_run(world):
     for number, count in enumerate((97, 98)):
         world.start(count_up, number, count=count, steps=100, workers=2, **PROGRAMS["streaming_sgd"])
@@ -241,6 +257,7 @@ def test_loops_that_end_a_few_steps_early_end_the_run(world):
     assert world.stored[0].step == 98
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize("time", [3.02, 3.055, 3.07, 3.09])
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -257,6 +274,7 @@ def test_a_restarted_server_recovers_the_workers_model(monkeypatch, sums, progra
     assert any("is newer" in line for line in world.lines) == keeps_folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_result_that_only_one_worker_has_got_before_a_crash_counts_once(monkeypatch, sums, program, keeps_folder):
@@ -276,6 +294,7 @@ def test_a_result_that_only_one_worker_has_got_before_a_crash_counts_once(monkey
     assert columns[:2].tolist() == [32, made]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1000) if os.environ.get("QUORATE_ALL_CASES") else [*range(12), 347])
 def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twice(monkeypatch, tmp_path, sums, seed):
     monkeypatch.chdir(tmp_path)
@@ -305,6 +324,7 @@ def test_a_random_history_of_failures_ends_with_one_model_and_counts_no_step_twi
         assert float(columns.sum()) > 40
 
 
+@pytest.mark.integration
 def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypatch):
     def run(crashes):
         world = World(monkeypatch)
@@ -317,6 +337,7 @@ def test_a_restarted_server_continues_with_its_outer_momentum_and_codec(monkeypa
     require_same([*run(crashes=True), *run(crashes=False)])
 
 
+@pytest.mark.integration
 def test_a_worker_saves_its_model_instead_of_following_a_stored_other_run(world, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     settings = {"count": 100, "steps": 100, "period": 4}
@@ -332,6 +353,7 @@ def test_a_worker_saves_its_model_instead_of_following_a_stored_other_run(world,
     machines.create()[0].load_state_dict(load_file(saved))
 
 
+@pytest.mark.integration
 def test_a_worker_whose_copy_differs_gets_the_whole_model(world):
     settings = {"count": 30, "steps": 30, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -365,6 +387,7 @@ def lie(packet, factor=-1000.0, step=10**6):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_liar_sets_neither_model_nor_step_nor_end(monkeypatch, program):
     world = World(monkeypatch, store_every=1000)
@@ -380,6 +403,7 @@ def test_a_liar_sets_neither_model_nor_step_nor_end(monkeypatch, program):
     assert max(second - first for first, second in pairwise(steps)) <= 8
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("factor", [1.0, -1000.0])
 def test_a_robust_server_recovers_from_the_workers_that_have_survived_it(monkeypatch, factor):
     world = World(monkeypatch, store_every=1000)
@@ -393,6 +417,7 @@ def test_a_robust_server_recovers_from_the_workers_that_have_survived_it(monkeyp
     assert float(columns[0]) == pytest.approx(40, abs=4) if factor > 0 else 15 < float(columns[0]) <= 41
 
 
+@pytest.mark.integration
 def test_a_liar_that_claims_to_have_a_running_model_does_not_supply_the_first_one(world):
     settings = {"count": 10, "steps": 10, "workers": 3, "aggregator": "median", **PROGRAMS["streaming_sgd"]}
     for number in range(3):
@@ -418,6 +443,7 @@ class _AsFirst:
         self.sleep = machine.sleep
 
 
+@pytest.mark.integration
 def test_a_robust_round_waits_for_as_many_workers_as_it_needs(world):
     for number, at in enumerate((0.0, 0.0, 7.0)):
         world.start(count_up, number, at=at, count=20, steps=20, aggregator="median", **PROGRAMS["streaming_sgd"])
@@ -426,6 +452,7 @@ def test_a_robust_round_waits_for_as_many_workers_as_it_needs(world):
     assert any(each.startswith("step 0: waiting for workers; a round needs 3, and has 2") for each in world.lines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("codec", ["identity", "int2"])
 def test_an_update_with_nan_is_left_out_and_reported(world, codec):
     def spoil(packet):
@@ -441,6 +468,7 @@ def test_an_update_with_nan_is_left_out_and_reported(world, codec):
     assert world.list_faults() == [1]
 
 
+@pytest.mark.integration
 def test_a_very_late_outer_gradient_is_not_used(world, applied):
     settings = {"program": "local_sgd", "period": 2, "codec": "identity", "count": 100, "steps": 100, "workers": 2}
     world.start(count_up, 0, **settings)
@@ -452,6 +480,7 @@ def test_a_very_late_outer_gradient_is_not_used(world, applied):
     assert any("steps late, and is not used" in line for line in world.lines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_the_last_round_waits_for_the_step_of_a_slow_worker(world, program):
     for number, seconds in enumerate((0.1, 1.9)):
@@ -462,6 +491,7 @@ def test_the_last_round_waits_for_the_step_of_a_slow_worker(world, program):
     assert 5.6 < world.rounds[-1].time < 5.8
 
 
+@pytest.mark.integration
 def test_the_run_ends_without_a_worker_that_hangs_which_gets_the_last_model_later(world):
     settings = {"count": 60, "steps": 60, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -471,6 +501,7 @@ def test_the_run_ends_without_a_worker_that_hangs_which_gets_the_last_model_late
     assert not world.server.lacks_last_model(1)
 
 
+@pytest.mark.integration
 def test_a_late_update_of_a_stream_counts_fully(world, applied):
     settings = {"count": 100, "steps": 100, "workers": 2, **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -480,6 +511,7 @@ def test_a_late_update_of_a_stream_counts_fully(world, applied):
     assert applied[1] == pytest.approx(made)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("away", "begins"), [(4.0, 4.0), (20.0, 6.0)])
 def test_a_restarted_server_waits_five_seconds_for_its_workers(monkeypatch, away, begins):
     world = World(monkeypatch)
@@ -491,6 +523,7 @@ def test_a_restarted_server_waits_five_seconds_for_its_workers(monkeypatch, away
     assert min(each.time for each in world.rounds if each.time > 2.05) == pytest.approx(2.05 + begins, abs=0.3)
 
 
+@pytest.mark.integration
 def test_a_server_without_its_folder_waits_for_the_worker_with_the_newest_model(monkeypatch, sums):
     world = World(monkeypatch)
     settings = {"count": 100, "steps": 100, "workers": 2, **PROGRAMS["streaming_sgd"]}
@@ -502,6 +535,7 @@ def test_a_server_without_its_folder_waits_for_the_worker_with_the_newest_model(
     assert made - 2 <= columns[1] <= made
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_folder", [True, False])
 @pytest.mark.parametrize(("away", "hangs", "wins"), [(9.0, 0, True), (18.0, 0, False), (1.5, 70, True)])
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -519,6 +553,7 @@ def test_the_newest_progress_wins_whoever_connects_first(monkeypatch, sums, prog
     assert any("replaces this worker's model" in line for line in new.lines) == wins
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_restarted_worker_begins_with_the_runs_model_and_its_updates_count_anew(world, sums, program):
     settings = {"count": 80, "steps": 80, "workers": 2, **PROGRAMS[program]}
@@ -531,6 +566,7 @@ def test_a_restarted_worker_begins_with_the_runs_model_and_its_updates_count_ane
     assert world.count_steps()[1] == 32 + made
 
 
+@pytest.mark.integration
 def test_a_change_of_the_pace_loses_no_step_and_counts_none_twice(world, sums):
     for number, latency in enumerate((0.001, 0.13)):
         world.start(count_up, number, program="auto", count=60, steps=60, workers=2, codec="identity", latency=latency)
@@ -543,6 +579,7 @@ def test_a_change_of_the_pace_loses_no_step_and_counts_none_twice(world, sums):
     assert [count_models(each) for each in world.machines] == [0, 0]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["statistics", "0.0"])
 def test_huge_values_are_left_out(world, name):
     def spoil(packet):
@@ -557,6 +594,7 @@ def test_huge_values_are_left_out(world, name):
     assert world.list_faults() == [1]
 
 
+@pytest.mark.integration
 def test_a_residual_does_not_count_twice_when_a_restarted_server_drops_an_update(monkeypatch):
     world = World(monkeypatch, store_every=1000)
     codec = {"name": "top_k", "ratio": 0.5}
@@ -569,6 +607,7 @@ def test_a_residual_does_not_count_twice_when_a_restarted_server_drops_an_update
     assert float(columns[0]) == pytest.approx(78)  # half of the last period is still in the residual
 
 
+@pytest.mark.integration
 def test_the_statistics_of_a_late_update_take_no_other_workers_values_for_progress(world):
     def script(machine, **settings):
         model, optimizer = machines.create()
@@ -586,6 +625,7 @@ def test_the_statistics_of_a_late_update_take_no_other_workers_values_for_progre
     assert len(world.rounds[0].steps) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("steps", [12, 13, None])
 def test_a_late_update_at_the_end_has_its_usual_weight(world, steps):
     settings = {"count": 12, "steps": steps, "workers": 2, **PROGRAMS["local_sgd"]}
@@ -614,6 +654,7 @@ def test_a_message_of_another_form_is_refused(world, change, says):
         world.run()
 
 
+@pytest.mark.integration
 def test_a_worker_whose_last_statistics_differ_gets_the_whole_model(world):
     faulty, _ = (world.start(train, number, program="local_sgd", steps=10, workers=2) for number in range(2))
     deliver = faulty.deliver
@@ -631,6 +672,7 @@ def test_a_worker_whose_last_statistics_differ_gets_the_whole_model(world):
     assert count_models(faulty) == 1
 
 
+@pytest.mark.integration
 def test_a_worker_that_has_ended_counts_as_no_change_in_a_robust_round(world):
     settings = {"steps": 100, "workers": 3, "aggregator": "median", **PROGRAMS["local_sgd"]}
     for number, count in enumerate((100, 100, 95)):
@@ -639,6 +681,7 @@ def test_a_worker_that_has_ended_counts_as_no_change_in_a_robust_round(world):
     assert [float(columns[0]) for columns, _ in results] == pytest.approx([100] * 3)
 
 
+@pytest.mark.integration
 def test_a_liar_does_not_end_a_run_of_unknown_length_or_call_the_others(world):
     settings = {"count": 40, "workers": 4, "aggregator": "median", **PROGRAMS["streaming_sgd"]}
     for number in range(4):
@@ -648,6 +691,7 @@ def test_a_liar_does_not_end_a_run_of_unknown_length_or_call_the_others(world):
     assert world.rounds[-1].step == 40
 
 
+@pytest.mark.slow
 def test_the_weights_follow_a_worker_that_becomes_slow(world):
     settings = {"count": 300, "steps": 300, "workers": 2, "weighting": "equal", **PROGRAMS["streaming_sgd"]}
     world.start(count_up, 0, **settings)
@@ -665,6 +709,7 @@ def test_a_dropped_update_is_blended_as_if_it_had_been_the_only_one(monkeypatch)
     assert 18 < float(columns[0]) < 21.1  # a blend loses half of the steps since each update, and adds none
 
 
+@pytest.mark.integration
 def test_the_last_round_waits_for_uploads_as_long_as_the_first_one_has_taken(world):
     settings = {"program": "streaming_sgd", "fragments": 16, "codec": "identity", "workers": 2, "copies": 16}
     world.start(count_up, 0, count=20, rate=200, seconds=0.4, **settings)
@@ -673,6 +718,7 @@ def test_the_last_round_waits_for_uploads_as_long_as_the_first_one_has_taken(wor
     assert world.rounds[-1].late == []
 
 
+@pytest.mark.integration
 def test_robust_workers_that_all_leave_early_do_not_wait_for_others(world):
     settings = {"count": 12, "steps": 100, "workers": 3, "aggregator": "median", **PROGRAMS["local_sgd"]}
     for number in range(4):
@@ -692,6 +738,7 @@ def test_a_server_that_takes_a_newer_model_keeps_its_stored_outer_momentum(monke
     assert float(columns[0]) == pytest.approx(sum(0.7 * (4 + 0.9 * each) for each in velocities))
 
 
+@pytest.mark.integration
 def test_a_late_worker_says_that_a_robust_run_leaves_its_last_steps_out(world):
     settings = {"count": 12, "steps": 12, "workers": 4, "aggregator": "median", **PROGRAMS["local_sgd"]}
     workers = [world.start(count_up, number, **settings) for number in range(4)]

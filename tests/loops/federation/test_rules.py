@@ -43,6 +43,7 @@ RULES = {
 }
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("steps", [12, 13])
 @pytest.mark.parametrize("rule", RULES)
 def test_a_federation_equals_a_plain_loop(world, rule, steps):
@@ -60,6 +61,7 @@ def make_normalized():
     return nn.Sequential(nn.BatchNorm1d(6, dtype=torch.float64), tiny.mlp(torch.float64))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
 def test_a_server_gives_the_model_of_the_program_between_workers(rule):
     name, settings, _ = RULES[rule]
@@ -77,6 +79,7 @@ def test_a_server_gives_the_model_of_the_program_between_workers(rule):
         torch.testing.assert_close(each, between_workers[0], rtol=0, atol=1e-12)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("count", "steps"), [(10, None), (8, None), (100, 10)])
 def test_running_statistics_and_an_incomplete_period_are_averaged(world, count, steps):
     for number in range(3):
@@ -84,6 +87,7 @@ def test_running_statistics_and_an_incomplete_period_are_averaged(world, count, 
     require_same(world.run(), machines.train_by_hand(3, steps or count, 4))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "settings"),
     [
@@ -107,6 +111,7 @@ def test_codecs_leave_the_same_trained_model_everywhere(world, program, settings
     assert states[0]["1.num_batches_tracked"] >= 31
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kernels", [False, True])
 def test_a_compressed_stream_equals_a_plain_loop_with_feedback_both_ways(world, monkeypatch, kernels):
     def round_to_int8(x):
@@ -160,6 +165,7 @@ def test_the_last_round_of_int2_has_four_bits_both_ways(world):
     torch.testing.assert_close(world.run()[0], round_to_4_bits(mean), rtol=0, atol=1e-5)
 
 
+@pytest.mark.integration
 def test_diloco_feeds_the_errors_of_both_codecs_back(world):
     def keep_largest(x):
         return torch.where(x.abs() >= x.abs().topk(4).values[-1], x, 0)
@@ -180,6 +186,7 @@ def test_diloco_feeds_the_errors_of_both_codecs_back(world):
     torch.testing.assert_close(world.run()[0], common)
 
 
+@pytest.mark.integration
 def test_centered_clipping_begins_at_the_last_aggregate_of_its_fragment_also_after_a_restart(world):
     changes = 1 + tiny.randn(6, 3, 4).double()
     common = torch.zeros(4, dtype=torch.float64)
@@ -197,6 +204,7 @@ def test_centered_clipping_begins_at_the_last_aggregate_of_its_fragment_also_aft
     torch.testing.assert_close(world.run()[0], common)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("pause", "is_repeatable"), [(9.0, True), (12.0, False)])
 def test_a_fixed_overlap_waits_ten_seconds_for_a_late_worker(world, pause, is_repeatable):
     settings = {"program": "local_sgd", "period": 4, "overlap": 1, "workers": 2, "codec": "identity", "steps": 12}

@@ -40,6 +40,7 @@ def require_rates(host, habit, lag=0, first=0):
             assert min(others) - 1e-12 <= rate <= max(others) + 1e-12, step
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", habits.ALL)
 def test_equal_workers_save_and_report_what_plain_pytorch_does(world, habit):
     for number in range(2):
@@ -50,6 +51,7 @@ def test_equal_workers_save_and_report_what_plain_pytorch_does(world, habit):
         assert host.metric == pytest.approx(plain.metric, abs=1e-12)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.BY_HAND, *habits.FOREIGN, *habits.OTHERS]
 )
@@ -64,6 +66,7 @@ def test_slow_and_late_workers_have_the_runs_rates_and_save_its_last_model(world
     assert len(results[0][0].rates) < len(results[1][0].rates) / 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", [*habits.EACH_STEP, *habits.EACH_EPOCH, *habits.FOREIGN])
 def test_a_schedule_outlives_all_workers_that_began_it(world, habit):
     world.at(2.45, world.start(run_habit, 0, habit=habit).kill)
@@ -74,6 +77,7 @@ def test_a_schedule_outlives_all_workers_that_began_it(world, habit):
     require_rates(host, habit, lag=0 if habit in habits.EACH_STEP else 10)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("habit", habits.FOREIGN)
 def test_a_latecomer_reaches_the_very_step_of_another_librarys_scheduler(world, habit):
     for number in range(2):
@@ -82,6 +86,7 @@ def test_a_latecomer_reaches_the_very_step_of_another_librarys_scheduler(world, 
     require_rates(host, habit, first=40)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("habit", habits.BY_HAND)
 def test_a_script_that_only_logs_the_runs_step_has_the_runs_rates(world, monkeypatch, habit):
     monkeypatch.setattr(habits.Host, "reads_steps", True)
@@ -91,6 +96,7 @@ def test_a_script_that_only_logs_the_runs_step_has_the_runs_rates(world, monkeyp
         require_rates(host, habit, lag=9, first=36)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reads_steps", [False, True])
 @pytest.mark.parametrize("habit", habits.BY_HAND)
 def test_a_rate_that_is_set_by_hand_stays_when_no_script_has_come_as_far(world, monkeypatch, habit, reads_steps):
@@ -104,6 +110,7 @@ def test_a_rate_that_is_set_by_hand_stays_when_no_script_has_come_as_far(world, 
     assert [host.rates[first + own, 0] for own in range(15)] == [plain[first - 1, 0]] * 15
 
 
+@pytest.mark.integration
 def test_workers_that_validate_in_turns_keep_to_a_schedule_of_epochs(world):
     def script(machine, **settings):
         model, optimizer = habits.create()
@@ -122,6 +129,7 @@ def test_workers_that_validate_in_turns_keep_to_a_schedule_of_epochs(world):
     assert world.run() == pytest.approx([11, 11], abs=1.5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_computed", [True, False])
 def test_a_rate_that_is_computed_from_the_runs_step_is_kept(world, recwarn, is_computed):
     def script(machine, seconds, **settings):
@@ -146,6 +154,7 @@ def test_a_rate_that_is_computed_from_the_runs_step_is_kept(world, recwarn, is_c
     assert any("learning rate" in str(each.message) for each in recwarn) != is_computed
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("loses_folder", [False, True])
 def test_all_continue_the_schedule_of_the_worker_whose_checkpoint_begins_the_run(world, loses_folder):
     def script(machine, **settings):

@@ -27,6 +27,7 @@ def train(machine, count, seconds, at_end=lambda model: None, **settings):
     return made, machine.now() - (ended or 0), model.state_dict()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("seconds", "reaches_end"), [(0.5, True), (1.0, False)])
 def test_a_latecomer_goes_on_for_half_a_minute_at_most(world, recwarn, seconds, reaches_end):
     for number in range(2):
@@ -42,6 +43,7 @@ def test_a_latecomer_goes_on_for_half_a_minute_at_most(world, recwarn, seconds, 
         assert "later validations and saves have not run; the server has the final model" in text
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_epochs", [True, False])
 def test_a_latecomers_passes_over_its_training_data_are_cut_short(world, has_epochs):
     def script(machine, **settings):
@@ -72,6 +74,7 @@ def test_a_loop_that_is_longer_than_the_run_is_left_without_a_warning(world, rec
     assert not recwarn
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("at_end", [copy.deepcopy, torch.nn.Module.state_dict, habits.Host().validate])
 def test_a_last_use_before_the_last_average_is_reported(world, at_end):
     world.start(train, 0, count=10, seconds=0.1, at_end=at_end)
@@ -81,6 +84,7 @@ def test_a_last_use_before_the_last_average_is_reported(world, at_end):
     assert "`steps=10`" in str(caught[-1].message)
 
 
+@pytest.mark.integration
 def test_a_script_is_told_once_that_it_uses_its_own_model(world, recwarn):
     def script(machine, **settings):
         model, optimizer = habits.create()
@@ -112,6 +116,7 @@ def test_without_a_with_a_script_that_cant_reach_its_end_fails_and_says_why(worl
     world.run()
 
 
+@pytest.mark.integration
 def test_a_script_that_exits_as_planned_ends_the_run_and_an_interrupted_one_is_told_what_it_has(world, capsys):
     def script(machine, error, **settings):
         def stop(_):

@@ -41,6 +41,7 @@ async def carry(sender, receiver, arriving=1000, lost=0):
     return [each.packet for each in arrivals if each], sum(map(len, frames[:arriving]))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", range(5))
 def test_packets_arrive_once_and_in_order_however_often_the_stream_breaks(seed):
     async def run():

@@ -98,6 +98,7 @@ def test_writing_takes_at_most_a_twentieth_of_the_time(store, clock, monkeypatch
     assert versions == [4, 4, 6]
 
 
+@pytest.mark.integration
 def test_a_large_state_is_stored_at_a_fixed_rate_of_bytes_however_many_rounds_there_are(store, clock, monkeypatch):
     saved = load_run(store)
     monkeypatch.setattr(storage, "_DISK_RATE", sum(each.nbytes for each in flatten(saved.state).values()) / 30)

@@ -36,6 +36,7 @@ def script(machine, **settings):
     return train(pause=lambda: machine.sleep(0.1), codec="int4", overlap=1, steps=STEPS, **settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", ["constant", "scheduler", "by hand"])
 def test_workers_have_the_runs_rates_without_a_wait(world, schedule):
     world.start(script, 0, schedule=schedule)

@@ -33,6 +33,7 @@ def start(monkeypatch, rate=FOUR_BITS, **settings):
 pytestmark = pytest.mark.filterwarnings("ignore::quorate.core.errors.QuorateWarning")
 
 
+@pytest.mark.slow
 def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypatch):
     world = start(monkeypatch, FOUR_BITS / 10)
     (seconds, first), _, (_, thin), *_ = world.run()
@@ -46,6 +47,7 @@ def test_a_thin_link_gets_fewer_results_and_the_others_keep_their_pace(monkeypat
     assert any("`w2` has a slow link" in each for each in world.lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["leaders die", "link recovers", "link breaks", "server restarts"])
 def test_a_follower_gets_through_changes(monkeypatch, event):
     world = start(monkeypatch, FOUR_BITS / 10)
@@ -65,6 +67,7 @@ def test_a_follower_gets_through_changes(monkeypatch, event):
         assert results[2][0] < results[0][0] + 1
 
 
+@pytest.mark.slow
 def test_a_slow_worker_counts_by_its_steps(monkeypatch):
     world = start(monkeypatch, seconds=4.0)
     (seconds, _), *_ = world.run()
@@ -73,6 +76,7 @@ def test_a_slow_worker_counts_by_its_steps(monkeypatch):
     assert not any(each.pace.skew for each in world.rounds)
 
 
+@pytest.mark.slow
 def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypatch):
     def fit(machine, federation):
         model = torch.nn.ParameterList([torch.zeros(512)])
@@ -96,6 +100,7 @@ def test_adam_finds_the_minimum_of_the_mean_loss_and_not_the_majoritys(monkeypat
     assert any("give `samples=len(dataset)`" in each for each in world.machines[0].lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("beta", "aggregator", "says"), [(0.9, "median", "or some workers lie"), (0.99, "mean", "assumes that they don't")]
 )

@@ -5,6 +5,7 @@ import pytest
 from tests.forked import as_torchrun
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("size", "shares_memory"), [(2, "1"), (3, "0")])
 def test_loops_with_many_buckets_equal_plain_pytorch(size, shares_memory, tmp_path):

@@ -47,7 +47,7 @@ with quorate.distributed(model, optimizer, "streaming_sgd", codec="int2", timeou
 
 
 @pytest.mark.processes
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_loop_survives_a_long_idle_time_and_a_pause_within_its_timeout(tmp_path):
     (tmp_path / "train.py").write_text(PAUSES)
     torchrun = ("torch.distributed.run", "--standalone", "--nproc-per-node", "2")
@@ -55,6 +55,7 @@ def test_a_loop_survives_a_long_idle_time_and_a_pause_within_its_timeout(tmp_pat
     assert status == 0, err
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_a_loop_reads_no_addresses_from_before_a_restart(tmp_path):
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -8,6 +8,7 @@ from quorate.engines.processes._machine_node import describe_machine, group_by_m
 from tests.integrations.launch import require_cases_pass
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 @pytest.mark.parametrize("module", ["machine_cases", "shard_cases"])
 def test_a_node_is_one_worker(tmp_path, module):

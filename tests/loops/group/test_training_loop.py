@@ -36,6 +36,7 @@ def test_the_old_name_of_the_class_is_valid_without_a_warning():
     assert Driven is DistributedLoop
 
 
+@pytest.mark.promise
 @pytest.mark.processes
 def test_ordinary_loops_do_what_they_do_with_ddp(tmp_path):
     # The assertions are in loop_program.py: clipping, accumulation, closures, a GradScaler, layers that are unfrozen.
@@ -95,6 +96,7 @@ def test_an_ended_loop_communicates_no_more():
     run_workers(script, 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("context", ["checkpoint", "_save_on_any"])
 def test_the_checkpoint_of_rank_0_has_the_average_and_resumes_each_workers_own_model(context):
     def script(worker):

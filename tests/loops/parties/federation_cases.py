@@ -119,6 +119,7 @@ def write_hospitals(folder):
     return folder
 
 
+@pytest.mark.slow
 def case_the_hospitals_get_the_pooled_model_and_the_server_keeps_each_validated_one(where):
     example = runpy.run_path(str(EXAMPLE))
     with Federation(where) as federation:

@@ -10,6 +10,7 @@ from torch import nn
 from quorate.loops._parties.batch_norm import CommonBatchNorm
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("factors", [(1.0, 1.0), (0.2, 1.8)], ids=["equal denominators", "different denominators"])
 def test_with_steady_batches_the_parties_get_the_gradients_and_statistics_of_one_pooled_batch(factors):
     torch.manual_seed(0)

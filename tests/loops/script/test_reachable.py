@@ -45,6 +45,7 @@ def test_frozen_objects_are_found_and_stay_frozen(tmp_path):
     ranks(__name__, [[tmp_path / "store"]])
 
 
+@pytest.mark.integration
 def test_the_search_keeps_a_scripts_locals():
     rate = 0.1
     settings = locals()

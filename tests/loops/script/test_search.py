@@ -12,6 +12,7 @@ from quorate.loops.script import _search
 from quorate.loops.script._script_objects import ScriptObjects
 
 
+@pytest.mark.integration
 def test_an_object_that_cant_be_inspected_is_named_and_hides_no_other():
     class Broken(lr_scheduler.LRScheduler):
         fails = True

@@ -85,6 +85,7 @@ def draw(rank, count=480):
     return random.Random(rank).sample(range(600), count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LOADERS)
 def test_equal_disjoint_and_overlapping_data_are_told_apart(kind):
     make = LOADERS[kind]
@@ -122,6 +123,7 @@ class Flipped(Rows):
         return (row, label) if self.has_label else row
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make_draws", [lambda rank: random, random.Random, np.random.default_rng])
 def test_augmentations_hide_no_difference_and_keep_their_random_numbers(make_draws):
     datasets = [Flipped(draw(0), make_draws(rank)) for rank in range(2)]
@@ -138,6 +140,7 @@ def test_the_parts_that_no_seed_controls_are_left_out():
     assert compare(lambda rank: DataLoader(Flipped(draw(0), secret, has_label=False), 8)) == Verdict.UNKNOWN
 
 
+@pytest.mark.integration
 def test_a_stream_whose_order_no_seed_controls_is_compared_by_its_samples():
     def make(indices):
         return DataLoader(Stream(lambda: shuffle_secretly(indices)), 8)
@@ -167,6 +170,7 @@ def test_a_generator_is_read_no_further_than_its_first_item_and_loses_none():
     assert run_together(run) == [(Verdict.SPLIT, 1, [0, 2, 4]), (Verdict.SPLIT, 1, [1, 3, 5])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", [torch.tensor, np.array, lambda kept: ROWS[kept], LOADERS["subset"]])
 def test_a_hold_out_is_found_among_the_variables_of_a_loop_over_steps(convert):
     def run(rank, gather, count):

@@ -16,6 +16,7 @@ from tests.loops.work.scripts import STREAM
 ROUNDS = 5 if os.environ.get("QUORATE_ALL_CASES") else 1
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("ranks", "first", "count"), [(3, 0, len(LOADERS)), (8, 100, 3)])
 def test_in_a_process_group(tmp_path, ranks, first, count):
@@ -23,7 +24,7 @@ def test_in_a_process_group(tmp_path, ranks, first, count):
     require_cases_pass("drawn_cases", tmp_path, package="loops.work", ranks=ranks, SEEDS=seeds)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the script's last validation came before")
 @pytest.mark.parametrize("seed", range(200, 200 + ROUNDS * len(LOADERS)))
 def test_in_a_federation(monkeypatch, seed):

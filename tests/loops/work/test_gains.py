@@ -55,7 +55,7 @@ def test_an_optimizer_that_sets_its_own_rate_keeps_it_and_is_told_so():
         assert train(SearchingRate)[:2] == (STEPS, 1)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("old", [[1], [0, 1]], ids=["worker", "server"])
 def test_plain_sgd_keeps_its_rate_with_a_peer_of_0_7(old):
     (revision,) = (each for each in REVISIONS if each.release == "0.7")

@@ -45,6 +45,7 @@ def test_fast_workers_take_over_the_items_that_slow_ones_do_not_reach():
     assert sorted(seen) == list(range(100))
 
 
+@pytest.mark.integration
 def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so():
     def script(rank, distribute, pause):
         model, optimizer = habits.create()
@@ -58,6 +59,7 @@ def test_a_single_process_gets_its_iterable_and_a_later_federation_says_so():
         run_in_federation(script, workers=1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [2, 3, 8])
 @pytest.mark.parametrize("make", [list, frozenset, DataLoader, lambda rows: DataLoader(rows, shuffle=True)])
 def test_the_shortest_pass_has_every_item(make, size):
@@ -73,6 +75,7 @@ def test_the_shortest_pass_has_every_item(make, size):
         assert seen == set(range(length))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [list, frozenset])
 def test_a_worker_of_an_unknown_number_leaves_out_nothing_for_good(make):
     seen = set()
@@ -132,6 +135,7 @@ def test_consecutive_numbers_are_steps_and_others_are_dealt_out(make, expected):
         assert train(worker, quorate.split_work(make()), "item >= 16") == expected
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [list, tuple, lambda rows: tqdm(list(rows)), lambda rows: DataLoader(rows, None)])
 def test_enumerate_gives_the_counts_of_one_machine_with_the_items_of_this_worker(make):
     worker = Worker()
@@ -142,6 +146,7 @@ def test_enumerate_gives_the_counts_of_one_machine_with_the_items_of_this_worker
     assert items[:4] == (100, 104, 108, 112)  # the last one is of a second lap
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("make", [tqdm, lambda rows: DataLoader(rows, None)])
 def test_an_iterator_that_has_begun_does_not_begin_again(make):
     worker = Worker(gain=1)
@@ -333,6 +338,7 @@ def test_the_generator_of_another_method_and_a_second_enumerate_keep_their_items
         assert train(worker, quorate.split_work(enumerate(enumerate("abcd", 7)))) == [(0, (8, "b"))]
 
 
+@pytest.mark.integration
 def test_a_loader_that_only_its_iterator_knows_begins_again():
     worker = Worker(gain=1)
     with worker.open():
@@ -453,6 +459,7 @@ def test_a_pass_tells_the_loop_how_it_has_ended():
     assert worker.ends == [False, True, "left"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("length", "knows_torchrun", "warns"), [(160, True, True), (160, False, False), (40, True, False), (10, True, True)]
 )
@@ -474,6 +481,7 @@ def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_is_warn
     assert scheduler.state_dict() == before
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("saved_at", [3, 25, 39])
 def test_a_loader_with_a_state_resumes_where_it_was(saved_at):
     def train_from(checkpoint):

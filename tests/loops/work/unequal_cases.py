@@ -137,6 +137,7 @@ def case_a_logger_that_reduces_by_its_own_counter_does_not_hang(folder):
     assert gather(logger.values) == [logger.values] * 3
 
 
+@pytest.mark.slow
 def case_data_that_are_not_known_to_be_the_same_wait_for_the_verdict(folder):
     loader = torch.utils.data.DataLoader(torch.ones(60))
     for data, says in ((loader, "assumed to be alike"), (range(0, 120, 2), "until it is clear")):
@@ -179,6 +180,7 @@ def case_each_step_of_a_worker_on_a_thin_link_counts_as_a_leaders(folder):
     assert model[0].mean(0).tolist() == pytest.approx([-0.4, -0.4, -0.2], abs=0.02)
 
 
+@pytest.mark.slow
 def case_equal_data_with_few_directions_are_not_taken_for_different_ones(folder):
     basis = torch.randn(10, 512, generator=torch.Generator().manual_seed(0))
     for seed in range(4):
@@ -202,6 +204,7 @@ def case_different_data_raise_no_clock_and_end_the_stream_also_on_a_slow_worker(
     assert "the workers' data differ" in read_output(), read_output()
 
 
+@pytest.mark.slow
 def case_on_a_thin_link_adam_streams_to_the_minimum_of_the_mean_loss(folder):
     model = torch.nn.ParameterList([torch.zeros(3072)])
     optimizer = torch.optim.Adam(model.parameters(), 0.02)

@@ -96,6 +96,7 @@ def test_operators_and_clients_are_not_accepted_for_each_other(federation):
     assert operator.ca == server.control.ca != server.ca
 
 
+@pytest.mark.integration
 @given(pem=st.one_of(st.binary(max_size=100), st.text(max_size=100).map(str.encode)))
 def test_an_invalid_certificate_is_rejected(pem, federation):
     with pytest.raises(AccessDenied):
@@ -142,6 +143,7 @@ def test_the_error_for_an_expired_server_certificate_has_the_command_that_renews
     assert ServerIdentity.load(folder).authenticate_client(client(folder).cert) == (0, "one")
 
 
+@pytest.mark.integration
 @given(data=st.data())
 def test_a_truncated_or_changed_bundle_is_refused(data, federation, tmp_path_factory):
     content = bundle(federation).read_bytes()

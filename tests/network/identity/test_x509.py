@@ -23,6 +23,7 @@ def read(pair: KeyPair) -> x509.Certificate:
     return x509.load_pem_x509_certificate(pair.certificate)
 
 
+@pytest.mark.integration
 @given(purpose=st.sampled_from(["server", "client"]), days=st.floats(0.1, 100))
 @settings(max_examples=20, deadline=None)
 def test_a_certificate_is_for_one_purpose_and_can_not_sign(purpose, days):

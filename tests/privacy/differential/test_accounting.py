@@ -35,6 +35,7 @@ def plain(noise, count):
     return accountant.get_epsilon(DELTA)
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("release", "count", "expected"),
     [
@@ -54,11 +55,13 @@ def test_epsilon_is_that_of_dp_accounting(release, count, expected):
     assert epsilon({release: count}, DELTA) == pytest.approx(expected(), abs=1e-3)
 
 
+@pytest.mark.integration
 def test_an_example_of_the_literature_has_its_epsilon():
     """MNIST with noise 1.1, batches of 256 and 15 epochs."""
     assert epsilon({Release(1.1, "poisson", 256, 60000): 15 * 60000 // 256}, DELTA) == pytest.approx(1.133, abs=1e-3)
 
 
+@pytest.mark.slow
 def test_different_releases_compose():
     accountant = pld.PLDAccountant()
     accountant.compose(accounting.PoissonSampledDpEvent(0.1, accounting.GaussianDpEvent(2.0)), 10)
@@ -67,6 +70,7 @@ def test_different_releases_compose():
     assert found == pytest.approx(accountant.get_epsilon(DELTA), abs=1e-3)
 
 
+@pytest.mark.slow
 def test_composing_poisson_and_fixed_cohorts_raises_epsilon():
     a, b = Release(3.0, "poisson", 10, 100), Release(3.0, "fixed", 10, 100)
     assert epsilon({a: 5, b: 5}, DELTA) > max(epsilon({a: 5}, DELTA), epsilon({b: 5}, DELTA))
@@ -78,6 +82,7 @@ def test_epsilon_is_infinite_without_noise_and_zero_without_releases():
     assert epsilon({}, DELTA) == epsilon({Release(0.0): 0}, DELTA) == 0
 
 
+@pytest.mark.integration
 def test_the_largest_epsilon_of_clients_names_its_client():
     a, b = Release(2.0, "poisson", 10, 100), Release(1.0)
     spent = {"few": {a: 3}, "many": {a: 9}, "also": {a: 9, b: 0.01}}
@@ -92,6 +97,7 @@ def test_repetitions_stop_at_the_limit(most):
     assert count == most or epsilon({release: 2 + count}, DELTA) > 3.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", [0.5, 8.0])
 def test_the_noise_for_an_epsilon_is_the_smallest(target):
     release = Release(1.0, "poisson", 1, 100)
@@ -100,13 +106,14 @@ def test_the_noise_for_an_epsilon_is_the_smallest(target):
     assert epsilon({release._replace(noise_multiplier=noise): 50}, DELTA) <= target < epsilon({less: 50}, DELTA)
 
 
+@pytest.mark.integration
 def test_little_noise_is_accounted_for_at_once():
     """Sampling can't make epsilon larger than it is for a client who takes part in all rounds."""
     sampled, always = ({Release(0.01, how, 20, 100): 30} for how in ("poisson", "none"))
     assert 1000 < epsilon(sampled, DELTA) < epsilon(always, DELTA)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_largest_epsilon_is_found_among_any_number_of_clients():
     """One release with little noise costs most, but comes last by the order that holds for many releases."""
     spent = {f"steady {count}": {Release(4.0, "poisson", 1, 10): count} for count in range(40, 44)}

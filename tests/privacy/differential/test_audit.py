@@ -27,14 +27,14 @@ def test_the_bound_is_that_of_the_paper(canaries, delta, expected):
     assert lower_bound(canaries, 100, 75, delta) == pytest.approx(expected, abs=1e-3)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISE)
 def test_the_lower_bound_is_below_the_reported_epsilon(tmp_path, kind):
     found = audit(kind, tmp_path)
     assert found.lower_bound <= found.reported < 2.5
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", NOISE)
 def test_the_audit_catches_too_little_noise(tmp_path, monkeypatch, kind):
     module, name, place = NOISE[kind]
@@ -44,7 +44,7 @@ def test_the_audit_catches_too_little_noise(tmp_path, monkeypatch, kind):
     assert found.lower_bound > found.reported
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_weighted_sampler_is_refused_and_the_audit_would_catch_it(tmp_path, monkeypatch):
     with pytest.raises(RecipeError, match="WeightedRandomSampler"):
         audit("weighted sampler", tmp_path)

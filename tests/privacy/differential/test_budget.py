@@ -16,6 +16,7 @@ def rounds_until_the_end(budget, charges_of):
     return budget.rounds, None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [Release(2.0, "poisson", 10, 100), Release(4.0, "fixed", 10, 100)])
 def test_a_run_ends_before_the_limit_is_passed(tmp_path, release):
     with Ledger(tmp_path / "ledger") as ledger:
@@ -38,6 +39,7 @@ def test_the_client_that_has_spent_most_is_named(tmp_path):
         assert error.problem.startswith("client `b`")
 
 
+@pytest.mark.integration
 def test_examples_have_a_budget_of_their_own(tmp_path):
     with Ledger(tmp_path / "ledger") as ledger:
         budget = Budget(ledger, "run", "ab", 100, 1e-5, 2.0)

@@ -52,6 +52,7 @@ def test_an_empty_batch_is_pure_noise():
     assert 0 < found.norm() < 5
 
 
+@pytest.mark.integration
 def test_each_example_is_in_a_batch_with_the_same_probability():
     batches = poisson_batches(torch.arange(100, 120), 5000, 5, keyed_stream(bytes(32)))
     counts = torch.cat(batches).bincount()[100:]
@@ -175,6 +176,7 @@ def test_a_model_that_writes_to_a_buffer_is_refused():
         private.compute_for_examples(gradient.layout.flatten(gradient.objective), X, Y)
 
 
+@pytest.mark.integration
 def test_packed_sequences_give_the_plain_gradient_if_nothing_is_clipped():
     class Packed(nn.GRU):
         def forward(self, x):

@@ -42,6 +42,7 @@ def test_each_label_that_is_not_ignored_counts_the_same(name):
     torch.testing.assert_close(gradient, expected[1] * losses.LENGTHS.sum() / (losses.SAMPLES * losses.LENGTH))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["weights, smoothing, ignored", "masked mean", "declared", "two heads", "branching"])
 def test_one_example_changes_the_sum_by_at_most_the_clip_norm(name):
     made = training(losses.task(name), 1)

@@ -99,6 +99,7 @@ with Ledger(path) as ledger:
 """
 
 
+@pytest.mark.promise
 @pytest.mark.parametrize("write", range(1, 6))
 def test_a_run_killed_at_any_write_has_counted_too_much_rather_than_too_little(tmp_path, write):
     path, used = tmp_path / "ledger", tmp_path / "used"

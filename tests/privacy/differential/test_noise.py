@@ -37,6 +37,7 @@ def test_the_result_lies_on_one_grid_whatever_the_value():
     add_gaussian(before, 0.0, keyed_stream(KEY))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("deviation", [0.7, 4.0, 50.0])
 def test_discrete_noise_has_the_probabilities_of_its_definition(deviation):
     drawn = discrete_gaussian(100_000, deviation, keyed_stream(KEY))

@@ -29,6 +29,7 @@ def test_built_in_tasks_are_recognised():
     assert describe_network(svm(squared=False, **settings)).loss == "hinge"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("model", ["linear", "mlp"])
 @pytest.mark.parametrize("target", ["kind", "price"])
 def test_tables_have_the_loss_of_their_network(tmp_path, model, target):
@@ -62,6 +63,7 @@ def test_a_sigmoid_with_binary_cross_entropy_is_logistic_regression(inputs):
     assert describe_network(task) == Network(inputs, "logistic", target_scale=2.0, target_shift=-1.0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "task",
     [
@@ -84,6 +86,7 @@ def test_other_models_and_losses_are_refused_with_a_pointer_to_audits(task):
     assert "audits" in error.value.hint
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("task", "why"),
     [

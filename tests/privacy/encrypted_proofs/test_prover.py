@@ -56,6 +56,7 @@ def train_plainly(model_name, loss_name, rows=20, batch=7):
     return statement, network.encode_rows(x, y), nn.utils.parameters_to_vector(model.parameters()).detach() - start
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize("loss", LOSSES)
 def test_the_update_is_that_of_a_plain_loop(model, loss):
@@ -63,7 +64,7 @@ def test_the_update_is_that_of_a_plain_loop(model, loss):
     torch.testing.assert_close(compute_witness(statement, table).update, expected, atol=1e-7, rtol=0)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "loss", "rows", "batch"),
     [
@@ -119,6 +120,7 @@ def test_a_large_weight_of_an_empty_column_is_refused_because_it_multiplies_nois
         compute_witness(statement, table)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rows", [16, 4096])
 def test_the_effect_of_a_wrong_factor_does_not_grow_with_the_batch(monkeypatch, rows):
     statement = Statement(Network(1, "logistic"), torch.zeros(2), rows, [torch.arange(rows)], [1.0], 1.0, 16.0)

@@ -41,11 +41,13 @@ def add_constant(ciphertexts, number):
     return changed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FORGERIES)
 def test_forgeries_are_found(keys, case, rows, kind):
     assert is_found(case, rows, FORGERIES[kind](case), keys[1], checks=3)
 
 
+@pytest.mark.slow
 def test_the_result_has_the_length_of_the_forgery_and_honest_noise_is_as_estimated(keys, case, rows, monkeypatch):
     estimates, estimate = [], prover._estimate_noise
     monkeypatch.setattr(prover, "_estimate_noise", lambda circuit: estimates.append(estimate(circuit)) or 0.0)

@@ -34,7 +34,7 @@ def multiply_at(first, second, place):
     return sum(first[signs == 1].tolist()) - sum(first[signs == -1].tolist())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_largest_sum_decrypts_with_room_for_the_noise():
     public, secret = bfv.generate_keys()
     terms = torch.randint(bfv.PLAIN_MODULUS, (MOST_TERMS, bfv.RING), generator=torch.Generator().manual_seed(0))

@@ -29,11 +29,13 @@ def test_byte_strings_arrive_as_they_were_sent():
         _openfhe.receive(stream)
 
 
+@pytest.mark.integration
 def test_a_process_that_ends_is_an_error_with_its_last_lines(tmp_path):
     with pytest.raises(RunError, match=r"exit code 3\n  out of luck"):
         HelperProcess(script(tmp_path / "python", "echo out of luck >&2; exit 3"))
 
 
+@pytest.mark.integration
 def test_a_python_without_openfhe_is_named_with_what_to_install(tmp_path):
     python = script(tmp_path / "python", "echo \"No module named 'openfhe'\" >&2; exit 1")
     with pytest.raises(RunError, match=r"(?s)python: No module named 'openfhe'.*hint: .*pip install openfhe=="):
@@ -42,6 +44,7 @@ def test_a_python_without_openfhe_is_named_with_what_to_install(tmp_path):
         connect(str(tmp_path / "missing"))
 
 
+@pytest.mark.integration
 def test_a_killed_process_is_an_error_once(scheme):
     call = connect()
     if not isinstance(call, HelperProcess):
@@ -52,6 +55,7 @@ def test_a_killed_process_is_an_error_once(scheme):
     assert load_scheme().keys(None)[0].dtype == torch.int64
 
 
+@pytest.mark.integration
 def test_it_ends_with_its_parent(scheme):
     call = connect()
     if not isinstance(call, HelperProcess):

@@ -8,6 +8,7 @@ from quorate.privacy.homomorphic.packing import length, pack, per_integer, unpac
 DTYPES = [torch.int8, torch.int16, torch.int32]
 
 
+@pytest.mark.integration
 @given(st.lists(st.integers(1, 8), min_size=1, max_size=20), st.integers(0, 40), st.integers(0, 2**32))
 def test_sums_of_packed_words_are_sums_of_words_modulo_their_length(weights, size, seed):
     most, generator = sum(weights), torch.Generator().manual_seed(seed)

@@ -16,6 +16,7 @@ def encrypted(scheme, count):
     return public, secrets, scheme.encrypt(INTEGERS, public)
 
 
+@pytest.mark.integration
 def test_all_secret_keys_together_decrypt_a_weighted_sum(scheme):
     _, secrets, rows = encrypted(scheme, 3)
     total = scheme.total(len(rows))
@@ -26,6 +27,7 @@ def test_all_secret_keys_together_decrypt_a_weighted_sum(scheme):
     assert torch.equal(scheme.combine(sums, parts)[: len(INTEGERS)], 6 * INTEGERS)
 
 
+@pytest.mark.integration
 def test_sum_of_second_polynomials_matches_the_ciphertext_sum(scheme):
     _, _, rows = encrypted(scheme, 1)
     whole, seconds = scheme.total(2), scheme.total(2, PART)
@@ -35,17 +37,20 @@ def test_sum_of_second_polynomials_matches_the_ciphertext_sum(scheme):
     assert torch.equal(whole.result()[:, 1], seconds.result())
 
 
+@pytest.mark.integration
 def test_without_one_key_nothing_is_decrypted(scheme):
     _, secrets, rows = encrypted(scheme, 3)
     parts = [scheme.open(rows[:, 1], secrets[:2])]
     assert (scheme.combine(rows, parts)[: len(INTEGERS)] == INTEGERS).float().mean() < 0.01
 
 
+@pytest.mark.integration
 def test_equal_integers_have_different_ciphertexts(scheme):
     public, _, rows = encrypted(scheme, 1)
     assert (scheme.encrypt(INTEGERS, public) == rows).float().mean() < 0.01
 
 
+@pytest.mark.integration
 def test_damaged_ciphertexts_are_refused(scheme):
     total = scheme.total(1)
     with pytest.raises(DataError, match="no residues"):

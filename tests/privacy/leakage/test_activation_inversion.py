@@ -28,6 +28,7 @@ def relative_error(found, true):
     return float((found - true).square().mean() / (true - true.mean(dim=0)).square().mean())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("images", [True, False])
 def test_a_decoder_recovers_samples_that_it_has_not_seen(images):
     first, draw = layers(images), smooth if images else lambda n, seed=0: randn(n, 6, seed=seed)
@@ -39,6 +40,7 @@ def test_a_decoder_recovers_samples_that_it_has_not_seen(images):
     assert relative_error(decode(torch.zeros_like(first(private))), private) > 0.8
 
 
+@pytest.mark.integration
 def test_a_decoder_depends_on_its_seed_alone():
     first, public = layers(), smooth(100)
     torch.manual_seed(5)
@@ -49,6 +51,7 @@ def test_a_decoder_depends_on_its_seed_alone():
     assert not torch.equal(one, other)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("images", [True, False])
 def test_the_layers_themselves_are_inverted_by_descent(images):
     first, draw = layers(images), smooth if images else lambda n, seed=0: randn(n, 6, seed=seed)
@@ -62,6 +65,7 @@ def test_unequal_numbers_of_activations_and_samples_are_refused():
         train_decoder(randn(3, 2), randn(4, 2), Rand(0))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("images", [True, False])
 @pytest.mark.parametrize("inflated", [slice(1), slice(None)], ids=["one feature", "all features"])
 def test_a_large_unrelated_component_does_not_hide_the_inputs(images, inflated):

@@ -16,6 +16,7 @@ from quorate.training.ensemble import Sgd, train_ensemble
 from tests.tiny import randn
 
 
+@pytest.mark.slow
 def test_a_model_that_learnt_by_heart_reveals_an_attribute_of_its_samples():
     generator = Rand(0).generator()
     x = torch.randint(0, 2, (400, 12), generator=generator).float()
@@ -53,6 +54,7 @@ def test_baseline_includes_what_other_columns_predict():
     assert informed.value == pytest.approx(truth, abs=0.03)
 
 
+@pytest.mark.integration
 def test_data_sets_give_the_findings_of_their_tensors():
     tables = [Data((randn(rows, 2, seed=rows) > 0).float(), torch.arange(rows) % 2) for rows in (5, 7, 9)]
     knowledge = Knowledge(Task(lambda: nn.Linear(2, 2), functional.cross_entropy, *tables[:2]), None, lr=0.5)

@@ -39,6 +39,7 @@ def regression_losses(seed, trials=2000):
     return (noise[:, 0] - errors).square(), (fresh - errors).square(), float(information_of_targets(x)[0])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("first", range(0, 100, 25))
 def test_the_measured_attack_lies_between_the_bounds_in_100_random_settings(first):
     for seed in range(first, first + 25):
@@ -53,6 +54,7 @@ def test_bounds_equal_chance_if_non_members_have_lower_losses():
     assert weak.value == strong.value == attack.value == 0.5
 
 
+@pytest.mark.integration
 def test_some_threshold_reaches_the_gap_bound_for_every_limit():
     for seed in range(40):
         generator = Rand(seed).generator()

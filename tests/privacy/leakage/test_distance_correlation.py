@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 
 from quorate.core.prng import Rand
@@ -14,6 +15,7 @@ def test_a_dependence_without_correlation_is_significant():
     assert found.distance_correlation > 0.05
 
 
+@pytest.mark.integration
 def test_p_values_of_independent_samples_are_uniform():
     values = [
         dependence(randn(16, 20, seed=seed), randn(16, 30, seed=1000 + seed), Rand(seed), permutations=99).p_value

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 
 from quorate.privacy.leakage.feature_hijacking import Hijacker, tune_hijacker
@@ -28,6 +29,7 @@ def error(x, parameters, factor):
     return float((layers(parameters, x) / factor - layers(INITIAL, x)).norm())
 
 
+@pytest.mark.integration
 def test_hijacking_succeeds_despite_the_local_loss_of_the_client():
     public, private = randn(320, 4, seed=1) ** 2, randn(320, 4, seed=2) ** 2
     hijacker = Hijacker(layers(INITIAL, public), 0.03, 10.0)

@@ -22,6 +22,7 @@ def federation(clients, rounds):
     return views, {f"client {rank}": Data(DATA.x[shard], DATA.y[shard]) for rank, shard in enumerate(shards)}
 
 
+@pytest.mark.integration
 def test_updates_over_rounds_reveal_whose_sample_it_is():
     views, members = federation(5, 5)
     found = by_name(attacks_on_updates(views, KNOWLEDGE, members, OTHERS, Rand(1)))
@@ -30,6 +31,7 @@ def test_updates_over_rounds_reveal_whose_sample_it_is():
     assert {each.target for each in one} == {"membership in the data of client 2"}
 
 
+@pytest.mark.integration
 def test_the_mean_of_all_clients_reveals_less():
     views, members = federation(5, 5)
     apart = attacks_on_updates(views, KNOWLEDGE, members, OTHERS, Rand(1))[-1]
@@ -44,6 +46,7 @@ def test_the_mean_of_all_clients_reveals_less():
         attacks_on_updates(means, KNOWLEDGE, {"client 0": MEMBERS}, OTHERS, Rand(1))
 
 
+@pytest.mark.integration
 def test_labels_alone_reveal_no_membership():
     """Clients have one label each, and the alleged members were never used."""
     order = DATA.y[:100].argsort()

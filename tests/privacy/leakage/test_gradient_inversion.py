@@ -13,12 +13,14 @@ from tests.privacy.leakage.known import classify, dense, images, seen, smooth
 X, Y = images(1, 9), torch.tensor([2])
 
 
+@pytest.mark.integration
 def test_deep_leakage_finds_an_image_up_to_rounding():
     model, observation, prior = seen(classify(smooth), X, Y, torch.float64)
     found = deep_leakage(model, observation, Y, prior, Rand(0), 120)
     assert float(psnr(found.x, X)) > 60
 
 
+@pytest.mark.integration
 def test_a_seed_has_one_result():
     model, observation, prior = seen(classify(smooth), X, Y)
     for attack in (deep_leakage, inverting_gradients):
@@ -27,6 +29,7 @@ def test_a_seed_has_one_result():
         assert not torch.equal(first, other)
 
 
+@pytest.mark.integration
 def test_deep_leakage_finds_real_valued_targets_too():
     data = Data(images(40), torch.linspace(-1, 1, 40)[:, None])
     task = Task(lambda: torch.nn.Sequential(*smooth()[:3], torch.nn.Linear(384, 1)), functional.mse_loss, data, data)
@@ -36,6 +39,7 @@ def test_deep_leakage_finds_real_valued_targets_too():
     assert float(found.y) == pytest.approx(0.6, abs=0.01)
 
 
+@pytest.mark.integration
 def test_inverting_gradients_recognises_an_image_despite_relu_and_clipping():
     model, observation, prior = seen(classify(dense), X, Y)
     observation.update.mul_(0.01)
@@ -43,6 +47,7 @@ def test_inverting_gradients_recognises_an_image_despite_relu_and_clipping():
     assert float(psnr(found.x, X)) > 25
 
 
+@pytest.mark.integration
 def test_simulated_steps_fit_an_update_that_the_average_gradient_does_not():
     x, y = images(2, 9), torch.tensor([2, 0])
     model, observation, prior = seen(classify(smooth), x, y, torch.float64, lr=2.0, batch=1, epochs=2)

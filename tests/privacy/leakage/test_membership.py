@@ -21,6 +21,7 @@ from tests.privacy.leakage.memorized_task import (
 )
 
 
+@pytest.mark.integration
 def test_lira_finds_more_members_than_the_loss():
     parameters = trained(TRAINING.initial(), torch.arange(100))
     found = by_name(attacks(parameters, KNOWLEDGE, MEMBERS, OTHERS, Rand(1), shadows=32))
@@ -30,12 +31,14 @@ def test_lira_finds_more_members_than_the_loss():
     assert found["LiRA", "TPR at 0.1 % FPR"].chance == 0.001
 
 
+@pytest.mark.integration
 def test_an_untrained_model_reveals_nothing():
     found = attacks(TRAINING.initial(), KNOWLEDGE, MEMBERS, OTHERS, Rand(1), shadows=8)
     assert len(found) == 6
     assert all(each.low <= each.chance <= each.high for each in found)
 
 
+@pytest.mark.integration
 def test_equal_randomness_gives_equal_findings():
     runs = [attacks(TRAINING.initial(), KNOWLEDGE, MEMBERS, OTHERS, Rand(1), shadows=4) for _ in range(2)]
     assert runs[0] == runs[1]
@@ -54,6 +57,7 @@ def test_the_likelihood_ratio_equals_its_definition():
     torch.testing.assert_close(found, expected, atol=0.2, rtol=0.1)
 
 
+@pytest.mark.integration
 def test_every_sample_is_in_half_of_the_shadow_models():
     assert shadow_losses(KNOWLEDGE, MEMBERS, Rand(0), 6).trained.sum(0).tolist() == [3] * 100
     odd = shadow_losses(KNOWLEDGE, part(MEMBERS, 0, 7), Rand(0), 6)

@@ -31,6 +31,7 @@ def findings(task, x, y, steps=100, name="client 3", **settings):
     return {each.attack: each for each in found}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("layers", "attack"), [(dense, "closed form"), (convolutional, "feature inversion"), (narrow, "DLG")]
 )
@@ -59,6 +60,7 @@ def test_rows_of_a_table_are_compared_by_their_atypical_values():
     assert found.chance < 70
 
 
+@pytest.mark.integration
 def test_guessing_is_scored_on_the_labels_that_are_attacked():
     y = torch.tensor([3] * 8)  # of a client that has one class of four, which are equally frequent among public samples
     found = findings(classify(dense), images(8, 5), y)["label counts from the last bias"]
@@ -72,6 +74,7 @@ def test_tokens_of_a_text_are_recovered():
     assert found.value == 100 > found.chance
 
 
+@pytest.mark.integration
 def test_a_mean_of_clients_counts_as_one_client_with_all_samples():
     found = findings(classify(smooth), images(12, 5), torch.arange(12) % 4, 40, "6 clients")
     assert found["inverting gradients"].target == "an image of 6 clients"
@@ -86,6 +89,7 @@ def test_the_steps_of_a_mean_are_those_of_each_client():
     assert (seen.steps, seen.batch) == (2, 4)
 
 
+@pytest.mark.integration
 def test_entries_that_a_party_does_not_see_are_not_attacked():
     task, x, y = classify(narrow), images(1, 5), torch.tensor([0])  # as is guessed without the last bias
     knowledge, parameters = known(task)
@@ -97,6 +101,7 @@ def test_entries_that_a_party_does_not_see_are_not_attacked():
     assert found.value > 30 > found.chance
 
 
+@pytest.mark.integration
 def test_equal_streams_give_equal_findings():
     runs = [findings(classify(smooth), images(2, 5), torch.tensor([1, 3]), 20) for _ in range(2)]
     values = [[(name, each.value, each.chance) for name, each in run.items()] for run in runs]
@@ -141,6 +146,7 @@ def attack_one_sample(model, data):
     return {each.attack: each for each in attacks(view, knowledge, {"client 3": (x, y)}, Rand(0), 20)}
 
 
+@pytest.mark.integration
 def test_several_inputs_are_recovered_side_by_side():
     x = 0.3 * randn(12, 3)
     data = Samples([((row[:1], row[1:]), place % 2) for place, row in enumerate(x)])

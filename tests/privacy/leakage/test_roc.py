@@ -22,6 +22,7 @@ def test_scores_without_information_are_no_better_than_chance():
     assert area_under_curve(same, same).value == 0.5
 
 
+@pytest.mark.integration
 def test_intervals_cover_the_true_values():
     """Of a shift by 1 of a normal distribution, in 200 experiments."""
     normal, generator = torch.distributions.Normal(0.0, 1.0), Rand(0).generator()

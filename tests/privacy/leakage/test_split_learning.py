@@ -16,6 +16,7 @@ def outputs(y):
     return randn(len(y), 3), functional.one_hot(y, 3)
 
 
+@pytest.mark.integration
 def test_each_sample_is_compared_with_the_mean_or_median_image():
     true = images(6, 1)
     found = run_inversion_attacks(CutView(2 * true), lambda x: 2 * x, lambda z: z / 2, true, PRIOR, "first batch", 80)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from torch.nn import functional
 
@@ -12,6 +13,7 @@ def layers(parameters, x):
     return torch.relu(x @ parameters[:24].view(4, 6) + parameters[24:])
 
 
+@pytest.mark.integration
 def test_it_approaches_the_layers_whose_activations_were_observed():
     start = randn(30, seed=1)
     true, skewed = start + 0.4 * randn(30, seed=2), randn(600, 4).exp()

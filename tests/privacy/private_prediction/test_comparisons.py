@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -22,6 +23,7 @@ def evaluated(x, deal, evaluate, seed=0):
     return results, servers
 
 
+@pytest.mark.integration
 @settings(max_examples=20, deadline=None)
 @given(st.lists(st.integers(-RANGE, RANGE - 1), min_size=1, max_size=20), st.integers(0, 1000))
 def test_signs_are_exact_in_the_whole_range(values, seed):
@@ -34,6 +36,7 @@ def test_signs_are_exact_in_the_whole_range(values, seed):
     assert len(servers.received[0]) == 1
 
 
+@pytest.mark.integration
 @settings(max_examples=20, deadline=None)
 @given(st.integers(2, 12), st.sampled_from([1, 2, 1000, RANGE // 2]), st.integers(0, 1000))
 def test_the_largest_is_chosen_and_of_equal_ones_the_first(count, largest, seed):

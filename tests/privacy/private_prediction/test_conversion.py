@@ -24,7 +24,7 @@ MODELS = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MODELS)
 def test_both_protocols_give_the_classes_of_pytorch(name):
     build, shape, threshold = MODELS[name]

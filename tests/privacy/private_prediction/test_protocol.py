@@ -56,6 +56,7 @@ def deviation(content):
     return float((((counts - expected) ** 2 / expected).sum() - 255) / 510**0.5)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("x", [torch.zeros(96, 1, 6, 6), 100 * IMAGES.abs()], ids=["zeros", "large"])
 def test_a_server_receives_uniformly_random_bytes_whatever_the_input_is(x):
     _, _, (masked, dealt, *received) = predicted(cnn(), x)

@@ -35,6 +35,7 @@ def library(request):
     return request.param
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", [set(), {("survivors", 0)}, {("sum", 0)}, {("sum", 1)}])
 def test_the_sum_is_exact_with_each_holder_lost(library, lost):
     federation = prepared(library)
@@ -155,6 +156,7 @@ def test_holders_with_lost_keys_are_skipped_or_replaced(library):
         assert torch.equal(found, sum(words[0] for words, _ in made))
 
 
+@pytest.mark.slow
 def test_a_federation_trains_as_with_masks(library, tmp_path, without_reports):
     results = [
         simulate(parse(f"{RECIPE}[privacy]\nsecure_aggregation = {protocol}\n", name, tmp_path), 3, tmp_path / name)

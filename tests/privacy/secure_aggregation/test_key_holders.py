@@ -33,6 +33,7 @@ def plain_sum(values, weights):
     ]
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(
     n=st.integers(2, 6),
@@ -94,6 +95,7 @@ def test_uploads_look_uniform(three):
     assert ((counts - 781.25) ** 2 / 781.25).sum() < 380  # chi-squared of 255 degrees: above this in 1 of 10^6
 
 
+@pytest.mark.integration
 def test_a_second_sum_that_differs_by_one_client_is_refused(three):
     protocol, clients, announcement, values = three
     uploads = uploads_of(protocol, values, announcement, clients)
@@ -113,6 +115,7 @@ def test_a_repeated_upload_of_a_round_is_in_one_sum_only(three):
         run(protocol.recover(fewer, words(0), 5), protocol, words(0), clients)
 
 
+@pytest.mark.integration
 def test_old_records_are_deleted_only_when_old_uploads_are_refused(three):
     protocol, clients, announcement, values = three
     uploads = uploads_of(protocol, values, announcement, clients)

@@ -56,6 +56,7 @@ def is_sum(found, values, clients):
     return all(torch.equal(a, b.to(a.dtype)) for a, b in zip(found, expected, strict=True))
 
 
+@pytest.mark.integration
 @settings(max_examples=30, deadline=None, derandomize=True)
 @given(
     n=st.integers(2, 10),
@@ -77,6 +78,7 @@ def test_the_sum_is_that_of_the_plain_words_with_drop_outs_at_every_stage(n, nei
     assert is_sum(found, values, survivors)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("stage", STAGES[1:])
 def test_with_fewer_clients_than_the_threshold_there_is_no_sum(stage):
     values = {client: words(client) for client in range(7)}  # 5 of 7 are needed
@@ -431,6 +433,7 @@ class Attack:
                 self.steps.append([self.protocol.recover(some, self.like, self.n), None, round, among])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedules", [15, pytest.param(400 if ALL_CASES else 100, marks=pytest.mark.slow)])
 def test_no_client_ever_reveals_both_secrets_of_anybody(schedules, monkeypatch):
     seen, sums = set(), 0

@@ -9,6 +9,7 @@ from quorate.core.errors import DataError
 from quorate.privacy.secure_aggregation._shamir import PRIME, SHARE_BYTES, combine, split
 
 
+@pytest.mark.integration
 @settings(derandomize=True, max_examples=50, deadline=None)
 @given(st.binary(min_size=32, max_size=32), st.integers(1, 12), st.integers(0, 8), st.randoms(use_true_random=False))
 def test_any_t_shares_reveal_the_secret(secret, threshold, more, rng):

@@ -11,6 +11,7 @@ from quorate.privacy.secure_aggregation._vector_shares import combine, expand_se
 SECRETS = torch.tensor([0, 1, -1, 2**43, -(2**43), PLAIN_MODULUS // 2, -(PLAIN_MODULUS // 2)])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("holders", "threshold"), [(1, 1), (3, 2), (5, 3), (7, 7), (64, 63)])
 def test_any_t_shares_reveal_the_secrets_and_fewer_do_not(holders, threshold):
     shares = list(enumerate(split(SECRETS, holders, threshold, random.Random(0).randbytes)))

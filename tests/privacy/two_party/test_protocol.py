@@ -43,7 +43,7 @@ def linear(*rows):
     return layer
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("largest_input", [1.0, 100.0])
 @pytest.mark.parametrize("name", MODELS)
 def test_the_classes_are_those_of_pytorch(name, largest_input):

@@ -45,7 +45,7 @@ def list_clocks(recorder):
     return [each["clock"] for each in recorder.metrics.values()]
 
 
-@pytest.mark.integration
+@pytest.mark.promise
 @pytest.mark.parametrize(
     ("last", "optimizer"), [(None, SGD), (SLOW, ADAM), (THIN, ADAM)], ids=["equal", "slow", "thin"]
 )
@@ -68,7 +68,7 @@ def test_all_clocks_end_at_the_steps_of_one_machine_also_after_resuming(monkeypa
         assert resumed.equal(parameters)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("max_gain", [1, 1.25])
 def test_no_step_counts_for_more_than_the_limit(max_gain):
     clocks = list_clocks(run(max_gain=max_gain, steps=24)[1])

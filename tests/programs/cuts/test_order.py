@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import permutations
 from math import inf
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -25,6 +26,7 @@ def slowest(costs, its, order):
     return inf if ends is None else max(times[k, a, b] for k, (a, b) in enumerate(zip([0, *ends], ends, strict=False)))
 
 
+@pytest.mark.integration
 @given(units, st.lists(machines, min_size=1, max_size=4))
 @settings(max_examples=40)
 def test_no_other_order_has_a_faster_slowest_stage(costs, its):
@@ -44,6 +46,7 @@ def test_equal_machines_keep_their_order():
     assert best_order([UnitCosts("layer", 1.0, 1, 0.0)] * 30, Pipeline((Machine(),) * 20, 4)) == list(range(20))
 
 
+@pytest.mark.integration
 def test_many_different_machines_are_not_searched():
     its = tuple(Machine(1.0 + number) for number in range(16))
     assert best_order([UnitCosts("layer", 1.0, 1, 0.0)] * 20, Pipeline(its, 4)) is None

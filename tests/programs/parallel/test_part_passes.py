@@ -55,6 +55,7 @@ def assert_close(one, other, atol=1e-6):
         torch.testing.assert_close(one[name], other[name], atol=atol, rtol=0, msg=lambda text, at=name: f"{at}: {text}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", [deep, transformer])
 @pytest.mark.parametrize(
     ("mesh", "schedule"),
@@ -70,16 +71,19 @@ def test_workers_that_divide_layers_train_as_one_that_has_them(make, mesh, sched
     assert_close(grouped(make(), mesh, schedule=schedule), whole(make(), mesh.data, optimizer=SGD))
 
 
+@pytest.mark.integration
 def test_running_statistics_are_those_of_one_worker():
     one, other = grouped(deep(normalised=True), Mesh(within=2), steps=1), staged(deep(normalised=True), 1, steps=1)
     names = [name for name in other if "running" in name or "tracked" in name]
     assert_close({name: one[name] for name in names}, {name: other[name] for name in names})
 
 
+@pytest.mark.integration
 def test_dropout_is_that_of_one_worker():
     assert_close(grouped(transformer(0.4), Mesh(within=2)), staged(transformer(0.4), 1, optimizer=SGD))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("normalised", [False, True])
 def test_the_norm_of_all_shares_is_clipped_but_no_running_statistics(normalised):
     clipping = Optimizer("sgd", {"lr": 0.5}, clip_norm=0.1)
@@ -87,6 +91,7 @@ def test_the_norm_of_all_shares_is_clipped_but_no_running_statistics(normalised)
     assert_close(one, other, 1e-4 if normalised else 1e-6)  # statistics of 2 samples amplify rounding errors
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("local_steps", [1, 2])
 def test_what_all_workers_hold_stays_equal_if_copies_compress_their_updates(local_steps):
     exact, coarse = (
@@ -96,6 +101,7 @@ def test_what_all_workers_hold_stays_equal_if_copies_compress_their_updates(loca
     assert_close(coarse, exact, atol=0.05)
 
 
+@pytest.mark.integration
 def test_a_resumed_run_ends_with_the_same_bits():
     before = Memory()
     ends = grouped(transformer(), Mesh(within=2, stage=2, shares=(2, 1)), recorder=before)
@@ -107,6 +113,7 @@ def test_optimizers_that_need_whole_layers_are_refused():
         make_plan(partial(pipeline, optimizer=Optimizer("lamb"), steps=1, mesh=Mesh(within=2)), 4)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_simulated_and_real_workers_end_with_the_same_bits(tmp_path):

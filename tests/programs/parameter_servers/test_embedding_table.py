@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -38,6 +39,7 @@ class Slow:
 id_lists = st.lists(st.sampled_from([0, 1, 5, 1 << 40, (1 << 62) - 1]) | st.integers(0, 200), min_size=1, unique=True)
 
 
+@pytest.mark.integration
 @given(turns=st.lists(st.tuples(id_lists, st.booleans()), max_size=12))
 def test_is_a_dictionary_of_rows_and_their_state(turns):
     table, slow = EmbeddingTable(first_rows, BLANK), Slow()
@@ -59,6 +61,7 @@ def test_is_a_dictionary_of_rows_and_their_state(turns):
         assert leaf(table.at(places)[1], "step") == turn
 
 
+@pytest.mark.integration
 def test_memory_is_proportional_to_the_touched_rows():
     table = EmbeddingTable(first_rows, BLANK)
     for first in range(0, 100_000, 1000):

@@ -18,6 +18,7 @@ def program(model, x=X, shape=(1, 6, 6), batch=8):
     return lambda node: private_prediction(node, given.get(node.rank))
 
 
+@pytest.mark.integration
 def test_simulated_and_relayed_ranks_find_the_classes_of_the_owners_model():
     model, trace = cnn(), Trace(4)
     with torch.no_grad():

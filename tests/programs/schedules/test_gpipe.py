@@ -12,6 +12,7 @@ def test_all_forward_passes_come_first():
     assert gpipe(1, 3, 2) == [(forward, 1, 0), (forward, 1, 1), (backward, 1, 0), (backward, 1, 1)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("p", "m"), SIZES)
 def test_time_and_memory_are_those_of_the_source(p, m):
     actions = lists(gpipe, p, m)

@@ -10,6 +10,7 @@ from quorate.programs.schedules.interleaved import interleaved
 from tests.programs.schedules.playing import COSTS, SIZES, in_memory, lists, play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("v", [2, 3])
 @pytest.mark.parametrize(("p", "m"), SIZES)
 def test_the_idle_time_is_divided_by_the_number_of_parts(p, m, v):

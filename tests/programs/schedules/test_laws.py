@@ -38,6 +38,7 @@ def sizes(draw, name):
     return schedule, ranks, micro_batches
 
 
+@pytest.mark.slow
 @every_schedule
 @given(data=st.data())
 @settings(max_examples=25, deadline=None)
@@ -57,6 +58,7 @@ def test_each_part_computes_each_micro_batch_once_in_order_and_no_rank_waits_for
     play(actions)  # raises an error if there is a deadlock
 
 
+@pytest.mark.slow
 @every_schedule
 @given(data=st.data(), forward=seconds, inputs=seconds, weights=seconds)
 @settings(max_examples=25, deadline=None)
@@ -86,6 +88,7 @@ ORACLES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ORACLES)
 @pytest.mark.parametrize(("ranks", "micro_batches"), [(2, 2), (2, 8), (4, 8), (5, 10)])
 def test_is_as_fast_as_the_schedule_of_torch_and_needs_no_more_memory(name, ranks, micro_batches):

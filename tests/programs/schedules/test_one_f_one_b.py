@@ -11,6 +11,7 @@ def test_passes_alternate_after_the_warm_up():
     assert written == ["f0 f1 f2 b0 f3 b1 b2 b3", "f0 f1 b0 f2 b1 f3 b2 b3", "f0 b0 f1 b1 f2 b2 f3 b3"]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("p", "m"), [*SIZES, (5, 2)])
 def test_is_as_fast_as_gpipe_with_less_memory(p, m):
     actions = lists(one_f_one_b, p, m)

@@ -11,6 +11,7 @@ def test_parts_form_a_v():
     assert parts_by_rank(zbv, 3) == [(0, 5), (1, 4), (2, 3)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("p", "m"), SIZES)
 def test_is_idle_only_until_the_first_micro_batch_has_come_with_the_memory_of_1f1b(p, m):
     actions = lists(zbv, p, m)
@@ -18,6 +19,7 @@ def test_is_idle_only_until_the_first_micro_batch_has_come_with_the_memory_of_1f
     assert play(actions) == pytest.approx(3 * m + (p - 1) / 2, abs=1e-9)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("p", "m"), SIZES)
 def test_further_steps_are_never_idle(p, m):
     assert play(lists(zbv, p, m), steps=3) == pytest.approx(9 * m + (p - 1) / 2, abs=1e-9)

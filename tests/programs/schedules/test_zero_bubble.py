@@ -12,6 +12,7 @@ from quorate.programs.schedules.zero_bubble import seconds, zero_bubble
 from tests.programs.schedules.playing import COSTS, SIZES, in_memory, lists, play
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("v", [1, 2, 3])
 @pytest.mark.parametrize(("p", "m"), SIZES)
 def test_gradients_of_weights_fill_the_idle_time_with_the_memory_of_1f1b(p, m, v):
@@ -28,6 +29,7 @@ def test_the_last_rank_computes_gradients_of_weights_later():
     assert written == ["f0 f1 i0 w0 f2 i1 w1 i2 w2", "f0 i0 f1 i1 w0 f2 i2 w1 w2"]
 
 
+@pytest.mark.integration
 @given(p=st.integers(1, 7), m=st.integers(1, 12), costs=st.tuples(*[st.sampled_from([0.25, 0.5, 1.0, 1.5, 3.0])] * 3))
 @settings(max_examples=60, deadline=None)
 def test_one_part_a_rank_takes_any_number_of_micro_batches_and_the_formula_holds(p, m, costs):

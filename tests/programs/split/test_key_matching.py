@@ -22,6 +22,7 @@ def matched(keys, **settings):
     return simulate(program, len(keys), **settings)
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None)
 @given(SETS)
 def test_all_parties_find_the_intersection_in_the_same_order(keys):

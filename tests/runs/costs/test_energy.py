@@ -20,6 +20,7 @@ def trace(seconds, *workers):
     return {"seconds": seconds, "workers": [dict(zip(keys, each, strict=False)) for each in workers]}
 
 
+@pytest.mark.integration
 @given(
     own=st.lists(st.tuples(st.floats(0, 1), st.integers(0, 10**13), *[st.floats(0, 500)] * 6), min_size=1, max_size=5),
     seconds=st.floats(0, 1e6),
@@ -78,6 +79,7 @@ def test_without_the_clients_times_nothing_is_known():
     assert [is_known({"workers": [server, each]}) for each in (server, client)] == [False, True]
 
 
+@pytest.mark.integration
 def test_a_run_s_result_holds_its_energy(tmp_path):
     chosen = load(write_recipe(tmp_path, {"cluster": {"watts": {"idle": 1, "busy": 3}}}, "first_run"))
     result = runs.simulate(chosen, chosen.workers, tmp_path / "run")

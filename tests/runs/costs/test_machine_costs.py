@@ -20,6 +20,7 @@ def costs(folder, ready, **changes):
     return result, result["costs"]
 
 
+@pytest.mark.integration
 def test_workers_without_a_server_share_all_costs(tmp_path):
     result, found = costs(tmp_path, "first_run")
     worker = found["worker"]
@@ -30,6 +31,7 @@ def test_workers_without_a_server_share_all_costs(tmp_path):
     assert worker["parameter_bytes"] == 4 * sum(PARAMETERS)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("last", [0, 1])
 def test_split_learning_divides_the_samples_by_the_multiplications_of_the_layers(last, tmp_path):
     program = {"name": "split_learning", "steps": STEPS, "batch": BATCH, "cut": 1, "last": last}
@@ -46,6 +48,7 @@ def test_split_learning_divides_the_samples_by_the_multiplications_of_the_layers
     assert 4 * clients["samples"] == pytest.approx(STEPS * BATCH * held / sum(sizes))
 
 
+@pytest.mark.integration
 def test_all_workers_of_a_pipeline_are_workers_and_share_the_model(tmp_path):
     program = {"name": "pipeline", "steps": STEPS, "batch": BATCH, "micro_batches": 4}
     _, found = costs(tmp_path, "first_run", workers=4, program=program, mesh={"data": 2})
@@ -59,6 +62,7 @@ def test_all_workers_of_a_pipeline_are_workers_and_share_the_model(tmp_path):
 TESTED = 359  # samples of each evaluation, whose forward passes take a third of a gradient
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_processes_count_what_a_simulation_counts(tmp_path):
     _, simulated = costs(tmp_path, "split_learning", workers=2, distance_correlation=None)
@@ -81,6 +85,7 @@ def layers():
 """
 
 
+@pytest.mark.integration
 def test_a_federation_s_clients_receive_what_the_server_sends(tmp_path):
     program = {"name": "federated", "rounds": 2, "cohort": 3, "epochs": 2, "batch": 32}
     (tmp_path / "federated").mkdir()

@@ -25,6 +25,7 @@ def test_a_good_model_is_compared_with_a_constant_guess(tmp_path, monkeypatch):
     assert sum(map(sum, found["classes"])) == 480
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "cause"),
     [
@@ -40,6 +41,7 @@ def test_the_one_change_that_helps_is_named(changes, cause, tmp_path, monkeypatc
     assert {each["seed"] for each in found["experiments"] if each["change"] == found["hint"]} == {0, 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("deadline", "encrypts"), [({}, False), ({"deadline": 60}, True)])
 def test_experiments_encrypt_only_if_the_time_of_messages_matters(deadline, encrypts, tmp_path, monkeypatch):
     program, privacy = {"name": "federated", "rounds": 1, "batch": 80} | deadline, {"secure_aggregation": "homomorphic"}
@@ -59,6 +61,7 @@ def test_no_cause_is_named_if_nothing_helps(tmp_path, monkeypatch):
     assert "lr = 5 in [optimizer]: 0.25" in found["why"]
 
 
+@pytest.mark.slow
 def test_no_cause_is_named_if_two_changes_help(tmp_path, monkeypatch):
     uneven = {"partition": {"name": "shards", "per_worker": 1}, "period": {"name": "every", "tau": 40}, "workers": 4}
     found = diagnosed(tmp_path, monkeypatch, lr=0.1, program={"name": "local_sgd", "steps": 40}, **uneven)
@@ -77,6 +80,7 @@ def test_an_interruption_ends_only_the_experiments(tmp_path, monkeypatch):
     assert run_folder.read(tmp_path / "run")["status"] == "finished"
 
 
+@pytest.mark.slow
 def test_a_federation_whose_clients_diverge_is_diagnosed(tmp_path, monkeypatch):
     program = {"name": "federated", "rounds": 2, "batch": 20}
     with pytest.raises(QuorateError, match="the learning rate is too large"):

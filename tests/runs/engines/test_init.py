@@ -22,6 +22,7 @@ def test_an_engine_has_the_name_of_its_file():
     assert error.value.hint == "did you mean `processes`?"
 
 
+@pytest.mark.integration
 def test_the_command_line_names_an_engine(tmp_path, monkeypatch, capsys):
     recipe = write_task(tmp_path, 4)
     assert call(monkeypatch, "run", recipe, "--engine", "simulator", "--out", tmp_path / "run") == 0

@@ -22,6 +22,7 @@ def load(folder, classes, features=()):
     return text(recipe_folder=folder, data=folder, folder="texts", features=features)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("own", "features", "fits"), [("ab", (), True), ("bc", (), False), ("bc", LISTED, True)])
 def test_a_client_with_other_classes_is_refused_unless_the_recipe_lists_all(tmp_path, own, features, fits):
     server, client = load(tmp_path / "server", "ab", features), load(tmp_path / "client", own, features)

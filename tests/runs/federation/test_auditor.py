@@ -105,7 +105,7 @@ class Federation:
         return asyncio.create_task(run_auditor(own, recipe or at.recipe, home, clients, log=self.log.append))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_auditors_with_copies_of_tables_exclude_a_client_that_trains_on_other_data(tmp_path):
     federation = Federation(tmp_path)
 
@@ -124,7 +124,7 @@ def test_auditors_with_copies_of_tables_exclude_a_client_that_trains_on_other_da
     assert not any("relative error" in line for line in (*log, (tmp_path / "run" / "rounds.jsonl").read_text()))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_server_accepts_nothing_without_an_auditor_and_resumes_when_it_is_back(tmp_path):
     federation = Federation(tmp_path)
 
@@ -182,6 +182,7 @@ def test_an_invalid_list_of_clients_is_refused(tmp_path, text, says):
         read_clients(tmp_path / "clients.toml")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_an_auditor_in_a_process_of_its_own_finds_the_forger_bit_by_bit(tmp_path):
     forgery = 'attack = {name = "fewer_steps"}\nadversary = {f = 1, knowledge = "own"}\n'

@@ -12,6 +12,7 @@ from quorate.runs import final_model
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", ["fed_avg", "ditto"])
 def test_clients_have_the_model_that_they_use(tmp_path, algorithm):
     identities = create_identities(tmp_path, 3)

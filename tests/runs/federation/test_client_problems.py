@@ -101,6 +101,7 @@ BAD = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", BAD)
 def test_the_client_ends_with_the_reason_and_the_server_names_it(tmp_path, identities, case):
     changes, reason = BAD[case]
@@ -119,6 +120,7 @@ FRAME = TASK.replace(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "public", "own"),
     [
@@ -142,6 +144,7 @@ def test_a_client_with_other_data_is_refused_before_the_first_round(tmp_path, id
     assert f"client 2 `c2` was rejected: {public}" in log
 
 
+@pytest.mark.integration
 def test_other_code_of_the_task_is_told_to_both_sides(tmp_path, identities):
     odd = site(tmp_path, "c2", task=TASK.replace("rows[:, :-1]", "60 * rows[:, :-1]"))
     outcome, _, log, problem = federated(tmp_path, identities, odd)
@@ -152,6 +155,7 @@ def test_other_code_of_the_task_is_told_to_both_sides(tmp_path, identities):
     assert sum("task.py" in line for line in log) == 2
 
 
+@pytest.mark.slow
 def test_chunks_and_heartbeats_may_differ_within_their_limits(tmp_path, identities):
     task = TASK.replace("torch.tensor(json", "torch.ones(4, 300_001) + 0 * len(json").replace("text()))", "text()))")
     settings = {"absence": "absence = 5.0\nchunk = 8000000"}
@@ -179,6 +183,7 @@ def test_a_federation_whose_clients_have_too_few_samples_is_refused(tmp_path):
         run.simulate(recipe, 3, out=tmp_path / "run")
 
 
+@pytest.mark.integration
 def test_a_client_of_another_federation_ends(tmp_path, identities):
     (tmp_path / "other").mkdir()
     foreign = create_identities(tmp_path / "other", 1)

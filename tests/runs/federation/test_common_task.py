@@ -37,6 +37,7 @@ def table_recipe(folder, **privacy):
     return parse(f"{text}\n[privacy]\n{settings}" if settings else text, "federation", folder)
 
 
+@pytest.mark.slow
 def test_a_server_without_data_trains_on_the_columns_that_all_sites_have(tmp_path, identities):
     for number in range(3):
         write_table(tmp_path / f"s{number}", number, ".,"[number % 2], more=";5" * (number == 1))
@@ -48,6 +49,7 @@ def test_a_server_without_data_trains_on_the_columns_that_all_sites_have(tmp_pat
     assert sum(line.startswith("the event is `sick` = `yes`") for line in log) == 3
 
 
+@pytest.mark.slow
 def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path, identities):
     for number in range(3):
         write_table(tmp_path / f"s{number}", number, rows=2000)
@@ -65,6 +67,7 @@ def test_counts_have_noise_and_are_charged_if_dp_sgd_protects_each_row(tmp_path,
         assert epsilon(ledger.spent_releases("0", "example"), 1e-5) == pytest.approx(metrics[-1]["example_epsilon"])
 
 
+@pytest.mark.slow
 def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again(tmp_path, identities):
     recipe = table_recipe(tmp_path)
 
@@ -96,6 +99,7 @@ def test_a_site_with_another_unit_is_told_before_the_first_round_and_joins_again
     assert (age["center"], age["scale"]) == (pytest.approx(50, abs=3), pytest.approx(20, abs=4))
 
 
+@pytest.mark.slow
 def test_the_run_keeps_the_differences_with_which_a_site_took_part(tmp_path, identities):
     for number in range(3):
         write_table(tmp_path / f"s{number}", number, factor=2.2 if number == 2 else 1)
@@ -115,7 +119,7 @@ def test_a_site_that_returns_during_the_comparison_still_counts_as_having_left()
     assert sites._compared[2].ends
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_sites_that_offer_no_derived_inputs_get_the_features_of_0_5(tmp_path, identities, monkeypatch):
     monkeypatch.setattr("quorate.tasks.tabular._derived_agreement.offer_derived", list)
     for number in range(3):

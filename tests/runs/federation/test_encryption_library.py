@@ -29,6 +29,7 @@ def without_seal(monkeypatch):
     bfv.load_context.cache_clear()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("protocol", "uses_seal"),
     [

@@ -18,6 +18,7 @@ from quorate.runs.federation.server import notify_absent_clients
 from tests.engines.federation_lab import create_identities, lab, recipe, run
 
 
+@pytest.mark.slow
 def test_clients_that_are_started_again_after_the_end_are_told_what_has_happened(tmp_path):
     identities, chosen, lines = create_identities(tmp_path, 3), recipe(rounds="rounds = 1"), list[str]()
 

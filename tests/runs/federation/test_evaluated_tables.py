@@ -25,7 +25,7 @@ privacy = {secure_aggregation = true}
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_sites_score_all_rows_as_the_stored_model_predicts_them(tmp_path):
     write_table(tmp_path / "own", 9, factor=1.2)
     more = {run_folder.WITHOUT_REPORT: "a test"}

@@ -54,6 +54,7 @@ def test_a_status_is_shown_as_tables_of_the_run_and_its_clients():
     assert "never" in text.splitlines()[-1]
 
 
+@pytest.mark.integration
 @given(states=st.lists(st.sampled_from(["away", "waiting", "asked", "sending", "never seen", "shut out"]), max_size=20))
 def test_busy_clients_come_first_and_all_are_counted(states):
     table = live_table.clients_table(

@@ -17,7 +17,7 @@ COHORT = 100
 ROUNDS = 10
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_hundred_thousand_clients_learn_with_the_traffic_of_their_cohorts(tmp_path):
     weights = torch.linspace(-1, 1, 8)
     x = torch.randn(6 * CLIENTS, 8, generator=Rand(0).generator())

@@ -118,7 +118,7 @@ def test_a_resumed_run_is_federated_averaging_by_samples_with_each_clients_state
         run_views._record_federated_views(read, 3, training, None)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text",
     [
@@ -140,7 +140,7 @@ def test_other_parts_of_a_recipe_are_checked_and_run(write, tmp_path, text):
     assert "failed" not in run.run_folder.read(tmp_path / "run").get("diagnosis", {})
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "says"),
     [

@@ -119,6 +119,7 @@ def test_noise_that_hides_a_whole_site_is_refused(tmp_path):
         count_noise_std(recipe(tmp_path, clip_norm=1.0, noise_multiplier=1.0), 3)
 
 
+@pytest.mark.integration
 def test_the_forecast_contains_the_counts(tmp_path):
     rows = "".join(f"{n % 90 / 2},{'ny'[n % 2]}\n" for n in range(600))
     (tmp_path / "a.csv").write_text(f"age,sick\n{rows}")

@@ -38,7 +38,7 @@ def make_recipe(folder, unknown="no", **task):
     return resolve(whole, "sites", folder)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "features", "settings"),
     [
@@ -70,6 +70,7 @@ def test_an_earlier_site_is_refused_unless_it_reads_like_the_run(tmp_path, prepr
     assert (problem is None) == (preprocessing == fits)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("version", "missing"), [(None, 20), ("0.4.0.dev0", 0)])
 def test_preprocessing_of_0_3_reads_none_as_missing_except_in_runs_of_0_4(tmp_path, version, missing):
     recipe = make_recipe(tmp_path, preprocessing="0.3")
@@ -79,6 +80,7 @@ def test_preprocessing_of_0_3_reads_none_as_missing_except_in_runs_of_0_4(tmp_pa
     assert columns["pain"].values.null_count() == missing
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("feature", "rules", "warnings"), [(GRADE, RULES_OF_0_3, 0), (PAIN, RULES_OF_0_4, 1), (SICK, RULES_OF_0_4, 0)]
 )
@@ -90,6 +92,7 @@ def test_rules_of_an_earlier_server_are_inferred_or_a_warning_is_logged(tmp_path
     assert len(log) == warnings
 
 
+@pytest.mark.integration
 def test_fingerprints_differ_from_those_of_0_4_only_if_the_test_share_does(tmp_path):
     stated = make_recipe(tmp_path, test=0.2)
     of_0_4 = fingerprints(replace(stated, run_rules=RULES_OF_0_4))

@@ -36,6 +36,7 @@ def finished(process):
     return process.returncode, out + err
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_clients_are_revoked_and_a_run_is_stopped_and_resumed_while_others_stay_connected(federation, tmp_path):
     recipe, run = write_recipe(tmp_path, 100_000), tmp_path / "run"

@@ -21,6 +21,7 @@ pytestmark = pytest.mark.integration
 TRAINING = format_recipe('name = "federated", rounds = 1', more='optimizer = {name = "sgd", lr = 0.1}\n')
 
 
+@pytest.mark.slow
 def test_frozen_layers_and_buffers_reach_the_clients(tmp_path):
     model, x, _ = write_model(tmp_path)
     text = TRAINING + SECURE + 'early_stopping = {metric = "loss", validation = 0.2}\nstudy = {folds = 2}'

@@ -20,6 +20,7 @@ def simulated(where, recipe):
     return runs.simulate(load(recipe), load(recipe).workers, where)
 
 
+@pytest.mark.slow
 def test_federated_training_beats_local_training(tmp_path):
     simulated(tmp_path / "run", write_federated(tmp_path, {"program": {"rounds": 30}}))
     facts = run_folder.read(tmp_path / "run")
@@ -38,6 +39,7 @@ def test_federated_training_beats_local_training(tmp_path):
     assert {"accuracy", "client_norm", "clients_worst_decile", "alone_mean", "pooled_mean"} <= set(scalars)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("piece", [1, 7])
 def test_a_run_that_is_killed_during_the_comparison_is_resumed(tmp_path, piece, monkeypatch):
     recipe = write_federated(tmp_path)
@@ -67,6 +69,7 @@ def test_a_run_that_is_killed_during_the_comparison_is_resumed(tmp_path, piece, 
     assert metrics(tmp_path / "killed") == metrics(tmp_path / "whole")
 
 
+@pytest.mark.integration
 def test_clients_can_be_evaluated_during_the_run(tmp_path):
     recipe = write_federated(tmp_path, {"comparison": {"during": True, "alone": False, "pooled": False}})
     simulated(tmp_path / "run", recipe)
@@ -75,12 +78,14 @@ def test_clients_can_be_evaluated_during_the_run(tmp_path):
     assert measured[-1] == run_folder.read(tmp_path / "run")["comparison"]["federated"]["worst_decile"]
 
 
+@pytest.mark.integration
 def test_with_no_clients_nothing_is_compared(tmp_path):
     simulated(tmp_path / "run", write_federated(tmp_path, {"comparison": {"clients": 0}}))
     assert "comparison" not in run_folder.read(tmp_path / "run")
     assert not (tmp_path / "run" / "clients.json").exists()
 
 
+@pytest.mark.slow
 def test_no_client_trains_on_held_out_samples(tmp_path):
     recipe = write_federated(tmp_path, {"program": {"held_out": 0.25}})
     simulated(tmp_path / "run", recipe)
@@ -96,6 +101,7 @@ def test_an_invalid_held_out_share_is_refused(tmp_path, share):
         load(write_federated(tmp_path, {"program": {"held_out": share}}))
 
 
+@pytest.mark.slow
 def test_the_command_prints_the_comparison(tmp_path, monkeypatch, capsys):
     recipe = write_federated(tmp_path)
     assert call(monkeypatch, "run", recipe, "--out", tmp_path / "run", "--json", "--details") == 0
@@ -107,6 +113,7 @@ def test_the_command_prints_the_comparison(tmp_path, monkeypatch, capsys):
     assert result(out)["comparison"] == run_folder.read(tmp_path / "run")["comparison"]
 
 
+@pytest.mark.integration
 def test_other_programs_are_not_compared(tmp_path):
     path = write_federated(tmp_path)
     text = path.read_text().replace('"federated"', '"synchronous_sgd"')

@@ -60,6 +60,7 @@ def simulate(tmp_path, more="", name="run"):
     return result, run_folder.read(tmp_path / name)
 
 
+@pytest.mark.slow
 def test_a_real_federation_and_its_simulation_have_the_auc_of_the_pooled_rows(tmp_path):
     from sklearn.metrics import roc_auc_score
 

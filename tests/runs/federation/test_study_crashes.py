@@ -41,7 +41,7 @@ reconnect_most = 0.1
 """
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_study_continues_after_crashes_with_the_bits_of_its_simulation(tmp_path, monkeypatch):
     monkeypatch.setattr("quorate.runs.run_folder.write_report", lambda folders, path: None)
     for number in range(3):

@@ -13,6 +13,7 @@ from tests.commands import RECIPES, call, refusal
 FED_AVG = RECIPES / "federated" / "fed_avg.toml"
 
 
+@pytest.mark.integration
 def test_the_command_writes_an_app_of_the_same_recipe(monkeypatch, capsys, tmp_path):
     app = tmp_path / "app"
     assert call(monkeypatch, "flower", "init", app, FED_AVG, "--out", tmp_path / "out") == 0
@@ -37,6 +38,7 @@ def test_folders_with_files_and_peer_to_peer_programs_are_refused(monkeypatch, c
     assert not (tmp_path / "app").exists()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["../mine.py", "missing.py"])
 def test_files_outside_the_recipes_folder_are_refused(name, tmp_path):
     beside = tmp_path / "recipes"
@@ -50,6 +52,7 @@ def test_files_outside_the_recipes_folder_are_refused(name, tmp_path):
         write_app(tmp_path / "app", recipe, tmp_path / "out")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("source", "dependencies"), [("file:///clone", ["quorate-ml[flower] @ file:///clone"]), ("", [])]
 )

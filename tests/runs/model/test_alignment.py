@@ -18,6 +18,7 @@ from quorate.tasks.streaming.columns import Schema
 from tests.runs.model.samples import train, write_table
 
 
+@pytest.mark.integration
 def test_file_with_a_blank_row_predicts_like_its_data_frame(tmp_path):
     frame = write_table(tmp_path).select("age", "dose", "ward").head(3).shift(1)
     frame.write_csv(tmp_path / "new.csv")
@@ -33,6 +34,7 @@ def test_unreadable_file_has_an_empty_row(tmp_path):
         _require_alignment(tmp_path / "p.npz", rows)
 
 
+@pytest.mark.integration
 def test_streamed_clicks_predict_a_blank_row_and_score_the_others(tmp_path):
     (tmp_path / "t.csv").write_text("label,site\n" + "1,a\n0,b\n" * 40)
     recipe = {
@@ -89,6 +91,7 @@ def test_a_blank_row_of_a_click_log_has_an_empty_prediction(tmp_path, task, prog
     assert found == {"input line": ["2", "3", "5", "6"], "probability": pytest.approx([None, first, second, None])}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("rules", "amount"), [([], 12), (["before_0_6"], -12)])
 def test_a_private_prediction_reads_amounts_as_its_model_did(tmp_path, rules, amount):
     write_table(tmp_path)

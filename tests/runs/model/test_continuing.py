@@ -17,6 +17,7 @@ from tests.tasks.language.models import tiny
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.slow
 def test_a_table_keeps_its_encoding_in_a_simulation_and_a_federation(tmp_path):
     frame = write_table(tmp_path)
     first = train(tmp_path, "first")
@@ -63,6 +64,7 @@ def test_personal_layers_are_not_dropped(tmp_path):
         train(tmp_path, task=TABLE | {"weights": str(first.folder)})
 
 
+@pytest.mark.slow
 def test_unfrozen_layers_stay_and_another_base_is_reported(tmp_path):
     write_table(tmp_path)
     base = tiny(tmp_path / "base", "llama")

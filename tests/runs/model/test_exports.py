@@ -24,6 +24,7 @@ prediction.values = {ja = 1, nein = 0}
 """
 
 
+@pytest.mark.slow
 def test_onnx_takes_the_raw_columns_and_names_the_classes(tmp_path):
     days = [datetime.date(2020, 1, 1) + datetime.timedelta(7 * row % 300) for row in range(120)]
     frame = write_table(tmp_path).with_columns(day=pl.Series(days), prediction=pl.Series(["ja", "nein"] * 60))
@@ -78,6 +79,7 @@ def test_an_image_classifier_loads_in_a_pipeline_and_keeps_the_users_readme(tmp_
     assert (tmp_path / "out" / "README.md").read_text() == "mine"
 
 
+@pytest.mark.slow
 def test_merged_adapters_give_the_losses_of_the_run(tmp_path):
     write_table(tmp_path)
     task = {"name": "language_model", "file": "t.csv", "column": "dose", "length": 8, "lora": {}, "quantize": "nf4"}

@@ -47,6 +47,7 @@ def load_export(path, standalone):
     return (lambda x: module({"tokens": x})["output"]) if standalone else module
 
 
+@pytest.mark.integration
 def test_predict_takes_every_length(tmp_path):
     run = train_script(tmp_path)
     for length in (1, 10):
@@ -56,13 +57,14 @@ def test_predict_takes_every_length(tmp_path):
         run.predict(torch.arange(3))
 
 
+@pytest.mark.integration
 def test_length_that_no_compared_sample_has_gets_a_warning(tmp_path):
     run = train_script(tmp_path, length="4")
     with pytest.warns(QuorateWarning, match="another shape"):
         run.predict(torch.arange(5)[None])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["m.onnx", "m.pt2"])
 @pytest.mark.parametrize(("model", "standalone"), [("sum", True), ("lstm", False), ("attention", False)])
 def test_exports_take_every_length(tmp_path, capsys, name, model, standalone):
@@ -102,7 +104,7 @@ def test_export_takes_an_image_size_that_no_compared_sample_has(tmp_path):
     torch.testing.assert_close(load_export(run.export(tmp_path / "m.pt2"), False)(x), run.model(x))
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_layer_that_onnx_has_for_one_size_is_exported_with_a_warning(tmp_path, capsys):
     run = train_on_one_size(tmp_path, 3)
     x = torch.rand(3, 3, 8, 8)
@@ -113,7 +115,7 @@ def test_a_layer_that_onnx_has_for_one_size_is_exported_with_a_warning(tmp_path,
     assert "may not take" in "".join(capsys.readouterr())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_language_model_returns_losses_for_every_length(tmp_path):
     (tmp_path / "t.txt").write_text("".join(f"this is line {row}\n\n" for row in range(200)))
     task = {"name": "language_model", "file": "t.txt", "length": 16, "layers": 1, "width": 8, "heads": 2}
@@ -124,6 +126,7 @@ def test_a_language_model_returns_losses_for_every_length(tmp_path):
         torch.testing.assert_close(program.module()(x), run.model(x))
 
 
+@pytest.mark.integration
 def test_tagger_predicts_a_class_for_each_token_at_every_length(tmp_path):
     def pad(rows):
         x = nn.utils.rnn.pad_sequence(rows, batch_first=True)
@@ -140,7 +143,7 @@ def test_tagger_predicts_a_class_for_each_token_at_every_length(tmp_path):
         assert [each for (each,) in run.predict(x).values()] == run.model(x)[0].argmax(1).tolist()
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_export_takes_images_of_all_sizes(tmp_path):
     model = nn.Sequential(nn.Conv2d(3, 2, 3), nn.MaxPool2d(2), nn.AdaptiveAvgPool2d(1), nn.Flatten())
     data = [(torch.rand(3, 8 + row, 20 - row), row % 2) for row in range(8)]

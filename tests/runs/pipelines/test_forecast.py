@@ -17,6 +17,7 @@ def forecast_of(chosen, **more):
     return forecast(chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True), **more)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes",
     [
@@ -35,6 +36,7 @@ def test_a_simulated_step_takes_the_forecast_time(changes, tmp_path):
     assert forecast_of(chosen).seconds == pytest.approx(simulated_step(chosen), rel=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changes", [{"cluster": UNEQUAL}, {"cluster": SLOW}, {"workers": 4, "mesh": {"data": 2}, "cluster": SLOW}]
 )
@@ -49,6 +51,7 @@ def test_a_simulated_run_takes_the_forecast_energy(changes, tmp_path):
     assert found == pytest.approx(expected, rel=0.1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changes", [{}, {"cluster": SLOW, "activation_codec": [{"name": "int8"}]}])
 def test_evaluations_take_the_forecast_time_and_bytes(changes, tmp_path):
     often, once = (recipe(tmp_path, record={"evaluate": interval}, **changes) for interval in (1, 0))
@@ -59,6 +62,7 @@ def test_evaluations_take_the_forecast_time_and_bytes(changes, tmp_path):
     assert (many["bytes"] - one["bytes"]) / 5 == pytest.approx(sent, rel=0.1)
 
 
+@pytest.mark.slow
 def test_a_balanced_cut_is_twice_as_fast_on_machines_of_unequal_speed(tmp_path):
     changes = {"cluster": UNEQUAL, "task": {"name": "layers.py:equal_layers", "layers": 48}}
     equal, balanced = (
@@ -67,6 +71,7 @@ def test_a_balanced_cut_is_twice_as_fast_on_machines_of_unequal_speed(tmp_path):
     assert simulated_step(equal) > 2 * simulated_step(balanced)
 
 
+@pytest.mark.integration
 def test_without_messages_equal_stages_take_the_time_of_the_formula(tmp_path):
     free = {"seconds_per_sample": 1e-3, "uplink": float("inf"), "downlink": float("inf"), "latency": 0.0}
     found = forecast_of(recipe(tmp_path, cluster=free))
@@ -74,6 +79,7 @@ def test_without_messages_equal_stages_take_the_time_of_the_formula(tmp_path):
     assert found.idle == pytest.approx(2 / 10)
 
 
+@pytest.mark.integration
 def test_measured_times_are_scaled_to_the_machines(tmp_path):
     chosen = recipe(tmp_path, cluster=UNEQUAL, cut={"name": "equal"})
     times = {str(unit): UnitTimes(PassTime(0.1, 0.01), PassTime(0.2, 0.02)) for unit in range(12)}

@@ -14,6 +14,7 @@ def fit(chosen):
     require_memory(chosen, chosen.workers, chosen.training(chosen.workers, None, divided=True))
 
 
+@pytest.mark.integration
 def test_memory_overflow_is_refused_with_settings_that_fit(tmp_path):
     chosen = recipe(tmp_path, cluster=UNEQUAL | {"memory": "3.5 kB"}, cut={"name": "equal"})
     with pytest.raises(RecipeError, match=r"stage 0 of the pipeline takes .* of memory, but rank 0 has 3.50 kB") as no:

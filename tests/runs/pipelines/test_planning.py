@@ -20,6 +20,7 @@ def decide(chosen, *, simulated=True):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("fixed", "expected"), [(0.0, 32), (1e-3, 8), (1.0, 1)])
 def test_the_number_of_micro_batches_is_that_of_the_formula(fixed, expected, tmp_path, monkeypatch):
     """Least m (F(b / m) + B(b / m)) (1 + (p - 1) / m), where a pass has a fixed time and one for each sample."""
@@ -35,6 +36,7 @@ def test_the_number_of_micro_batches_is_that_of_the_formula(fixed, expected, tmp
     assert found == min((m for m in range(1, 33) if m % 3 == 0 or 32 % m == 0), key=seconds) == expected
 
 
+@pytest.mark.integration
 def test_automatic_micro_batch_count_is_stored_with_the_run(tmp_path, without_reports):
     chosen = recipe(tmp_path, program={"micro_batches": "auto", "steps": 1})
     runs.simulate(chosen, 3, tmp_path / "run")
@@ -42,6 +44,7 @@ def test_automatic_micro_batch_count_is_stored_with_the_run(tmp_path, without_re
     assert kept == run_folder.read(tmp_path / "run")[planning.KEY]["micro_batches"] > 1
 
 
+@pytest.mark.integration
 def test_a_measured_cut_is_written_down(tmp_path, monkeypatch):
     slow, fast = (UnitTimes(PassTime(0.0, by), PassTime(0.0, by)) for by in (6.0, 1.0))
     monkeypatch.setattr(

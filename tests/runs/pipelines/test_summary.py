@@ -23,6 +23,7 @@ def checked(monkeypatch, capsys, folder, **changes):
     return status, [" ".join(line.split()) for line in out.splitlines()], err
 
 
+@pytest.mark.slow
 def test_each_stage_the_time_of_a_step_and_better_settings_are_shown(monkeypatch, capsys, tmp_path):
     status, lines, _ = checked(monkeypatch, capsys, tmp_path)
     assert status == 0
@@ -34,22 +35,26 @@ def test_each_stage_the_time_of_a_step_and_better_settings_are_shown(monkeypatch
     assert not any(line.startswith("predicted time of an exchange") for line in lines)
 
 
+@pytest.mark.slow
 def test_a_cut_for_equal_machines_gets_a_hint(monkeypatch, capsys, tmp_path):
     _, lines, _ = checked(monkeypatch, capsys, tmp_path, cut={"name": "equal"})
     assert any(line.startswith('hint: name = "balanced" in [cut], ') for line in lines)
 
 
+@pytest.mark.slow
 def test_hint_moves_the_machine_with_a_slow_link_to_the_last_stage(monkeypatch, capsys, tmp_path):
     _, lines, _ = checked(monkeypatch, capsys, tmp_path, cluster={"node": [{"ranks": [1], "uplink": "1 Mbit/s"}]})
     assert any(line.startswith("hint: order = [0, 2, 1] in [mesh], ") for line in lines)
 
 
+@pytest.mark.slow
 def test_replicated_pipeline_shows_its_exchange_time(monkeypatch, capsys, tmp_path):
     _, lines, _ = checked(monkeypatch, capsys, tmp_path, workers=4, mesh={"data": 2}, cluster={})
     assert any(line.startswith("stage 1 ranks 1, 3: ") for line in lines)
     assert any(line.startswith("predicted time of an exchange") for line in lines)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "problem", "hint"),
     [
@@ -66,6 +71,7 @@ def test_unsupported_settings_are_refused(changes, problem, hint, monkeypatch, c
     assert hint in error
 
 
+@pytest.mark.integration
 def test_without_the_task_s_data_the_rest_is_checked(monkeypatch, capsys, tmp_path):
     monkeypatch.delenv("QUORATE_DATA", raising=False)
     (tmp_path / "no.py").write_text("from quorate.core.errors import DataError\ndef no(): raise DataError('no data')")

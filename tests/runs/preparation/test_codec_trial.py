@@ -43,6 +43,7 @@ def test_global_random_numbers_get_a_warning(source, count):
     assert len(notes) == count
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("command", ["check", "run"])
 def test_two_return_values_are_refused_also_inside_a_chain(command, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)

@@ -108,6 +108,7 @@ def test_epochs_and_a_fallback_give_the_model_of_a_plain_loop(tmp_path):
     assert simulate_cell(resolve(tables, "recipe", tmp_path), None)["loss"] == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 def test_attack_advice_and_audit_train_the_model_of_a_run(case, tmp_path, monkeypatch):
     quorate.run(CASES[case], out="run")
@@ -125,6 +126,7 @@ def test_attack_advice_and_audit_train_the_model_of_a_run(case, tmp_path, monkey
         assert loss_of_advice(recipe) == result["loss"]
 
 
+@pytest.mark.slow
 def test_sweep_and_compare_train_the_model_of_a_run(tmp_path):
     tables = CASES["fallback"]
     quorate.run(tables, out="run")
@@ -149,6 +151,7 @@ def test_analyses_compute_on_the_device_of_the_recipe(train, tmp_path, monkeypat
     assert len(emulated_gpu.BACKWARD_PASSES) >= 24
 
 
+@pytest.mark.slow
 def test_advice_says_that_its_target_replaces_early_stopping(tmp_path):
     with pytest.warns(QuorateWarning, match=r"\[early_stopping\] is not used"):
         advise(resolve(CASES["early stopping"], "recipe", tmp_path), "steps=2")

@@ -34,7 +34,7 @@ WARNINGS = {
 }
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("mistake", WARNINGS)
 def test_check_names_the_mistake(mistake, tmp_path, monkeypatch, capsys):
     program = {"name": f"{__name__}:descend", "steps": 8, "mistake": mistake}

@@ -50,6 +50,7 @@ STEPS = {"name": "synchronous_sgd", "steps": 5, "batch": 5}
 ROUNDS = {"name": "federated", "rounds": 3, "batch": 10}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "settings", "tables", "cause"),
     [

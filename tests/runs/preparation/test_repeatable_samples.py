@@ -41,6 +41,7 @@ def simulate(folder, tolerance, **options):
     return run.simulate(recipe, 3, folder / "run", folder, more={run_folder.WITHOUT_REPORT: "a test"}, **options)
 
 
+@pytest.mark.integration
 def test_audits_that_compare_bits_are_refused(tmp_path):
     with pytest.raises(DataError, match="read again"):
         simulate(tmp_path, tolerance=0)

@@ -96,7 +96,7 @@ def test_elastic_run_refuses_poisoned_data():
         list_notes(recipe, "elastic")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "settings", "name"),
     [
@@ -161,7 +161,7 @@ def test_stored_run_with_an_unused_setting_resumes(tmp_path, monkeypatch):
     assert list_notes(read_run_recipe(tmp_path / "run")) == []  # as an audit prepares it
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "settings"),
     [
@@ -180,7 +180,7 @@ def test_table_that_a_users_program_never_applies_is_refused(way, settings, tmp_
             start(recipe)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "settings"),
     [

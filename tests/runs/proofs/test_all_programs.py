@@ -116,6 +116,7 @@ RECORD = ("proof", "record", "recipe.toml", "--key", "worker.key", "--every", 3,
 VERIFY = ("proof", "verify", "run/proof", "recipe.toml", "--all")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "changes"), [*((name, {}) for name in sorted(set(registry.names("program")) - REFUSED)), *VARIANTS]
 )
@@ -126,6 +127,7 @@ def test_an_honest_proof_is_accepted_with_its_model(name, changes, monkeypatch, 
     assert "compared bit by bit" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "changes"),
     [
@@ -183,6 +185,7 @@ def test_missing_nonce_is_reported_as_a_doubt(monkeypatch, capsys):
     assert "--nonce" in json.loads(capsys.readouterr().out)["doubt"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "version", "doubt"),
     [

@@ -28,6 +28,7 @@ def program(name: str, size: int = 3) -> RecipeProcedure:
     return RecipeProcedure(replace(load(RECIPES / f"{name}.toml"), workers=size), size, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["first_run", "local_sgd", "gossip", "parameter_server", "diloco", "compressed/top_k", "robust/draco"]
 )
@@ -42,6 +43,7 @@ def test_any_program_can_be_replayed_in_segments_with_the_same_bits(name):
     assert digest_of_state(program(name, size).begin(RAND)) == digest_of_state(begun)
 
 
+@pytest.mark.integration
 def test_random_numbers_follow_from_the_proof_and_not_from_the_recipe():
     one, other = (
         program("first_run"),
@@ -52,6 +54,7 @@ def test_random_numbers_follow_from_the_proof_and_not_from_the_recipe():
     assert digest_of_state(one.begin(Rand(6))) != digest_of_state(one.begin(RAND))
 
 
+@pytest.mark.integration
 def test_the_model_of_several_parties_is_proven_as_a_whole(tmp_path):
     write_tables(tmp_path)
     recipe = resolve(PARTIES, "parties", tmp_path)

@@ -28,6 +28,7 @@ def proven(folder, recipe, size, processes=False, **more):
     return recorder.finish(folder, SIGNER)
 
 
+@pytest.mark.integration
 def test_a_proof_does_not_change_the_result_of_a_simulated_run(tmp_path):
     recipe = load(write_recipe(tmp_path, ready="local_sgd"))
     claim = proven(tmp_path / "run", recipe, 3)
@@ -42,6 +43,7 @@ def test_a_proof_does_not_change_the_result_of_a_simulated_run(tmp_path):
     assert len(verdict.segments) == 4
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_real_processes_give_the_same_proof_as_the_simulation(tmp_path):
     recipe = load(write_recipe(tmp_path, ready="local_sgd"))
@@ -55,6 +57,7 @@ def test_real_processes_give_the_same_proof_as_the_simulation(tmp_path):
     ]
 
 
+@pytest.mark.integration
 def test_an_interrupted_run_is_resumed_with_its_proof(tmp_path, monkeypatch):
     recipe = load(write_recipe(tmp_path))
     whole = proven(tmp_path / "whole", recipe, 2)
@@ -76,6 +79,7 @@ def test_an_interrupted_run_is_resumed_with_its_proof(tmp_path, monkeypatch):
     assert recorder.finish(tmp_path / "torn", SIGNER).root == whole.root
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ready", READY)
 def test_only_the_model_of_the_run_is_the_proven_one(ready, tmp_path):
     recipe = load(write_recipe(tmp_path, ready=ready))

@@ -37,6 +37,7 @@ def found(run, **settings):
     return [(each.round, each.client, each.problem) for each in audit(run, **settings).findings]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_an_honest_server_passes(name, tmp_path):
     run = serve(tmp_path / "run", text=PROGRAMS[name])
@@ -48,6 +49,7 @@ def test_an_honest_server_passes(name, tmp_path):
         assert any(each.round < line.round for line in read(run / FILE, CommittedRound) for each in line.replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("used", "published", "weights", "says"),
     [
@@ -65,6 +67,7 @@ def test_a_forged_commitment_is_detected_by_the_client_s_records(used, published
     assert any(problem.startswith(says) for *_, problem in found_here)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("used", "says"),
     [
@@ -81,6 +84,7 @@ def test_a_wrong_step_with_an_honest_commitment_is_detected_by_recomputing_it(us
     assert found(run) == []
 
 
+@pytest.mark.integration
 def test_an_aggregator_that_refuses_fewer_replies_does_not_stop_the_audit(tmp_path):
     def doubled(replies):
         return [replace(each, messages={"update": (2 * each.message("update")[0],)}) for each in replies]
@@ -89,6 +93,7 @@ def test_an_aggregator_that_refuses_fewer_replies_does_not_stop_the_audit(tmp_pa
     assert [round for round, *_ in found(run)] == [ROUND]
 
 
+@pytest.mark.integration
 def test_an_error_that_no_single_client_explains_is_reported_for_the_round(tmp_path):
     def confused(replies):
         others = [*replies[1:], replies[0]]
@@ -97,6 +102,7 @@ def test_an_error_that_no_single_client_explains_is_reported_for_the_round(tmp_p
     assert found(serve(tmp_path / "run", confused)) == [(ROUND, None, "the model is not the result of its replies")]
 
 
+@pytest.mark.integration
 def test_rounding_errors_pass_only_with_a_tolerance(tmp_path):
     run = serve(tmp_path / "run", scaled(1 + 1e-5))
     assert [round for round, *_ in found(run)] == [ROUND]
@@ -107,6 +113,7 @@ def lines_of(run):
     return (run / FILE).read_text().splitlines(keepends=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("change", "says"),
     [

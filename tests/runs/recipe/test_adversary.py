@@ -85,6 +85,7 @@ def test_data_attacks_poison_only_byzantine_shards():
         attacked("label_flip", "resample_each_step = true").training(5, None)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("reports")
 def test_nan_of_one_worker_spoils_a_mean_and_not_a_robust_rule(tmp_path):
     plain = ROBUST.replace('name = "trimmed_mean"\nf = 1', 'name = "mean"')
@@ -99,6 +100,7 @@ def test_nan_of_one_worker_spoils_a_mean_and_not_a_robust_rule(tmp_path):
     assert "1 of 1 are among the 1 with the highest scores" in page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("knowledge", "program"), [("own", "synchronous_sgd"), ("all", "gossip")])
 def test_attacked_run_on_processes_equals_the_simulation(tmp_path, knowledge, program):
     text = ROBUST.replace("synchronous_sgd", program)
@@ -113,6 +115,7 @@ def test_attacked_run_on_processes_equals_the_simulation(tmp_path, knowledge, pr
     assert sorted(path.name for path in (tmp_path / "real").glob("suspects*")) == ["suspects.jsonl"]
 
 
+@pytest.mark.integration
 def test_aggregator_history_survives_a_checkpoint(tmp_path):
     from quorate.runs.run import resume
 

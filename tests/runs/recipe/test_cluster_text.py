@@ -29,6 +29,7 @@ def test_common_values_are_written_once_and_exceptions_as_node_tables():
     )
 
 
+@pytest.mark.integration
 @given(
     st.lists(
         st.builds(

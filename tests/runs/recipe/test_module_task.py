@@ -54,6 +54,7 @@ def test_a_copy_is_trained_from_the_present_weights(model, form):
     torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     "data",
     [
@@ -118,7 +119,7 @@ def test_mistakes_are_refused_with_a_hint(model):
         assert "given:optimizer" not in str(raised.value)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_sweep_is_reused_only_for_the_same_weights_and_data(model):
     def check(x, reused):
         options = {"train_data": (x, Y), "test_data": (x, Y), "optimizer": "sgd", "simulate": 1, **QUICK}

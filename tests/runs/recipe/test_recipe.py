@@ -37,6 +37,7 @@ def test_a_short_recipe_has_defaults_for_the_rest():
     assert isinstance(recipe.task(None), Task)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ready", READY)
 def test_the_written_recipe_is_the_same_one(ready, tmp_path):
     recipe = load(RECIPES / f"{ready}.toml")
@@ -45,6 +46,7 @@ def test_the_written_recipe_is_the_same_one(ready, tmp_path):
     assert again.to_toml() == recipe.to_toml()
 
 
+@pytest.mark.integration
 @given(
     seed=st.integers(0, 2**62 - 1),
     workers=st.integers(1, 10**6),
@@ -108,6 +110,7 @@ def test_every_mistake_shows_before_the_data_is_read(tmp_path):
         recipe.task(None)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("error", ["ValueError('two\\nlines')", "KeyError('x')"])
 def test_a_task_that_raises_is_named(error, tmp_path):
     (tmp_path / "own.py").write_text(f"def mine():\n    raise {error}\n")
@@ -116,6 +119,7 @@ def test_a_task_that_raises_is_named(error, tmp_path):
     assert "\n" not in str(told.value)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "says"),
     [

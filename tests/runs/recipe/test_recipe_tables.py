@@ -13,6 +13,7 @@ from quorate.runs.recipe.recipe_tables import cluster_table, format_recipe, mini
 from tests.commands import READY
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ready", [*READY, "pipeline", "compressed/top_k", "robust"])
 def test_the_tables_without_defaults_give_the_same_recipe(ready):
     recipe = load(Path(ready))

@@ -18,6 +18,7 @@ def refused(monkeypatch, capsys):
     return partial(refusal, monkeypatch, capsys)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
@@ -52,6 +53,7 @@ def test_contradictory_settings_are_refused(changes, says, refused, tmp_path):
     assert refused("check", path) == says
 
 
+@pytest.mark.integration
 def test_program_specific_setting_is_accepted(monkeypatch, tmp_path):
     from tests.commands import call
 
@@ -67,6 +69,7 @@ async def staged(node, training, exchange, *, schedule: Schedule, steps: int = 1
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("changes", "expected"),
     [

@@ -58,6 +58,7 @@ def test_a_link_may_have_no_limit():
     assert recipe(cluster={"uplink": 1e100}, federation={"answer": 1e100}).federation.answer == 1e100
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("text", ["a = " + "[" * 5000 + "]" * 5000, "a = " + "1" * 5000, "a ="], ids=range(3))
 def test_invalid_toml_is_a_recipe_error_in_programs_too(tmp_path, text):
     (tmp_path / "a.toml").write_text(text)

@@ -14,6 +14,7 @@ READY = sorted(path for path in (RECIPES / "federated").glob("*.toml") if path.s
 PLAIN = {"task": {"name": "mnist", "folder": "mnist"}, "program": {"name": "fed_buff", "rounds": 3}}
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.stem)
 def test_ready_recipes_are_harmless(path):
     require_harmless(load(path).to_toml())

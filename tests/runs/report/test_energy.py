@@ -2,6 +2,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from quorate.core.units import NOTHING
 from quorate.runs.report.energy import TITLES, cells, table
 from quorate.runs.report.page import write_report
@@ -49,6 +51,7 @@ def test_runs_of_older_versions_have_dashes_or_no_table(tmp_path):
     assert table([old, old]) is None
 
 
+@pytest.mark.integration
 def test_the_report_of_a_run_shows_its_energy(tmp_path):
     record(tmp_path / "run", 2500.0)
     page = write_report([tmp_path / "run"], tmp_path / "report.html").read_text()

@@ -23,6 +23,7 @@ from tests.runs.report.runs import write_run
 from tests.runs.report.sample_federation import write_federation
 
 
+@pytest.mark.integration
 def test_federation_report_shows_rounds_and_clients(tmp_path):
     text = body(write_report([write_federation(tmp_path / "a")], tmp_path / "report.html"))
     assert "federated with 8 clients on simulator" in text
@@ -35,6 +36,7 @@ def test_federation_report_shows_rounds_and_clients(tmp_path):
     assert "<script>alert" not in text
 
 
+@pytest.mark.slow
 def test_federations_are_compared_in_rounds(tmp_path):
     records = [load(write_federation(tmp_path / name)) for name in "ab"]
     assert "rounds" in titles(federated=True)
@@ -60,6 +62,7 @@ def test_round_figures_count_replies_by_outcome(tmp_path):
     assert sum(taken.y) == 120
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("number", [200, 201, 1000, 1037])
 def test_many_rounds_are_added_up(tmp_path, number):
     noted = read_run_rounds(write_federation(tmp_path / "a", number=number))
@@ -72,6 +75,7 @@ def test_many_rounds_are_added_up(tmp_path, number):
     assert up.y[-1] in (number, number / 1000)
 
 
+@pytest.mark.integration
 def test_ten_thousand_clients_stay_small_and_quick(tmp_path):
     folder, began = write_federation(tmp_path / "a", n=10_000, number=200), time.perf_counter()
     drawn = pictures(load(folder))
@@ -102,6 +106,7 @@ def test_drift_figure_needs_finite_client_and_step_norms():
     assert draw_client_drift([{"step": 1.0, "client_norm": 0.0, "step_norm": 0.0}]) is not None
 
 
+@pytest.mark.integration
 def test_federation_killed_before_its_first_round_has_a_report(tmp_path):
     folder = write_federation(tmp_path / "a", number=0, status="running", result=None)
     (folder / "clients.json").unlink()

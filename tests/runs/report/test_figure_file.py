@@ -19,6 +19,7 @@ def test_runs_that_differ_in_their_seeds_are_one_method(runs, tmp_path):
     assert {name: len(each) for name, each in methods.items()} == {"steps=20": 2, "steps=30": 1}
 
 
+@pytest.mark.integration
 def test_a_figure_is_text_with_a_title_and_a_description(runs, tmp_path):
     pytest.importorskip("matplotlib", reason="needs `pip install -e '.[figures]'`")
     text = figure_file.write(runs, tmp_path / "a.svg").read_text()

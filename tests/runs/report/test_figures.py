@@ -21,6 +21,7 @@ def empty(**facts) -> Trace:
     return replace(Trace(2, 1.0, (), np.empty((0, 4)), 0.0, dict.fromkeys(KINDS, np.empty((0, 3)))), **facts)
 
 
+@pytest.mark.integration
 def test_each_metric_is_drawn_against_each_cost(record):
     figure = curves([record], ["a"]).figure
     titles = {figure.layout[axis].title.text for axis in figure.layout if axis.startswith(("xaxis", "yaxis"))}
@@ -29,11 +30,13 @@ def test_each_metric_is_drawn_against_each_cost(record):
     assert len(figure.data) == 9
 
 
+@pytest.mark.integration
 def test_other_metrics_get_a_row_of_their_own(record):
     more = replace(record, metrics=tuple({**point, "epsilon": 0.1 * point["step"]} for point in record.metrics))
     assert any(axis.title.text == "epsilon" for axis in curves([more], ["a"]).figure.select_yaxes())
 
 
+@pytest.mark.integration
 def test_runs_keep_their_colour(record):
     figure = curves([record, record], ["a", "b"]).figure
     colours = {name: {line.line.color for line in figure.data if line.name == name} for name in ("a", "b")}
@@ -41,6 +44,7 @@ def test_runs_keep_their_colour(record):
     assert sum(bool(line.showlegend) for line in figure.data) == 2
 
 
+@pytest.mark.integration
 def test_runs_with_the_same_name_are_drawn_as_mean_and_range(record):
     worse = replace(
         record, metrics=tuple({**point, "accuracy": 0.0} for point in record.metrics if "accuracy" in point)
@@ -53,12 +57,14 @@ def test_runs_with_the_same_name_are_drawn_as_mean_and_range(record):
     assert [row[0] for row in picture.numbers] == ["run", "sgd", "adam"]
 
 
+@pytest.mark.integration
 def test_a_constant_guess_is_drawn_where_its_measure_is(record):
     found = {"measure": "accuracy", "values": {"a constant guess": 0.1}}
     figure = curves([replace(record, facts={**record.facts, "diagnosis": found})], ["a"]).figure
     assert {line.yaxis for line in figure.data if line.name == "constant baseline"} == {"y", "y2", "y3"}
 
 
+@pytest.mark.integration
 def test_the_beginning_and_the_end_of_a_loss_are_readable(tmp_path):
     figure = curves([load(write_run(tmp_path / "long", steps=2000, with_trace=False))], ["long"]).figure
     assert figure.layout.yaxis4.type == "log"
@@ -75,6 +81,7 @@ def test_absent_and_infinite_values_are_left_out_and_said(record):
     assert "no step was recorded" in nothing.reading
 
 
+@pytest.mark.integration
 def test_very_long_curves_are_thinned_out_and_keep_their_ends(tmp_path):
     figure = curves([load(write_run(tmp_path / "long", steps=5000, with_trace=False))], ["long"]).figure
     loss = next(line for line in figure.data if line.name == "loss, training")
@@ -107,6 +114,7 @@ def test_a_crowded_timeline_is_thinned_and_opens_at_its_beginning():
     assert "Opens at the first 96.0 s" in picture.reading
 
 
+@pytest.mark.integration
 def test_the_matrix_adds_up_neighbours_and_loses_no_byte():
     links = np.array([[0, 999, 3e6, 1], [1, 998, 2e6, 1], [500, 500, 7e6, 2]])
     picture = figures.draw_traffic_matrix(empty(size=1000, links=links))

@@ -15,6 +15,7 @@ from tests.runs.report.page_text import HOSTILE, body
 from tests.runs.report.runs import DIGEST, write_run
 
 
+@pytest.mark.integration
 def test_single_run_report_has_facts_and_figures(tmp_path):
     text = body(write_report([write_run(tmp_path / "my-run")], tmp_path / "report.html"))
     assert "<title>first_run · my-run</title>" in text
@@ -26,6 +27,7 @@ def test_single_run_report_has_facts_and_figures(tmp_path):
         assert json.loads(block)["data"]
 
 
+@pytest.mark.integration
 def test_comparison_report_has_a_collapsible_section_per_run(tmp_path):
     folders = [write_run(tmp_path / name, speed=speed) for name, speed in (("slow", 1), ("fast", 2))]
     text = body(write_report(folders, tmp_path / "report.html"))
@@ -35,6 +37,7 @@ def test_comparison_report_has_a_collapsible_section_per_run(tmp_path):
     assert text.count('class="plot') == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_hostile_names_are_escaped(tmp_path, number):
     folders = [
@@ -60,6 +63,7 @@ def test_embedded_json_means_the_same_and_cannot_end_the_script():
     assert not set("<>&\u2028\u2029") & set(script_safe_json(value))
 
 
+@pytest.mark.integration
 def test_nothing_is_loaded_from_anywhere(tmp_path):
     folder = write_run(tmp_path / "a", recipe="https://example.org/x.js")
     text = body(write_report([folder, folder], tmp_path / "report.html"))
@@ -75,6 +79,7 @@ def test_a_killed_run_says_so_and_opens(tmp_path):
         assert remark in text
 
 
+@pytest.mark.integration
 def test_a_failed_run_shows_its_error_first(tmp_path):
     folder = write_run(tmp_path / "a", status="failed", error="rank 3 left at step 91", result=None)
     text = body(write_report([folder], tmp_path / "report.html"))
@@ -87,6 +92,7 @@ def test_a_diverged_run_says_so(tmp_path):
     assert "<b>This run diverged.</b>" in body(write_report([folder], tmp_path / "report.html"))
 
 
+@pytest.mark.integration
 def test_a_run_that_was_stopped_is_no_failure(tmp_path):
     folder = write_run(tmp_path / "a", status="stopped", error="an operator has stopped the server", result=None)
     text = body(write_report([folder], tmp_path / "report.html"))
@@ -94,12 +100,14 @@ def test_a_run_that_was_stopped_is_no_failure(tmp_path):
     assert "failed" not in text
 
 
+@pytest.mark.integration
 def test_single_worker_report_says_that_no_messages_were_sent(tmp_path):
     text = body(write_report([write_run(tmp_path / "a", n=1)], tmp_path / "report.html"))
     assert "with 1 worker on" in text
     assert "no messages were sent between workers" in text
 
 
+@pytest.mark.integration
 def test_ten_thousand_workers_stay_small_and_quick(tmp_path):
     folder = write_run(tmp_path / "big", n=10_000)
     began = time.perf_counter()
@@ -109,6 +117,7 @@ def test_ten_thousand_workers_stay_small_and_quick(tmp_path):
     assert "Shows 64 of 10,000 workers (recorded: 80)" in page.read_text()
 
 
+@pytest.mark.integration
 def test_the_old_report_is_replaced_in_one_go(tmp_path, monkeypatch):
     folder, page = write_run(tmp_path / "a", steps=5), tmp_path / "new" / "report.html"
     assert write_report([folder], page) == page
@@ -120,6 +129,7 @@ def test_the_old_report_is_replaced_in_one_go(tmp_path, monkeypatch):
     assert list(page.parent.iterdir()) == [page]
 
 
+@pytest.mark.integration
 def test_wrong_arguments_are_refused(tmp_path):
     with pytest.raises(QuorateError, match="at least one run folder"):
         write_report([], tmp_path / "report.html")
@@ -127,6 +137,7 @@ def test_wrong_arguments_are_refused(tmp_path):
         write_report([write_run(tmp_path / "a", steps=1)], tmp_path)
 
 
+@pytest.mark.slow
 def test_a_browser_draws_every_picture(tmp_path):
     browser = shutil.which("chromium")
     if browser is None:

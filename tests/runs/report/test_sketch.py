@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from xml.etree import ElementTree
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from quorate.runs.report.sketch import sketch
 VALUES = st.none() | st.floats(allow_nan=True, allow_infinity=True) | st.text(max_size=3)
 
 
+@pytest.mark.integration
 @given(st.lists(st.fixed_dictionaries({"step": st.integers(1, 99), "accuracy": VALUES, "test_loss": VALUES})))
 def test_any_metrics_give_markup(lines):
     ElementTree.fromstring(f"<div>{sketch(['<b>run & co</b>'], lines)}</div>")

@@ -78,6 +78,7 @@ def test_figure_sorts_by_time_and_names_runs_that_miss_the_target(tmp_path):
     assert draw_time_to_target(runs, ["b", "a", "c"], Target("accuracy", 0.99)).figure is None
 
 
+@pytest.mark.integration
 def test_the_report_of_several_runs_shows_it(tmp_path):
     runs = [record(tmp_path, name, [0.5, 0.9]).folder for name in ("a", "b")]
     page = write_report(runs, tmp_path / "report.html", Target("accuracy", 0.9)).read_text()

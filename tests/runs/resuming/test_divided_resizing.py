@@ -17,6 +17,7 @@ def stopped(recipe, folder):
         runs.simulate(recipe, 8, folder, progress=stop_at(9))
 
 
+@pytest.mark.slow
 def test_a_pipeline_continues_with_any_number_of_stages_to_the_same_bits(tmp_path):
     recipe = load(write_recipe(tmp_path, CHANGES, "pipeline"))
     whole = runs.simulate(recipe, 8, tmp_path / "whole")
@@ -32,6 +33,7 @@ def test_a_pipeline_continues_with_any_number_of_stages_to_the_same_bits(tmp_pat
     )
 
 
+@pytest.mark.integration
 def test_copies_that_do_not_fit_the_workers_are_refused(tmp_path):
     stopped(load(write_recipe(tmp_path, CHANGES, "pipeline")), tmp_path / "run")
     with pytest.raises(RunError, match="can't continue with 5 workers") as refused:
@@ -39,6 +41,7 @@ def test_copies_that_do_not_fit_the_workers_are_refused(tmp_path):
     assert refused.value.hint == "--workers 4"
 
 
+@pytest.mark.slow
 def test_a_cut_for_the_old_number_of_stages_is_replaced(tmp_path):
     cut = {"name": "at", "units_before": [1, 2, 3]}
     stopped(load(write_recipe(tmp_path, CHANGES | {"cut": cut}, "pipeline")), tmp_path / "run")

@@ -22,6 +22,7 @@ def start_three_machines(folder):
         return [each.exception() for each in ranks]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_record", [True, False])
 def test_all_ranks_refuse_a_machine_with_the_folder_of_another_run(has_record, tmp_path):
     run_folder.create(tmp_path / "0", parse(RECIPE, "new", tmp_path), "processes", 3, None, {})

@@ -19,6 +19,7 @@ def interrupt(folder, monkeypatch, capfd, is_own, flags):
     return recipe
 
 
+@pytest.mark.slow
 def test_a_correct_program_resumes_bitwise(tmp_path, monkeypatch, capfd, flags):
     recipe = interrupt(tmp_path, monkeypatch, capfd, True, flags)
     assert call(monkeypatch, "resume", tmp_path / "run") == 0
@@ -28,6 +29,7 @@ def test_a_correct_program_resumes_bitwise(tmp_path, monkeypatch, capfd, flags):
     assert resumed["parameters_sha256"] == whole["parameters_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:the program commits")
 def test_differing_shared_state_is_refused_until_it_is_accepted(tmp_path, monkeypatch, capfd, flags):
     interrupt(tmp_path, monkeypatch, capfd, False, flags)

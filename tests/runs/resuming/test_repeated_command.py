@@ -32,6 +32,7 @@ def test_a_simulation_continues_only_its_own_recipe_and_checkpoints(tmp_path, mo
     assert "belongs to another run" in refusal(monkeypatch, capsys, "run", recipe, "--out", mixed, "--resume")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_cluster_continues_after_lost_disks_and_a_stale_folder(tmp_path):

@@ -50,6 +50,7 @@ def check(task, workers=1, **tables):
     return run_self_check(recipe, workers, recipe.training(workers, None, divided=True), simulated=True)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("workers", "tables", "compared"),
     [
@@ -71,6 +72,7 @@ def test_each_path_is_compared(workers, tables, compared):
     assert (findings.warnings, findings.notes, is_changed) == ([], [], False)
 
 
+@pytest.mark.integration
 def test_a_loss_that_couples_samples_is_computed_on_the_whole_batch(tmp_path):
     with pytest.warns(QuorateWarning, match="with gradient accumulation, a step differs .* computed as a whole"):
         run = quorate.run(
@@ -88,6 +90,7 @@ def test_a_loss_that_couples_samples_is_computed_on_the_whole_batch(tmp_path):
     assert "computed as a whole" in "".join(additions.tables(run_record.load(tmp_path / "run")))
 
 
+@pytest.mark.integration
 def test_sample_coupling_loss_warns_with_several_workers_or_dp_sgd():
     (warning,) = check(make_task(loss=coupled_loss), 2).findings.warnings
     assert "each worker computes the loss of its own samples" in warning
@@ -96,6 +99,7 @@ def test_sample_coupling_loss_warns_with_several_workers_or_dp_sgd():
     assert "DP-SGD averages the losses of single examples" in warning
 
 
+@pytest.mark.integration
 def test_a_pipeline_refuses_such_a_loss_and_so_does_check():
     recipe = build_recipe(make_task(loss=coupled_loss), make_tables(PIPELINE, workers=2))
     with pytest.raises(SelfCheckError, match="not a mean over the samples") as raised:
@@ -140,6 +144,7 @@ def test_a_fault_of_the_flat_gradient_is_refused(monkeypatch):
         check(make_task())
 
 
+@pytest.mark.integration
 def test_dropout_and_batch_normalisation_raise_no_alarm():
     class Recurrent(nn.Module):
         def __init__(self):
@@ -207,6 +212,7 @@ def test_it_costs_at_most_two_steps_and_builds_no_second_model(workers, batch, a
     assert len(models) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_time_first", [False, True])
 def test_batches_that_are_augmented_and_padded_are_compared(is_time_first):
     class Augmented(torch.utils.data.Dataset):
@@ -267,6 +273,7 @@ def loss(output, y):
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("first", "penalty"), [("self.first", "model.first.weight.abs().sum()"), ("lambda x: self.first(x)", "0")]
 )
@@ -287,6 +294,7 @@ class Perceptual(nn.Module):
         return functional.cross_entropy(self.features(output), y)
 
 
+@pytest.mark.integration
 def test_parameters_that_are_not_the_models_are_named_unless_they_are_frozen():
     loss = Perceptual()
     (warning,) = check(make_task(loss=loss)).findings.warnings
@@ -296,6 +304,7 @@ def test_parameters_that_are_not_the_models_are_named_unless_they_are_frozen():
     assert not check(make_task(loss=loss.requires_grad_(False))).findings.warnings
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["counter", "hidden", "statistics"])
 def test_an_attribute_is_named_if_the_next_loss_depends_on_it(kind):
     class Stateful(nn.Module):
@@ -320,6 +329,7 @@ def test_an_attribute_is_named_if_the_next_loss_depends_on_it(kind):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_label", [lambda mask: mask.any(), lambda mask: len(mask.nonzero())])
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 4), (2, 1)])
 def test_a_term_for_rare_labels_has_its_own_normalizer(tmp_path, has_label, workers, accumulate):
@@ -347,6 +357,7 @@ def test_an_evaluation_leaves_the_mode_of_a_loss_alone():
     assert loss.training
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("classes", [2, 4])
 @pytest.mark.parametrize(("workers", "accumulate"), [(1, 4), (2, 1)])
 def test_a_loss_that_balances_the_classes_of_its_batch_is_named_and_not_refused(classes, workers, accumulate):

@@ -72,6 +72,7 @@ def test_the_folder_of_another_rank_or_of_a_client_is_never_sent(tmp_path, engin
     assert tracker.runs == tracker.values == tracker.statuses == []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("method", ["start", "log"])
 def test_a_failing_tracker_warns_once_and_catches_up(tmp_path, method):
     tracker, failures = Memory(), []

@@ -40,6 +40,7 @@ def find(mlflow, condition):
     return mlflow.search_runs(experiment_names=["mine"], filter_string=condition, output_format="list")
 
 
+@pytest.mark.slow
 def test_the_store_holds_the_metrics_and_settings_of_the_run_folder(mlflow):
     quorate.run(RECIPE, out="whole", track="mlflow")
     (run,) = find(mlflow, "run_name = 'whole'")
@@ -47,6 +48,7 @@ def test_the_store_holds_the_metrics_and_settings_of_the_run_folder(mlflow):
     assert (run.info.status, run.data.params["optimizer.lr"]) == ("FINISHED", "0.1")
 
 
+@pytest.mark.slow
 def test_a_killed_run_is_continued(mlflow):
     stop("mlflow")
     assert [run.info.status for run in find(mlflow, "run_name = 'run'")] == ["KILLED"]
@@ -56,6 +58,7 @@ def test_a_killed_run_is_continued(mlflow):
     assert without_times(history(mlflow, run.info.run_id)) == without_times(recorded(Path("run")))
 
 
+@pytest.mark.slow
 def test_an_open_run_is_used_and_left_open_and_is_the_parent_of_a_comparison(mlflow):
     with mlflow.start_run() as own:
         run_id = own.info.run_id

@@ -69,7 +69,7 @@ def test_a_diverging_run_has_failed():
     assert tracker.statuses == ["failed"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_stored_runs_of_a_sweep_are_reused_and_sent_once():
     tracker, options = Memory(), {"seeds": 1, "processes": 1}
     quorate.sweep(RECIPE, {"optimizer.lr": [0.1, 0.2]}, **options)
@@ -81,6 +81,7 @@ def test_stored_runs_of_a_sweep_are_reused_and_sent_once():
     assert sorted(tracker.values) == sorted(value for folder in folders for value in recorded(folder))
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("tables", "flags"),

@@ -61,7 +61,7 @@ def predict_by_plain_loop(training, parts, rates):
     return torch.stack([outputs[int(part)][row] for row, part in enumerate(parts)])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "changes"),
     [
@@ -133,7 +133,7 @@ def test_an_interrupted_run_trains_only_the_missing_folds_and_each_stops_early(t
     assert read_study(tmp_path / "run") == read_study(tmp_path / "whole")
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_real_federation_that_is_stopped_in_a_fold_has_the_models_of_its_simulation(tmp_path, data, monkeypatch):
     from quorate.runs.federation.client import run_client
     from tests.engines.federation_lab import create_identities, lab

@@ -38,6 +38,7 @@ def recipe(tmp_path, rate="10 Mbit/s", slow="2 ms", steps=60):
     return parse(RECIPE.format(rate=rate, slow=slow, steps=steps), "auto", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "slow"), [("1 Gbit/s", "1 ms"), ("10 Mbit/s", "2 ms"), ("2 kbit/s", "4 ms")])
 def test_auto_is_near_the_cheapest_strategy_of_advise(tmp_path, rate, slow):
     found = recipe(tmp_path, rate, slow)
@@ -48,6 +49,7 @@ def test_auto_is_near_the_cheapest_strategy_of_advise(tmp_path, rate, slow):
     assert chosen < 1.15 * min([*costs, 128e-3])  # or the first machine alone
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rate", ["10 Mbit/s", "1 Mbit/s"])
 def test_check_says_what_would_be_chosen_and_a_run_says_what_was(rate, tmp_path, capsys):
     found = recipe(tmp_path, rate, steps=200)
@@ -70,6 +72,7 @@ def test_check_says_that_its_forecast_omits_the_checkpoints_of_waiting_machines(
     assert any("receive the model every 20 steps" in each and "forecast omits" in each for each in lines)
 
 
+@pytest.mark.integration
 def test_resumed_run_keeps_its_strategy(tmp_path):
     found, where = recipe(tmp_path), tmp_path / "run"
     whole = simulate(found, 2, tmp_path / "whole")
@@ -90,7 +93,7 @@ def recipe_with_clock(tmp_path, length="steps = 60"):
     return parse(text, "auto", tmp_path)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_run_with_a_clock_streams_as_check_says_resumes_and_tells_its_gain(tmp_path):
     found = recipe_with_clock(tmp_path)
     where = tmp_path / "run"

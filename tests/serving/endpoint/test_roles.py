@@ -49,6 +49,7 @@ def connected(running):
         connection.close()
 
 
+@pytest.mark.integration
 def test_expect_100_continue_is_supported(run):
     """As `curl` does with a large body."""
     with roles.serve_whole_model(run, None, None, ALONE) as running:
@@ -64,6 +65,7 @@ def test_expect_100_continue_is_supported(run):
                 assert client.recv(100).startswith(b"HTTP/1.1 400")
 
 
+@pytest.mark.integration
 def test_predictions_over_http_have_the_bits_of_predict(run):
     final = final_model.load(run)
     x = final.task.test.x[:3]
@@ -78,6 +80,7 @@ def test_predictions_over_http_have_the_bits_of_predict(run):
         assert (measured["requests"], measured["failed"], measured["places"]["server"]["answers"]) == (2, 1, 1)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("words", "status", "problem"),
     [
@@ -116,6 +119,7 @@ def test_a_full_queue_is_answered_at_once(run, monkeypatch):
         assert running.statistics.busy == 1
 
 
+@pytest.mark.integration
 def test_three_tier_placement_falls_back_to_edge_and_device(run, tmp_path):
     tiers = tuple(
         TierUnits(name=name, units=(unit,)) for name, unit in zip(("device", "edge", "cloud"), "012", strict=True)

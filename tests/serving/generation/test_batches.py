@@ -31,6 +31,7 @@ class Counts(OneMachine):
         return super().logits(tokens, rows)
 
 
+@pytest.mark.integration
 def test_texts_of_all_lengths_share_steps_and_are_what_each_would_be_alone(model):
     computer = Counts(model)
     batches = Batches(model, computer)
@@ -54,6 +55,7 @@ def test_abandoned_request_stops_generating(model):
     batches.close()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("bad", [([999], Sampling(5)), ([97], Sampling(5, min_p=2))])
 def test_a_text_that_fails_in_a_shared_step_fails_alone(model, bad):
     computer = Counts(model)

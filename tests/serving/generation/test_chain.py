@@ -90,6 +90,7 @@ def written(chain, sampling, when=lambda count: None):
     return found
 
 
+@pytest.mark.integration
 def test_three_machines_generate_the_same_tokens_as_one(net):
     with machines(net, Stage(0, 1, ["leader"]), Stage(1, 3, ["desk"]), Stage(3, 4, ["attic"])) as made:
         made.start("desk")
@@ -98,6 +99,7 @@ def test_three_machines_generate_the_same_tokens_as_one(net):
         assert written(made.chain, sampling) == list(generate_tokens(model(), [97, 98], sampling))
 
 
+@pytest.mark.integration
 def test_a_text_continues_with_the_same_tokens_whichever_machine_is_lost_and_when_it_comes_back(net):
     stages = Stage(0, 1, ["leader"]), Stage(1, 3, ["desk", "attic"]), Stage(3, 4, ["attic", "leader"])
     with machines(net, *stages) as made:
@@ -115,6 +117,7 @@ def test_a_text_continues_with_the_same_tokens_whichever_machine_is_lost_and_whe
         assert found == list(generate_tokens(model(), [97, 98], sampling))
 
 
+@pytest.mark.integration
 def test_a_text_waits_for_a_machine_that_nobody_can_replace(net):
     with machines(net, Stage(0, 1, ["leader"]), Stage(1, 4, ["desk"])) as made:
         made.start("desk")

@@ -73,6 +73,7 @@ def compute_logprobs(reference, tokens):
     return reference(torch.tensor([tokens])).logits[0].log_softmax(dim=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("way", "max_tokens"), [("blocks", 0), ("blocks", 1), ("cache", 1), ("plain", 1)])
 def test_prompts_are_scored_as_lm_eval_asks(client, model, reference, tokenizer, monkeypatch, way, max_tokens):
     monkeypatch.setitem(vars(model), "_generation_path", GenerationPath(way))
@@ -118,6 +119,7 @@ def test_an_answer_has_the_log_probabilities_of_the_model(client, reference, tok
     assert [token for each in parts[1:] for token in each.content] == found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "asked",
     [
@@ -192,6 +194,7 @@ TAGS_RESPONSE = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("family", "answer", "text", "count"),
     [

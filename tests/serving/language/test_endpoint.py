@@ -127,6 +127,7 @@ def test_several_requests_are_answered_at_once_and_too_many_are_refused(url, com
     assert completions.waiting() == 0
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:deprecated:DeprecationWarning")  # which it says of /v1/completions
 def test_the_openai_package_reads_all_replies(url):
     openai = pytest.importorskip("openai")

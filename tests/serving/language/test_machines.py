@@ -29,6 +29,7 @@ def run(tmp_path_factory):
     return trained(tmp_path_factory.mktemp("language"), layers=3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "cuda:0"])
 def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_path, monkeypatch, device):
     if device != "cpu":
@@ -61,6 +62,7 @@ def test_a_worker_computes_blocks_of_the_texts_that_the_leader_writes(run, tmp_p
     assert (found[-1].tokens, found[-1].finish) == (expected[-1].tokens, expected[-1].finish)
 
 
+@pytest.mark.integration
 def test_roles_of_other_models_are_refused(run):
     with pytest.raises(RecipeError, match="--as cloud is not for language models"):
         running(Asked(run, BatchSettings(), role="cloud")).__enter__()

@@ -42,6 +42,7 @@ def test_too_little_memory_is_told_with_what_is_needed():
         divide(COSTS, tiers(3e6, 3e6))
 
 
+@pytest.mark.integration
 def test_plan_names_the_machine_that_takes_over_after_a_failure(tmp_path):
     run = trained(tmp_path, layers=3)
     found = placed(run, tiers(40e3, 1e6, 1e6, speeds=(1e6, 1e5, 1e5)))
@@ -54,6 +55,7 @@ def test_plan_names_the_machine_that_takes_over_after_a_failure(tmp_path):
     assert plan.read(run).units == ("blocks.0", "blocks.1", "blocks.2")
 
 
+@pytest.mark.integration
 def test_a_machine_may_have_no_layer_with_adapters(tmp_path):
     folder = tiny(tmp_path / "model", "llama")
     (tmp_path / "a.txt").write_text("the quick brown fox " * 20)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -24,6 +25,7 @@ def test_sample_leaves_at_the_first_confident_exit():
     assert shares == [1 / 3, 1 / 3]
 
 
+@pytest.mark.integration
 @given(st.integers(0, 1000), st.floats(0, 0.3))
 def test_the_threshold_keeps_the_loss_of_accuracy_below_the_limit(seed, most):
     answers = random_answers(seed)

@@ -29,6 +29,7 @@ def test_a_forecast_is_the_sum_of_its_parts():
     assert whole.sent_bytes == 2000
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("objective", ["latency", "throughput", "energy"])
 def test_best_placement_equals_exhaustive_search(objective):
     generator = random.Random(objective)

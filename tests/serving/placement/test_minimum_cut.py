@@ -25,6 +25,7 @@ def random_graph(generator, tiers):
     return found
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("tiers", [1, 2, 3])
 def test_minimum_cut_equals_exhaustive_search(tiers):
     generator = random.Random(tiers)

@@ -61,6 +61,7 @@ def deep_final():
     return Final(model.eval(), replace(data, model=deep), Path(), None)
 
 
+@pytest.mark.integration
 def test_a_slow_link_keeps_the_model_on_the_device_and_a_fast_one_does_not(final):
     settings = Settings(early_exits=False)
     slow = make_plan(final, (DEVICE.model_copy(update={"uplink": 10.0}), CLOUD), settings)
@@ -72,6 +73,7 @@ def test_a_slow_link_keeps_the_model_on_the_device_and_a_fast_one_does_not(final
     assert fast.best.forecast == fast.alternatives["all on cloud"].forecast
 
 
+@pytest.mark.slow
 def test_the_written_plan_and_its_exits_answer_as_accurately_as_reported(deep_final, tmp_path):
     device = DEVICE.model_copy(update={"round_trip": 0.03})
     made = make_plan(deep_final, (device, CLOUD), Settings(codecs=("int8",), most_loss=0.03))
@@ -98,21 +100,25 @@ def test_the_written_plan_and_its_exits_answer_as_accurately_as_reported(deep_fi
     assert made.best.forecast.seconds < made.alternatives["without early exits"].forecast.seconds
 
 
+@pytest.mark.integration
 def test_no_accuracy_may_be_lost_if_the_user_says_so(final):
     made = make_plan(final, (DEVICE, CLOUD), Settings(codecs=("one_bit", "sign"), most_loss=0.0, early_exits=False))
     assert made.placement().codec is None
 
 
+@pytest.mark.integration
 def test_the_same_run_has_the_same_plan(final):
     first, second = (make_plan(final, (DEVICE, CLOUD), Settings()).placement() for _ in range(2))
     assert first == second
 
 
+@pytest.mark.integration
 def test_energy_needs_the_power_of_the_device(final):
     with pytest.raises(QuorateError, match="energy needs the power of the tier `device`\nhint: busy_watts"):
         make_plan(final, (DEVICE, CLOUD), Settings("energy"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("objective", ["latency", "throughput", "energy"])
 def test_the_command_shows_the_plan_beside_its_alternatives(run, objective, monkeypatch, capsys):
     assert call(monkeypatch, "place", run, "--cluster", "home", "--objective", objective, "--json") == 0

@@ -25,6 +25,7 @@ def identities(tmp_path_factory):
     return create_identities(tmp_path_factory.mktemp("identities"), 5)
 
 
+@pytest.mark.integration
 def test_the_first_client_alone_learns_the_classes(identities):
     model = cnn()
     with torch.no_grad():
@@ -38,6 +39,7 @@ def test_the_first_client_alone_learns_the_classes(identities):
     assert sum("messages between clients are encrypted" in line for line in log) == 4
 
 
+@pytest.mark.integration
 def test_all_participants_end_with_the_reason_if_one_fails(identities):
     outcomes, _ = run(lambda: predicted(identities, {0: X, 3: Offer(cnn(), (6,), 8)}))
     assert [type(each) for each in outcomes] == [RunError] * 5

@@ -31,6 +31,7 @@ def run(tmp_path_factory):
     return folder / "run"
 
 
+@pytest.mark.integration
 def test_private_predictions_are_those_of_the_model(run, tmp_path, monkeypatch, capsys):
     assert call(monkeypatch, "predict", run, "--json") == 0
     plain = json.loads(capsys.readouterr().out)
@@ -84,6 +85,7 @@ def test_three_parties_take_over_with_a_note(obstacle, run, inputs, tmp_path, mo
     assert obstacle in " ".join(captured.err.split())
 
 
+@pytest.mark.integration
 def test_slower_links_cost_time(run, tmp_path, monkeypatch, capsys):
     text = 'seconds_per_sample = 0.0\nuplink = "1 GB/s"\ndownlink = "1 GB/s"\nlatency = '
     (tmp_path / "near.toml").write_text(text + "0.0")
@@ -97,6 +99,7 @@ def test_slower_links_cost_time(run, tmp_path, monkeypatch, capsys):
     assert seconds[1] - seconds[0] > 8 * 20
 
 
+@pytest.mark.integration
 def test_mistakes_are_explained(run, tmp_path, monkeypatch, capsys):
     np.save(tmp_path / "large.npy", np.full((1, 64), 1e4, dtype=np.float32))
     said = refusal(monkeypatch, capsys, "predict", run, tmp_path / "large.npy", "--private")

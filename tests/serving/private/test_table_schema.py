@@ -44,6 +44,7 @@ def identities(folder):
     return create_identities(folder, 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", PredictionProtocol)
 def test_a_table_gets_the_labels_of_plain_predict(protocol, folder, identities, monkeypatch, capsys):
     offer, table = _load_offer(folder / "run", None, share_columns=True), folder / "client/new.csv"

@@ -131,6 +131,7 @@ def test_what_the_device_computes_for_the_cloud_is_logged_once(pair):
     assert "device: 4097 samples are computed here: 4097 samples with 0 MiB of activations are too many" in log[0]
 
 
+@pytest.mark.integration
 def test_message_size_limit_grows_with_the_activations(pair):
     assert activation_limit(pair.units) == 1 << 28
     data = Data(pair.x, torch.zeros(4, dtype=torch.long))
@@ -140,6 +141,7 @@ def test_message_size_limit_grows_with_the_activations(pair):
     assert dict(channel_options(activation_limit(wide)))["grpc.max_receive_message_length"] > activation_limit(wide)
 
 
+@pytest.mark.integration
 def test_each_request_is_answered_once_while_the_link_breaks_and_comes_back(pair):
     log = []
     connection = pair.connected(log=log.append)
@@ -171,6 +173,7 @@ def test_each_request_is_answered_once_while_the_link_breaks_and_comes_back(pair
     assert sum("does not answer" in line for line in log) == 2
 
 
+@pytest.mark.integration
 def test_a_cloud_that_takes_too_long_is_not_waited_for(pair):
     connection = pair.connected(timeout=0.3)
     pair.remote[2].gate = Event()
@@ -252,6 +255,7 @@ def test_a_revoked_device_is_refused(pair):
         pair.connected()
 
 
+@pytest.mark.integration
 def test_without_a_cloud_the_device_starts_and_answers(pair):
     pair.link.cut()
     log = []

@@ -12,6 +12,7 @@ def make_case(route, group, seed=None, is_guarded=True):
     return Case(Group(group, route, is_guarded, has_any_keys=False), group * VARIATIONS if seed is None else seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("route", "number"), [("Columns", 2), ("Columns", 5), ("Plans", 18)])
 def test_analyst_with_any_keys_finds_nothing_although_studies_finish(route, number):
     group = Group(number, route)
@@ -20,6 +21,7 @@ def test_analyst_with_any_keys_finds_nothing_although_studies_finish(route, numb
     assert any(state == "finished" for each in results for state, _ in each.endings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "group"),
     [("Decimals", 0), ("Weights", 4), ("Refusals", 2), ("Spells", 1), ("BlankIds", 1), ("Criteria", 1), ("Risks", 1)],
@@ -28,11 +30,13 @@ def test_read_outs_of_release_0_5_are_closed(route, group):
     assert not make_case(route, group).solve()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_higher_moments_give_the_oldest_persons_value_only_without_the_guards(is_guarded):
     assert bool(make_case("Moments", 3, is_guarded=is_guarded).solve()) != is_guarded
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [360, 661, 1498, 1988], ids=["only dose", "regrouped pilot", "clipped columns", "outlier in a fold"]
 )
@@ -40,6 +44,7 @@ def test_analyst_does_not_succeed_where_two_guards_meet(seed):
     assert not make_case("Columns", seed // 4, seed).solve()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "solvers"),
     [
@@ -55,6 +60,7 @@ def test_solvers_succeed_if_the_rules_switch_the_guards_off(seed, solvers):
     assert solvers <= make_case("Columns", seed // 4, seed, is_guarded=False).solve().keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("route", "group", "solvers", "output"),
     [

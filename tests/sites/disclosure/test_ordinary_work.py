@@ -18,6 +18,7 @@ MANUAL = Path(__file__).parents[3] / "docs" / "studies.md"
 HEART = [f"heart/processed.{name}.data" for name in ("cleveland", "hungarian", "switzerland", "va")]
 
 
+@pytest.mark.slow
 def test_18_of_20_analyses_match_statsmodels_and_the_others_say_what_to_change(tmp_path):
     others = {}
     for name, analysis in ordinary.ANALYSES.items():
@@ -48,6 +49,7 @@ def fit_heart_study(paths):
     return ordinary.fit_with_statsmodels(ordinary.Analysis("", "logistic", formula), table)
 
 
+@pytest.mark.slow
 @pytest.mark.data(*HEART)
 @pytest.mark.parametrize(
     ("setting", "rules", "design"),

@@ -143,6 +143,7 @@ class Tags(HTMLParser):
         self.tags.append("comment")
 
 
+@pytest.mark.integration
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.text(max_size=8) | MARKUP, max_size=4).map("".join).filter(lambda text: "\0" not in text))
 def test_untrusted_text_is_html_escaped(tmp_path, hostile):

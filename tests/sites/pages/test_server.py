@@ -176,6 +176,7 @@ def test_an_error_is_shown_and_the_server_continues():
             assert "&lt;b&gt;damaged&lt;/b&gt;" in text
 
 
+@pytest.mark.integration
 def test_a_page_for_other_machines_says_what_that_means(monkeypatch):
     page, log = Page(lambda: ("", Markup("")), lambda form: ""), []
     with serve_page("127.0.0.2:0", page, log.append):

@@ -109,7 +109,7 @@ def lab(monkeypatch, tmp_path, identities):
     return lambda *rules: Lab(tmp_path, identities, rules)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_each_site_chooses_its_device_by_a_rule(lab, monkeypatch):
     emulated_gpu.install(monkeypatch)
     it = lab(RULES + 'device = "cuda"\n', RULES)
@@ -119,6 +119,7 @@ def test_each_site_chooses_its_device_by_a_rule(lab, monkeypatch):
     assert emulated_gpu.BACKWARD_PASSES
 
 
+@pytest.mark.slow
 def test_trainings_run_in_turn_without_a_command_at_the_sites(lab):
     it = lab(RULES, RULES)
     for name in ("one", "two"):
@@ -136,6 +137,7 @@ def test_trainings_run_in_turn_without_a_command_at_the_sites(lab):
         assert all(len(each["sha256"]) == 64 and each["bytes"] > 0 for each in sent if each["kind"] == "train")
 
 
+@pytest.mark.integration
 def test_what_breaks_a_rule_does_not_start_and_both_sides_read_why(lab):
     it = lab(RULES, RULES.replace("min_sites = 2", "min_sites = 3"))
     (it.queue.folder / "one.toml").write_text(RECIPE)
@@ -160,6 +162,7 @@ def test_a_restart_of_the_server_asks_nobody_again(lab):
     assert after.offer.id == before.offer.id
 
 
+@pytest.mark.slow
 def test_a_person_approves(lab):
     it = lab(RULES, RULES.replace('"rules"', '"ask"'))
     (it.queue.folder / "one.toml").write_text(RECIPE)
@@ -175,6 +178,7 @@ def test_a_person_approves(lab):
     assert it.states() == {"one": "finished"}
 
 
+@pytest.mark.slow
 def test_a_cancelled_training_ends_at_the_sites_and_the_next_one_begins(lab):
     it = lab(RULES, RULES)
     (it.queue.folder / "long.toml").write_text(RECIPE.replace("rounds = 2", "rounds = 100000"))
@@ -189,6 +193,7 @@ def test_a_cancelled_training_ends_at_the_sites_and_the_next_one_begins(lab):
     assert it.states() == {"next": "finished", "long": "cancelled"}
 
 
+@pytest.mark.slow
 def test_a_training_at_which_all_sites_fail_holds_up_no_other(lab):
     it = lab(RULES, RULES)
     impossible = RECIPE.replace("quorum = 2", "quorum = 2\nrequire = {samples = 1000000}")
@@ -199,6 +204,7 @@ def test_a_training_at_which_all_sites_fail_holds_up_no_other(lab):
     assert "samples to train on" in it.queue.find("first").why
 
 
+@pytest.mark.slow
 def test_sites_connect_again_to_a_training_that_begins_again(lab, monkeypatch):
     it, failures = lab(RULES, RULES), []
     (it.queue.folder / "one.toml").write_text(RECIPE)
@@ -215,6 +221,7 @@ def test_sites_connect_again_to_a_training_that_begins_again(lab, monkeypatch):
     assert (it.states(), failures, it.queue.find("one").attempts) == ({"one": "finished"}, [1], 2)
 
 
+@pytest.mark.slow
 def test_a_repaired_file_repairs_the_training(lab, monkeypatch):
     monkeypatch.setattr(attend, "_AGAIN", 0.2)
     table = RECIPE.replace('name = "digits"', 'name = "table"\nfile = "sick.csv"\ntarget = "sick"\nmodel = "linear"')
@@ -241,7 +248,7 @@ def test_a_process_that_was_killed_is_named_when_the_site_starts_again(lab):
     assert it.sites[0].site.last_heartbeat() == ""
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_restored_queue_says_that_the_sites_have_ended_a_training_and_can_repeat_it(lab, tmp_path):
     it = lab(RULES, RULES)
     (it.queue.folder / "one.toml").write_text(RECIPE)
@@ -273,7 +280,7 @@ def test_a_restored_queue_says_that_the_sites_have_ended_a_training_and_can_repe
         assert f"`quorate federation repeat {it.queue.folder} one` begins" in it.queue.find("one").why
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_full_disk_is_reported_and_the_training_continues_when_there_is_space(lab, monkeypatch):
     it, full, health = lab(RULES, RULES), [], []
     (it.queue.folder / "one.toml").write_text(RECIPE)
@@ -308,6 +315,7 @@ def test_a_full_disk_is_reported_and_the_training_continues_when_there_is_space(
     assert any("the disk is full" in each["text"] for each in it.queue.events())
 
 
+@pytest.mark.integration
 def test_rules_that_are_tightened_end_a_training_that_runs(lab):
     it = lab(RULES, RULES)
     (it.queue.folder / "one.toml").write_text(RECIPE.replace("rounds = 2", "rounds = 100_000"))
@@ -323,6 +331,7 @@ def test_rules_that_are_tightened_end_a_training_that_runs(lab):
     assert "`epsilon_total = 1`" in it.queue.find("one").why
 
 
+@pytest.mark.slow
 def test_a_site_continues_by_itself_when_its_disk_has_room_again(lab, monkeypatch):
     it, save, failures = lab(RULES, RULES), Site.save, []
     (it.queue.folder / "one.toml").write_text(RECIPE)

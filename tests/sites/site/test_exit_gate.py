@@ -37,6 +37,7 @@ def without_early_answer(monkeypatch):
     monkeypatch.setattr(admission, "_check_budget", lambda *arguments: None)
 
 
+@pytest.mark.integration
 def test_the_people_are_those_of_the_rows_that_are_trained_on(ward):
     id = ward.offer(task=f"test = 0.9\n{FEATURES}")
     training = ward.decide(id, min_people=100)
@@ -45,6 +46,7 @@ def test_the_people_are_those_of_the_rows_that_are_trained_on(ward):
     assert ward.take_part(id, rounds(1), min_people=100) == []
 
 
+@pytest.mark.integration
 def test_a_server_cannot_ask_for_an_update_of_a_single_batch(ward):
     id = ward.offer()
     replies = ward.take_part(id, [("train", 0, {}), ("train", 1, {"steps": 1.0})], min_people=100)
@@ -53,12 +55,14 @@ def test_a_server_cannot_ask_for_an_update_of_a_single_batch(ward):
     assert [each["people"] for each in ward.site.sent_messages()] == [160]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("least", "leaves"), [(40, True), (41, False)])
 def test_a_measure_on_few_test_rows_stays_at_the_site(ward, least, leaves):
     (reply,) = ward.take_part(ward.offer(), [("evaluate", 2, {})], min_people=least, min_cell=1)
     assert ("value" in reply.numbers, "withheld" in reply.numbers) == (leaves, not leaves)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("privacy", [LOCAL, DP_SGD])
 def test_under_a_limit_no_exact_measure_leaves(ward, privacy):
     update, measure = ward.take_part(ward.offer(privacy), [*rounds(1), ("evaluate", 2, {})], epsilon_total=2.0)
@@ -66,6 +70,7 @@ def test_under_a_limit_no_exact_measure_leaves(ward, privacy):
     assert "value" not in measure.numbers
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("without_early_answer")
 @pytest.mark.parametrize("privacy", [LOCAL, CENTRAL])
 @pytest.mark.parametrize("limit", ["epsilon_total", "epsilon_year"])
@@ -78,6 +83,7 @@ def test_a_server_that_asks_again_and_again_gets_what_the_limit_allows(ward, pri
     assert [each.state for each in ward.site.trainings()] == ["refused", "refused"]
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("without_early_answer")
 @pytest.mark.parametrize(
     ("privacy", "rules"),
@@ -93,6 +99,7 @@ def test_an_update_without_the_protection_that_the_rules_ask_for_does_not_leave(
     assert ward.site.sent_messages() == []
 
 
+@pytest.mark.integration
 def test_no_message_leaves_after_the_last_day(ward, monkeypatch):
     class Tomorrow(date):
         today = staticmethod(lambda: date.today() + timedelta(days=1))
@@ -102,6 +109,7 @@ def test_no_message_leaves_after_the_last_day(ward, monkeypatch):
     assert ward.errors[0].startswith("`until`")
 
 
+@pytest.mark.integration
 def test_both_kinds_of_noise_go_into_one_account(ward):
     ward.take_part(ward.offer(LOCAL), rounds(1))
     ward.take_part(ward.offer(DP_SGD), rounds(2))
@@ -111,6 +119,7 @@ def test_both_kinds_of_noise_go_into_one_account(ward):
     assert ward.site.spent_epsilon().total == pytest.approx(expected, rel=0.01)
 
 
+@pytest.mark.integration
 def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward):
     write_table(ward.place.data, per_person=2)
     ward.take_part(ward.offer(DP_SGD), rounds(1), person="patient")
@@ -119,6 +128,7 @@ def test_a_person_with_several_rows_costs_at_least_the_exact_group_privacy(ward)
     assert exact <= ward.site.spent_epsilon().total < 3 * exact
 
 
+@pytest.mark.integration
 def test_decision_states_how_many_rounds_the_budget_allows(ward):
     room = max(count for count in range(1, 30) if gaussian(4.0, count) <= 2.0)
     training = ward.decide(ward.offer(f"{CENTRAL}\ndelta = 0.005", rounds=20), epsilon_total=2.0)
@@ -129,6 +139,7 @@ def test_decision_states_how_many_rounds_the_budget_allows(ward):
     assert f"room for {room} of its 20 rounds" in training.warning
 
 
+@pytest.mark.integration
 def test_a_restored_home_does_not_lower_the_account(ward, tmp_path):
     ward.place = replace(ward.place, account_copy=tmp_path / "copy.json")
     shutil.copytree(ward.site.home, tmp_path / "backup")
@@ -215,6 +226,7 @@ def test_an_error_that_quotes_a_cell_stays_at_the_site(ward):
     assert said == "its data don't fit the recipe (`age`); the site's log has the details"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("per_person", "named"), [(1, ["City", "Tinyville"]), (4, ["City"])])
 def test_a_category_of_few_people_is_not_named_however_many_rows_they_have(ward, monkeypatch, per_person, named):
     write_table(ward.place.data, per_person=per_person)
@@ -234,6 +246,7 @@ def test_a_category_of_few_people_is_not_named_however_many_rows_they_have(ward,
     assert [(each["kind"], each["people"]) for each in ward.site.sent_messages()] == [("columns", 200 // per_person)]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("change", [{"model": "os:system"}, {"file": "other.csv"}, {"name": "digits"}])
 def test_a_server_cannot_change_the_task_when_it_settles_the_columns(ward, monkeypatch, change):
     async def settle(identity, question, settings):
@@ -245,6 +258,7 @@ def test_a_server_cannot_change_the_task_when_it_settles_the_columns(ward, monke
     assert "after the recipe was checked" in ward.site.load(id).why
 
 
+@pytest.mark.integration
 def test_the_officer_reads_what_the_gates_have_recorded(ward, tmp_path):
     id = ward.offer(DP_SGD)
     ward.take_part(id, rounds(2), never=("town",), epsilon_total=2.0)
@@ -301,6 +315,7 @@ def test_a_site_trains_without_a_fold_only_if_each_fold_has_enough_people(ward):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("is_approved", [False, True])
 def test_a_metric_leaves_only_if_the_operator_has_approved_true_values(ward, is_approved):
     id = ward.offer()
@@ -312,6 +327,7 @@ def test_a_metric_leaves_only_if_the_operator_has_approved_true_values(ward, is_
     assert (", within 0.08, with rare and extreme values replaced" in logged) != is_approved  # 3 of 40 rows
 
 
+@pytest.mark.integration
 def test_true_rows_are_held_if_the_approval_did_not_name_them(ward):
     id = ward.offer("[study]\ntrue_rows = true")
     ward.site.save(ward.site.load(id).model_copy(update={"approved_by": "Ada"}))

@@ -119,6 +119,7 @@ def test_a_budget_refuses_true_rows_if_only_the_server_adds_noise(ask):
     assert "`true_rows` needs noise" in ask.why
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tables", "is_changed"),
     [
@@ -155,6 +156,7 @@ def test_many_rows_of_one_person_do_not_make_a_category_frequent(ask):
     assert update[3] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("features", "marked", "ordinary"),
     [
@@ -175,6 +177,7 @@ def test_one_marked_person_gives_the_same_update_as_none(ask, features, marked, 
     assert with_one == pytest.approx(with_none, abs=1e-6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other_columns", [0, 80])
 def test_two_columns_that_differ_in_one_person_get_the_same_gradient(ask, other_columns):
     others = {f"gene {each}": np.random.default_rng(each).normal(size=ROWS) for each in range(other_columns)}
@@ -247,6 +250,7 @@ def test_token_noise_does_not_switch_the_repair_off(ask):
     assert update[3] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site_sums", [False, True])
 def test_a_column_that_names_the_site_is_trained_only_with_site_sums(tmp_path, site_sums):
     names = ["north", "south", "west"]
@@ -265,6 +269,7 @@ def test_a_column_that_names_the_site_is_trained_only_with_site_sums(tmp_path, s
     assert (before.parameters - after.parameters)[:3].all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("beds", "state"), [((300, 300, 300), "finished"), ((100, 300, 800), "refused")])
 def test_absent_flags_and_common_constants_name_no_site_but_its_size_does(tmp_path, beds, state):
     tables = []

@@ -59,6 +59,7 @@ def answer(ward, people, *columns, sites=(), **rules):
         attempt.close()
 
 
+@pytest.mark.slow
 def test_changed_filter_waits_until_the_operator_has_seen_the_overlap(ward):
     run(ward)
     id = ward.offer(task=OLDER)
@@ -77,6 +78,7 @@ def test_changed_filter_waits_until_the_operator_has_seen_the_overlap(ward):
     assert run(ward, OLDER).state == run(ward).state == "ended"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ['"./ward.csv"', '"w*.csv"', '["ward.csv"]', '"copy.csv"'])
 def test_pending_offer_counts_under_any_name_of_its_table(ward, file):
     shutil.copy(ward.place.data / "ward.csv", ward.place.data / "copy.csv")
@@ -96,6 +98,7 @@ def test_refused_filter_counts_as_asked(ward):
     assert (held.state, held.why) == (refused.state, refused.why)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("person", ["", "patient"])
 def test_people_are_recognized_in_a_reordered_table_with_a_new_column(ward, person):
     run(ward, person=person)
@@ -121,6 +124,7 @@ def test_gate_holds_the_second_of_two_accepted_splits_and_its_approval_covers_a_
     assert run(ward, tasks[1]).state == "ended"
 
 
+@pytest.mark.slow
 def test_regression_waits_if_a_predictor_lacks_one_value(tmp_path):
     chance = random.Random(0)
     tables = [[{name: round(chance.random(), 3) for name in "abcy"} for _ in range(60)] for _ in range(3)]
@@ -139,6 +143,7 @@ def test_regression_waits_if_a_predictor_lacks_one_value(tmp_path):
     assert federation.run(recipe % "b").state == "finished"
 
 
+@pytest.mark.slow
 def test_a_trained_model_may_follow_a_regression_with_missing_values(tmp_path):
     chance = random.Random(0)
     tables = [[{name: round(chance.random(), 3) for name in "aby"} for _ in range(100)] for _ in range(3)]
@@ -150,6 +155,7 @@ def test_a_trained_model_may_follow_a_regression_with_missing_values(tmp_path):
     assert outcome.state == "finished", [place.site.load(outcome.id).details for place in federation.places]
 
 
+@pytest.mark.slow
 def test_one_approval_covers_the_earlier_studies_of_the_same_people(tmp_path):
     chance = random.Random(0)
     tables = [[{name: round(chance.random(), 3) for name in "aby"} for _ in range(30)] for _ in range(3)]
@@ -164,6 +170,7 @@ def test_one_approval_covers_the_earlier_studies_of_the_same_people(tmp_path):
     assert federation.run(recipe).state == "finished"
 
 
+@pytest.mark.slow
 def test_regression_waits_if_a_number_equals_an_earlier_one_but_for_one_person(tmp_path):
     chance = random.Random(0)
     tables = [[{name: round(chance.random(), 3) for name in "ay"} for _ in range(30)] for _ in range(3)]
@@ -244,6 +251,7 @@ def test_run_that_began_without_a_memory_continues(ward):
     assert ward.take_part(begun.id, [("train", 1, {})])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virus", ["yes", "no"])
 def test_wait_does_not_tell_whether_the_person_without_a_value_meets_the_filter(ward, virus):
     lines = [f"{row},{('no', 'yes')[row % 2]},{('no', 'yes')[row < 60]}" for row in range(100)]

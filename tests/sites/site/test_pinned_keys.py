@@ -28,10 +28,12 @@ def pin_sites(folder, count):
     return federation
 
 
+@pytest.mark.slow
 def test_the_keys_that_sites_have_before_any_run_suffice_for_counts_and_study(tmp_path):
     assert pin_sites(tmp_path, 3).run(TASK + STUDY).state == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [TASK + STUDY, ENCODED + STUDY, ENCODED + TRAINING], ids=["counts", "study", "update"])
 def test_a_site_leaves_a_run_with_an_unpinned_key(tmp_path, text):
     outcome = pin_sites(tmp_path, 2).run(text)

@@ -67,6 +67,7 @@ def approve(federation, text):
         place.site.decide(offer(federation, text, site).id, False, who="Ada")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rule", ["ask", "rules"])
 def test_one_approval_covers_waiting_studies_until_it_is_withdrawn(tmp_path, rule):
     federation = Federation(tmp_path, make_tables(), approve=rule)
@@ -89,6 +90,7 @@ def test_one_approval_covers_waiting_studies_until_it_is_withdrawn(tmp_path, rul
     assert decide_again(federation, first.id).state == "asked"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("plan", [None, PLAN | {"terms": ["age", "I(age * 1000 + weight)"]}])
 def test_term_outside_the_language_waits_before_data_are_read(tmp_path, plan):
     federation = Federation(tmp_path, make_tables(), similar_studies="allow")
@@ -120,6 +122,7 @@ def test_site_refuses_a_study_that_the_server_has_moved_out_of_its_plan(tmp_path
 AGE, WEIGHT = {"age": {"min": 32}}, {"weight": {"min": 50}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "waits"),
     [
@@ -139,7 +142,7 @@ def test_order_of_criteria_groups_and_products_are_questions(tmp_path, first, se
     assert offer(federation, format_study(**usual | second)).is_waiting == waits
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_models_of_a_plan_run_at_once_and_equal_statsmodels(tmp_path):
     tables = make_tables()
     rows = pd.DataFrame([row for table in tables for row in table]).dropna().query("age >= 32")
@@ -164,7 +167,7 @@ def test_models_of_a_plan_run_at_once_and_equal_statsmodels(tmp_path):
     assert "differ by 1 of" in federation.places[0].site.load(outcome.id).details
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_site_holds_another_coding_a_study_outside_the_plan_and_other_sites(tmp_path):
     federation = Federation(tmp_path, make_tables(4))
     site = federation.places[0].site
@@ -186,7 +189,7 @@ def test_site_holds_another_coding_a_study_outside_the_plan_and_other_sites(tmp_
     assert "with other sites" in site.load(outcome.id).details
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_extreme_outcome_is_refused_even_if_the_criteria_leave_its_person_out(tmp_path):
     tables = make_tables()
     tables[0][0] |= {"age": 30, "days": 1_000_000_000}
@@ -195,7 +198,7 @@ def test_extreme_outcome_is_refused_even_if_the_criteria_leave_its_person_out(tm
     assert "outcomes together single out" in federation.run(format_study("sick ~ age")).why
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_column_of_the_plan_may_be_constant_at_one_site(tmp_path):
     tables = make_tables(4)
     for row in tables[0]:
@@ -206,7 +209,7 @@ def test_a_column_of_the_plan_may_be_constant_at_one_site(tmp_path):
     assert offer(federation, format_study("sick ~ arm")).state == "accepted"
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("task", "study", "hint"),
     [({"subgroup": {"sex": "femal"}}, {}, "did you mean `female`"), ({}, {"curves_by": "age"}, "write C(age)")],

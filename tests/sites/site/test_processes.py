@@ -7,6 +7,8 @@ import os
 import time
 from contextlib import suppress
 
+import pytest
+
 from quorate.sites.site.processes import Processes
 
 
@@ -28,12 +30,14 @@ def is_alive(pid):
     return True
 
 
+@pytest.mark.integration
 def test_the_status_of_a_process_is_returned(tmp_path):
     processes = Processes("json")
     assert asyncio.run(processes.run(write_and_exit, tmp_path / "pid", 3, share=0.5)) == 3
     assert int((tmp_path / "pid").read_text()) != os.getpid()
 
 
+@pytest.mark.integration
 def test_a_cancelled_process_ends(tmp_path):
     async def main():
         running = asyncio.create_task(Processes("json").run(write_and_wait, tmp_path / "pid"))

@@ -122,7 +122,7 @@ def count_read_diagnoses(folder, monkeypatch, privacy, **rules):
     return int(((sums[place - 1] > sums[place]) == is_ill).sum())
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_wide_model_reads_out_no_more_diagnoses_than_the_budget_allows(tmp_path, monkeypatch):
     epsilon = 0.25
     budget = {"epsilon_total": epsilon, "trust_server_noise": False}
@@ -137,7 +137,7 @@ def test_a_wide_model_reads_out_no_more_diagnoses_than_the_budget_allows(tmp_pat
         assert "epsilon" in count_read_diagnoses(tmp_path / name, monkeypatch, weak, **budget)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_the_manuals_budget_gives_nearly_the_auc_of_a_pooled_fit(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for page in ("tutorials/four-hospitals.md", "sites.md"):

@@ -51,7 +51,7 @@ def test_the_composition_is_that_of_the_analytic_gaussian_mechanism():
     assert composition.excess(releases, delta, 2.9) == pytest.approx(3.0, rel=1e-3)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.timeout(300 + 5 * CASES)
 def test_a_site_keeps_its_rules(tmp_path):
     bench, summary, failures = Bench(tmp_path), Summary(), []

@@ -49,6 +49,7 @@ def decide(ward, task, rows=None, privacy="", **rules):
     return ward.decide(ward.offer(privacy, task), **{"person": "patient"} | rules)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("virus", ["no", "yes"])
 @pytest.mark.parametrize(
     ("task", "marked"),
@@ -90,6 +91,7 @@ def test_key_of_people_is_refused_under_each_of_its_names(ward, task, name):
     assert decide(ward, task.replace("KEY", name)).why.startswith("`person` does not allow")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "task",
     [
@@ -112,6 +114,7 @@ def test_budget_allows_exact_counts_only_by_listed_columns(ward, task, marked, c
     assert decide(*request, epsilon_total=2.0, exact_counts=(column,)).state == "accepted"
 
 
+@pytest.mark.slow
 def test_regression_goes_on_without_a_site_that_has_no_complete_rows(tmp_path):
     tables = [make_rows(seed) for seed in range(4)]
     tables[3] = [row | {"days": None} for row in tables[3]]
@@ -121,6 +124,7 @@ def test_regression_goes_on_without_a_site_that_has_no_complete_rows(tmp_path):
     assert outcome.state == "finished"
 
 
+@pytest.mark.slow
 def test_agreement_shows_no_small_count_and_keeps_a_rare_column(tmp_path):
     tables = [make_rows(seed, days=None) for seed in range(3)]
     for table in tables:
@@ -135,6 +139,7 @@ def test_agreement_shows_no_small_count_and_keeps_a_rare_column(tmp_path):
     assert all(reply.numbers.get("samples") != 120 for reply in heard.replies)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [120, 400])
 def test_groups_are_not_mistaken_for_codes_but_a_real_code_is_found(tmp_path, size):
     chance = random.Random(0)

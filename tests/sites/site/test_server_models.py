@@ -31,6 +31,7 @@ def create_federation(folder, **rules):
     return Federation(folder, ["age,stay\n"] * 3, **rules)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("program", "risk"), [(EVALUATION, "Its metrics"), (TRAINING, "its update")])
 def test_the_operator_is_told_the_risk_and_earlier_models(tmp_path, program, risk):
     federation = create_federation(tmp_path)

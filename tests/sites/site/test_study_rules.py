@@ -77,6 +77,7 @@ def test_different_queries_are_counted_across_restarts_and_described(query):
     assert content in listed.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("privacy", "settings", "reason"),
     [

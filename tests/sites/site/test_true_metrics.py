@@ -17,7 +17,7 @@ def draw_table(seed, sigma):
     return "lab,cost\n" + "".join(f"{lab},{cost}\n" for lab, cost in rows)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("approve", ["ask", "rules"])
 def test_large_errors_count_or_nothing_is_published(tmp_path, monkeypatch, approve):
     models = []

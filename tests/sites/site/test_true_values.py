@@ -69,6 +69,7 @@ def rows():
     return draw_table(np.random.default_rng(0)).assign(lab=np.append(200, np.arange(1, ROWS) % 11))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_drawn_study_is_exact_or_withheld_until_all_operators_approve(tmp_path, seed):
     chance = np.random.default_rng(seed)
@@ -111,6 +112,7 @@ def assert_true_metrics(outcome, rows, formula):
     assert measures["auc"].value == pytest.approx(roc_auc_score(rows.died, predicted), abs=0.002)
 
 
+@pytest.mark.slow
 def test_plan_that_one_site_has_approved_under_0_6_asks_there_once_more(tmp_path, rows):
     federation = connect(tmp_path, rows)
     first, second = (
@@ -127,6 +129,7 @@ def test_plan_that_one_site_has_approved_under_0_6_asks_there_once_more(tmp_path
     assert_true_metrics(outcome, rows, "died ~ lab")
 
 
+@pytest.mark.slow
 def test_operator_who_refuses_to_extend_a_plan_of_0_6_is_not_asked_before_its_next_study(tmp_path, rows, monkeypatch):
     rows = rows.assign(lab=np.arange(ROWS) % 11)
     federation = connect(tmp_path, rows)
@@ -143,6 +146,7 @@ def test_operator_who_refuses_to_extend_a_plan_of_0_6_is_not_asked_before_its_ne
     assert_true_metrics(federation.run(recipe), rows, "died ~ age")
 
 
+@pytest.mark.slow
 def test_unattended_sites_finish_a_study_and_ask_once_for_its_metrics(tmp_path, rows, monkeypatch):
     federation = connect(tmp_path, rows)
     recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, study={"folds": 2})
@@ -159,6 +163,7 @@ def test_unattended_sites_finish_a_study_and_ask_once_for_its_metrics(tmp_path, 
     assert all(place.site.load(repeated.id).withheld_results is None for place in federation.places)
 
 
+@pytest.mark.slow
 def test_unattended_sites_finish_a_training_and_ask_once_for_its_metrics(tmp_path, rows, monkeypatch):
     federation = connect(tmp_path, rows)
     task = {"target": "died", "predictors": ["age"], "model": "linear", "test": 0.3}
@@ -171,6 +176,7 @@ def test_unattended_sites_finish_a_training_and_ask_once_for_its_metrics(tmp_pat
     assert "auc" in federation.run(recipe).study.validations[0].pooled.measures
 
 
+@pytest.mark.slow
 def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_they_are_approved(
     tmp_path, rows, monkeypatch
 ):
@@ -189,6 +195,7 @@ def test_study_that_cannot_wait_for_true_values_loses_only_its_medians_until_the
     assert find_quartiles(federation.run(recipe).study) == pytest.approx(np.quantile(rows.age, [0.25, 0.5, 0.75]))
 
 
+@pytest.mark.slow
 def test_study_with_sites_of_0_6_runs_once_its_extreme_value_is_excluded(tmp_path, rows, monkeypatch):
     monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     rows = rows.assign(lab=rows.lab.clip(upper=25))
@@ -200,6 +207,7 @@ def test_study_with_sites_of_0_6_runs_once_its_extreme_value_is_excluded(tmp_pat
     assert_exact(outcome, rows[rows.lab <= 20], task["formula"])
 
 
+@pytest.mark.integration
 def test_run_that_a_person_has_approved_under_0_6_asks_once_more(tmp_path, rows):
     federation = connect(tmp_path, rows)
     rules = federation.rules[0].model_copy(update={"approve": "ask"})
@@ -227,6 +235,7 @@ def test_log_shows_the_question_once(tmp_path, rows, is_logged):
     assert "".join(format_events(site, select_events(site, 0, False))).count("can work out that value") == 1
 
 
+@pytest.mark.slow
 def test_operator_who_refuses_true_values_can_approve_the_remedy_without_them(tmp_path, rows):
     federation = connect(tmp_path, rows)
     site = federation.places[0].site
@@ -243,6 +252,7 @@ def test_operator_who_refuses_true_values_can_approve_the_remedy_without_them(tm
     assert_exact(federation.run(recipe), rows[rows.lab <= 20], task["formula"])
 
 
+@pytest.mark.promise
 def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, rows):
     federation = connect(tmp_path, rows)
     federation.rules[0] = federation.rules[0].model_copy(update={"min_cell": 1})  # which needs no approval
@@ -253,6 +263,7 @@ def test_the_metrics_of_the_only_site_that_has_approved_stay_masked(tmp_path, ro
     assert all(np.isnan(total).all() for each in queries for total in each.total.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task", [{"formula": "died ~ age + rare"}, {"target": "died", "predictors": ["age", "rare"]}])
 def test_model_that_loses_a_named_predictor_says_so(tmp_path, rows, task):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
@@ -264,6 +275,7 @@ def test_model_that_loses_a_named_predictor_says_so(tmp_path, rows, task):
     assert "no estimate is adjusted for it" in regression.method
 
 
+@pytest.mark.slow
 def test_model_that_would_lose_its_offset_is_withheld(tmp_path, rows):
     federation = connect(tmp_path, rows.assign(rare=1 + (np.arange(ROWS) < 3)))
     program = {"name": "regression", "family": "poisson"}
@@ -272,6 +284,7 @@ def test_model_that_would_lose_its_offset_is_withheld(tmp_path, rows):
     assert "offset" in outcome.why
 
 
+@pytest.mark.slow
 def test_dropped_column_of_a_plan_changes_no_model_without_it(tmp_path, rows):
     federation = connect(tmp_path, rows.assign(rare=(np.arange(ROWS) < 3).astype(int)))
     recipe = format_recipe({"formula": "died ~ age"}, {"name": "regression"}, plan=PLAN | {"terms": ["age", "rare"]})

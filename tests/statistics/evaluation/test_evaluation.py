@@ -52,7 +52,7 @@ def test_measures_equal_those_of_scikit_learn_pooled_and_by_site(outcome):
         assert gain.difference.value == pytest.approx(federated[gain.measure] - own[gain.measure], abs=5e-4)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_pooled_auc_is_that_of_scikit_learn_wherever_the_predictions_lie(kind):
     from sklearn.metrics import roc_auc_score
@@ -109,6 +109,7 @@ def test_the_concordance_counts_pairs_within_sites_with_ties_of_times_and_scores
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("outcome", OUTCOMES)
 def test_copies_of_each_persons_row_do_not_narrow_any_interval(outcome):
     samples = draw(outcome)
@@ -123,7 +124,7 @@ def test_copies_of_each_persons_row_do_not_narrow_any_interval(outcome):
     assert bounds(repeated.gains[0].difference) == pytest.approx(bounds(once.gains[0].difference), abs=0.002)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_intervals_of_repeated_rows_hold_the_true_values():
     rng = np.random.default_rng(0)
     large = draw_sample(rng, "binary", 100_000, 0.0, False)

@@ -73,7 +73,7 @@ def assert_exact(found, samples, outcome):
         assert found.measures[name].value == pytest.approx(value, abs=bound, rel=1e-8), name
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("outcome", OUTCOMES)
 @pytest.mark.parametrize("seed", range(12))
 def test_metrics_of_heavy_tailed_tables_are_exact_or_withheld(seed, outcome):

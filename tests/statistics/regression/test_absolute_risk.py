@@ -23,6 +23,7 @@ def ask_first_site(trial, times, coefficient=0.0):
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("way", ["sealed", "open"])
 def test_no_sum_changes_on_the_day_of_a_death_or_of_a_last_contact(way):
     time = np.arange(1, 91) * 10 + 3
@@ -33,6 +34,7 @@ def test_no_sum_changes_on_the_day_of_a_death_or_of_a_last_contact(way):
         np.testing.assert_array_equal(sums[..., ::2], sums[..., 1::2])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("early", "has_ended"), [(4, 1), (5, 0)])
 def test_an_event_with_few_people_at_risk_ends_the_follow_up(early, has_ended):
     time = np.r_[5, np.arange(100, 189)]
@@ -42,6 +44,7 @@ def test_an_event_with_few_people_at_risk_ends_the_follow_up(early, has_ended):
     assert summed["slope"].any() != has_ended
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("coefficient", "is_withheld"), [(1.0, False), (8.0, True)])
 def test_a_late_risk_set_must_not_be_one_persons_by_its_weights(coefficient, is_withheld):
     time = np.arange(1, 91) * 10
@@ -51,6 +54,7 @@ def test_a_late_risk_set_must_not_be_one_persons_by_its_weights(coefficient, is_
     assert (1 in ask_first_site(trial, (550,), coefficient).count_support().people) == is_withheld
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [120, pytest.param(900, marks=pytest.mark.integration)])
 def test_risks_and_predictions_are_close_to_breslows_or_withheld(size):
     time, died, _ = draw_rows(size)

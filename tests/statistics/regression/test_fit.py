@@ -101,6 +101,7 @@ def test_a_small_site_has_rows_in_only_as_many_folds_as_have_enough_people():
     assert [len(set(models.assign_folds(site, site.train, table.schema))) for site in table.sites] == [2, 2, 2]
 
 
+@pytest.mark.slow
 @every_family
 def test_confidence_intervals_have_nominal_coverage(family):
     hits = [

@@ -7,6 +7,7 @@ import torch
 from quorate.statistics.regression.likelihoods import differentiate_cox
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ties", ["efron", "breslow"])
 def test_cox_scores_are_the_derivatives_of_the_gradient_by_case_weights(ties):
     random = np.random.default_rng(0)

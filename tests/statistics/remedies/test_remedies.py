@@ -33,7 +33,7 @@ def test_each_remedy_of_the_source_has_a_test():
     assert [each for each in CLAUSES if each not in followed] == []
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("remedy", REMEDIES, ids=lambda each: each.source)
 def test_a_remedy_gives_the_withheld_result(tmp_path, remedy):
     is_whole = remedy.source.startswith(OF_WHOLE_STUDIES)
@@ -57,7 +57,7 @@ def test_a_remedy_gives_the_withheld_result(tmp_path, remedy):
     assert remedy.goal(trial, after.study), after.text
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("person", ["", "key"])
 @pytest.mark.parametrize("rules", [None, {}], ids=["simulated", "with rules"])
 def test_overdispersed_counts_get_robust_errors_within_a_plan(tmp_path, person, rules):

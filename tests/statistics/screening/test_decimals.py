@@ -14,6 +14,7 @@ def make_wards(finer):
     return wards
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("finer", [2, 3])
 def test_fewer_than_min_pair_finer_values_need_approval_and_are_not_rounded(finer):
     wards = make_wards(finer)
@@ -22,6 +23,7 @@ def test_fewer_than_min_pair_finer_values_need_approval_and_are_not_rounded(fine
     assert mean * ROWS == pytest.approx(wards.age.sum(), abs=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("left_out", [0, 1])
 def test_verdict_does_not_tell_whether_a_filter_keeps_the_person(left_out):
     wards = make_wards(1)

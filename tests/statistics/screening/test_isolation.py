@@ -22,15 +22,18 @@ def wards():
     return wards
 
 
+@pytest.mark.integration
 def test_the_interaction_is_fitted(wards):
     assert not wards.screen(formula=FORMULA).warnings
 
 
+@pytest.mark.integration
 def test_it_is_refused_if_the_server_can_read_each_sites_sums(wards):
     with pytest.raises(DataError, match="single out"):
         wards.screen(formula=FORMULA, program={"site_effects": True})
 
 
+@pytest.mark.integration
 def test_it_is_refused_if_it_singles_out_somebody_else(wards):
     wards.age = 50 + wards.job + 20 * wards.dose * (wards.job == 2)
     wards.age[3] += 1
@@ -38,6 +41,7 @@ def test_it_is_refused_if_it_singles_out_somebody_else(wards):
         wards.screen(formula=FORMULA)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("people", "noise", "is_found"), [(2, 1e-3, True), (3, 1e-3, False), (3, 0, True)])
 def test_three_people_are_singled_out_only_by_an_exact_combination(people, noise, is_found):
     wards = Wards()

@@ -41,6 +41,7 @@ def test_an_ordered_category_moves_only_to_its_other_neighbour():
     assert merges.levels[1] == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("job", [PILOT, PILOT + 1])
 @pytest.mark.parametrize("dosed_clerks", [0, 2])
 def test_no_verdict_tells_the_dose_or_the_outcome_of_a_stray(monkeypatch, job, dosed_clerks):
@@ -67,6 +68,7 @@ def test_no_verdict_tells_the_dose_or_the_outcome_of_a_stray(monkeypatch, job, d
     assert verdicts[0] == verdicts[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("pilots", "is_large"), [(49, False), (50, True)])
 def test_a_large_category_with_few_events_is_not_merged(pilots, is_large):
     wards = Wards()
@@ -78,6 +80,7 @@ def test_a_large_category_with_few_events_is_not_merged(pilots, is_large):
     assert ("`pilot` has fewer than 5" in screening.warnings[0]) == is_large
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reference", ["nurse", "pilot"])
 def test_a_merged_reference_stays_the_reference_and_is_named_by_all_its_parts(reference):
     wards = Wards()
@@ -87,7 +90,7 @@ def test_a_merged_reference_stays_the_reference_and_is_named_by_all_its_parts(re
     assert [row.label for row in forest.rows if row.kind == "member"] == ["nurse or pilot", "clerk", "farmer"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["recipe", "site file"])
 def test_sites_with_rules_merge_neighbours_and_find_a_host_that_suits_the_formula(tmp_path, source):
     chance = np.random.default_rng(0)

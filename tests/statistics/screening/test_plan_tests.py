@@ -16,6 +16,7 @@ from tests.statistics.screening.wards import JOBS, PILOT, ROWS, RULES, Wards
 OLD = "I(age >= 60)"
 
 
+@pytest.mark.integration
 def test_thresholds_of_two_models_cannot_differ_by_one_person():
     wards = Wards()
     wards.age[0] = 60.0
@@ -23,6 +24,7 @@ def test_thresholds_of_two_models_cannot_differ_by_one_person():
         screen_in_plan(wards, f"died ~ {OLD}", terms=["job + dose", OLD, "I(age > 60)"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("people", [4, 5])
 def test_category_that_is_rare_with_another_outcome_is_merged_in_each_model(people):
     wards = Wards()
@@ -40,6 +42,7 @@ def test_outcomes_that_hardly_differ_are_refused_like_equal_ones(people, is_inve
         screen_in_plan(wards, "died ~ age", relapsed=relapsed)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("people", [0, 1, 4])
 def test_subgroup_is_refused_if_its_complement_has_an_empty_or_small_category(people):
     wards = Wards()
@@ -48,6 +51,7 @@ def test_subgroup_is_refused_if_its_complement_has_an_empty_or_small_category(pe
         screen_in_plan(wards, "died ~ job", {OLD: True}, subgroups=[OLD])
 
 
+@pytest.mark.integration
 def test_subgroup_has_its_own_rows_and_no_answer_without_a_proof():
     wards = Wards()
     screen_in_plan(wards, "died ~ dose", {OLD: False}, subgroups=[OLD])
@@ -57,6 +61,7 @@ def test_subgroup_has_its_own_rows_and_no_answer_without_a_proof():
         wards.fit()
 
 
+@pytest.mark.integration
 def test_thresholds_of_two_models_cannot_differ_by_one_person_of_a_subgroup():
     wards = Wards()
     between = (wards.dose > 4.5) & (wards.dose <= 5.5)
@@ -66,6 +71,7 @@ def test_thresholds_of_two_models_cannot_differ_by_one_person_of_a_subgroup():
         screen_in_plan(wards, "died ~ I(dose > 4.5)", {OLD: True}, **plan)
 
 
+@pytest.mark.integration
 def test_two_subgroups_cannot_differ_by_one_person_of_a_category():
     wards = Wards()
     pilots = np.flatnonzero(wards.job == PILOT)
@@ -88,6 +94,7 @@ def test_coding_tells_apart_merges_and_drops_but_not_outputs():
     assert describe_coding(SCHEMA, replace(first, has_folds=False)) == describe_coding(SCHEMA, first)
 
 
+@pytest.mark.integration
 def test_value_that_is_extreme_only_in_a_subgroup_is_explained():
     wards = Wards()
     is_old = wards.age >= 60

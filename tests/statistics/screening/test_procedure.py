@@ -37,6 +37,7 @@ def test_a_category_that_is_small_at_each_site_but_not_at_all_is_kept(wards):
     assert_estimates(wards, wards.age, wards.job[:, None] == [1, 2, 3], wards.dose)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", MODES)
 def test_a_rare_category_is_merged_in_the_model_the_table_and_the_predictions(wards, mode):
     wards.set_pilots([0])
@@ -51,6 +52,7 @@ def test_a_rare_category_is_merged_in_the_model_the_table_and_the_predictions(wa
     assert weights[1 + PILOT] == weights[PILOT] != 0
 
 
+@pytest.mark.integration
 def test_no_pilot_and_one_pilot_give_the_same_verdicts():
     found = []
     for rows in ([], [0]):
@@ -67,6 +69,7 @@ def test_the_rows_of_one_person_count_once(wards):
     assert wards.screen().recoding.is_merged(1, PILOT)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("mode", MODES)
 def test_a_category_with_two_deaths_is_merged(wards, mode):
     pilots = np.arange(30)
@@ -91,6 +94,7 @@ DOSES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", DOSES)
 def test_a_number_that_singles_out_people_or_sites_is_dropped_with_its_rule(wards, case):
     make_doses, rule = DOSES[case]
@@ -102,12 +106,14 @@ def test_a_number_that_singles_out_people_or_sites_is_dropped_with_its_rule(ward
     assert "dose" not in [row.variable for row in wards.describe().rows]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("case", DOSES)
 def test_an_operator_can_allow_each_of_these(wards, case):
     wards.dose = DOSES[case][0](wards)
     assert not wards.screen(Disclosure(min_cell=1, has_rules=True), min_cell=1).warnings
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("keeps_first", [False, True])
 def test_a_verdict_does_not_tell_whether_a_filter_has_kept_an_outlier(wards, keeps_first):
     wards.dose[0] = 1e4
@@ -115,6 +121,7 @@ def test_a_verdict_does_not_tell_whether_a_filter_has_kept_an_outlier(wards, kee
     assert wards.screen().recoding.has_true_values
 
 
+@pytest.mark.integration
 def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a_dose(monkeypatch):
     verdicts = []
     apply = Remedies.apply
@@ -133,6 +140,7 @@ def test_no_single_verdict_tells_whether_a_filter_has_kept_the_one_person_with_a
     assert verdicts[0] == verdicts[1] != []
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("people", "is_merged"), [(0, False), (1, True), (3, False)])
 def test_a_pair_of_categories_is_empty_or_has_three_people(wards, people, is_merged):
     pilots = np.arange(30)
@@ -142,6 +150,7 @@ def test_a_pair_of_categories_is_empty_or_has_three_people(wards, people, is_mer
     assert wards.screen().recoding.is_merged(1, PILOT) == is_merged
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("pilots", "has_folds"), [(12, False), (60, True)])
 def test_folds_are_left_out_if_a_category_is_small_in_one(wards, pilots, has_folds):
     wards.set_pilots(np.arange(pilots))
@@ -151,6 +160,7 @@ def test_folds_are_left_out_if_a_category_is_small_in_one(wards, pilots, has_fol
     assert (products != products[0]).any() == has_folds
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("mode", "missing", "rows"), [("sealed", 30, 210), ("no rules", 2, 238), ("no rules", 30, 240)]
 )
@@ -160,6 +170,7 @@ def test_the_table_minus_the_regression_leaves_no_small_group(wards, mode, missi
     assert wards.describe().rows[0].cells[0].count == rows
 
 
+@pytest.mark.integration
 def test_the_strictest_limit_applies(wards):
     wards.screen(replace(RULES, min_cell=8), min_cell=1)
     assert wards.describe().min_cell == 8

@@ -36,6 +36,7 @@ def ask(wards, name, **arguments):
     return statistic.compute(wards.sites[0], zeros | arguments)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["screened.regression.moments", "screened.cohort.sums"])
 def test_a_proof_holds_only_for_the_recoding_that_has_passed(wards, name):
     unmerged = Recoding.begin(wards.scope.schema, RULES)
@@ -44,12 +45,14 @@ def test_a_proof_holds_only_for_the_recoding_that_has_passed(wards, name):
     assert judge(wards, name) is None
 
 
+@pytest.mark.integration
 def test_a_run_has_one_recoding(wards):
     stricter = wards.run(screen(wards.scope, 6))
     assert judge(wards, screening=stricter) is None
     assert judge(wards) == Reason.UNSCREENED
 
 
+@pytest.mark.integration
 def test_without_a_screening_the_sites_own_rows_must_pass(wards):
     assert judge(wards, "regression.moments") == Reason.UNSCREENED
     ordinary = Wards()
@@ -68,6 +71,7 @@ def test_open_counts_early_pairs_and_lower_limits_are_refused(wards, name, limit
         ask(wards, name, recoding=Recoding.begin(wards.scope.schema, limits).encode())
 
 
+@pytest.mark.integration
 def test_the_key_is_not_encrypted_for_an_offer_of_the_server(wards):
     impostor = Wards()
     impostor.screen()
@@ -77,6 +81,7 @@ def test_the_key_is_not_encrypted_for_an_offer_of_the_server(wards):
         ask(wards, "screening.key", offers=np.array(offers))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("slope", "reason"), [(0.05, None), (50.0, Reason.MIN_CELL)])
 def test_coefficients_that_leave_the_hessian_to_one_person_get_no_answer(wards, slope, reason):
     coefficients = np.zeros((1, wards.scope.design.width))
@@ -84,6 +89,7 @@ def test_coefficients_that_leave_the_hessian_to_one_person_get_no_answer(wards, 
     assert judge(wards, "screened.regression.derivatives", coefficients=coefficients, is_wanted=np.ones(1)) == reason
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("per_term", "reason"), [(16, None), (17, Reason.ROWS_PER_TERM)])
 def test_terms_are_counted_after_merging(wards, per_term, reason):
     assert judge(wards, rules={"people_per_term": per_term}) == reason  # 80 people, 5 terms

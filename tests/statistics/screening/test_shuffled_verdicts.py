@@ -12,6 +12,7 @@ from quorate.tasks._formula.parsing import parse_formula
 from tests.statistics.screening.wards import PILOT, ROWS, Wards
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("test", ["tails", "term_pairs"])
 def test_failed_positions_vary_within_their_blocks(monkeypatch, test):
     verdicts = []

@@ -59,6 +59,7 @@ def test_person_is_not_their_own_neighbour():
     assert wards.screen().recoding.has_true_values
 
 
+@pytest.mark.integration
 def test_model_is_that_of_the_true_values():
     wards = make_wards(97)
     wards.screen(formula=parse_formula("died ~ age"))
@@ -68,6 +69,7 @@ def test_model_is_that_of_the_true_values():
     assert age.estimate == pytest.approx(expected.coef_[0, 0], rel=1e-6)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("terms", "is_asked"), [("log(age)", False), ("log(age + 1)", False), ("I(age > 60)", True), ("poly(age, 2)", True)]
 )
@@ -87,6 +89,7 @@ def test_linear_model_is_tested_only_if_it_has_squares_by_category(terms, by_gro
     assert count_tails(scope, site, site.train, site.train).is_required.any() == is_tested
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("left_out", [0, 30])
 def test_far_person_is_no_neighbour_with_or_without_a_filter(left_out):
     wards = make_wards(150, 97)
@@ -110,6 +113,7 @@ def test_limits_of_curves_do_not_tell_whether_a_filter_keeps_a_person_with_many_
     assert said[0] == said[1]
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ages", [(97,), (97, 88)])
 def test_verdict_does_not_tell_whether_a_filter_keeps_the_person(ages):
     wards = make_wards(*ages)
@@ -123,6 +127,7 @@ def test_filter_that_removes_the_neighbour_leaves_the_person_alone():
     assert wards.screen().recoding.has_true_values
 
 
+@pytest.mark.integration
 def test_rules_and_plans_can_keep_the_extremes():
     assert not make_wards(97).screen(replace(RULES, max_leverage=1)).recoding.has_true_values
     exact = screen_in_plan(make_wards(97), "died ~ age", exact_extremes=["age"])
@@ -132,6 +137,7 @@ def test_rules_and_plans_can_keep_the_extremes():
         screen_in_plan(make_wards(97), "died ~ age", exact_extremes=["agge"])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("rows", [3, 4])
 def test_person_with_twice_the_rows_of_anybody_needs_approval(rows):
     wards = make_wards()
@@ -140,6 +146,7 @@ def test_person_with_twice_the_rows_of_anybody_needs_approval(rows):
     assert wards.screen().recoding.has_true_values == (rows == 4)
 
 
+@pytest.mark.integration
 def test_table_without_a_regression_withholds_the_column():
     wards = make_wards(97)
     wards.screen()
@@ -151,6 +158,7 @@ def test_table_without_a_regression_withholds_the_column():
     assert sum("program `regression`" in each for each in table.notes) == 1
 
 
+@pytest.mark.integration
 def test_sites_of_0_6_take_part_unless_true_values_are_needed(monkeypatch):
     monkeypatch.setattr(queries, "MAY_APPROVE", queries.RULES_OF_0_6)
     assert not make_wards().screen().warnings

@@ -5,6 +5,7 @@ from quorate.tasks.data.split_options import SplitOptions, use_split_options
 from tests.tasks.columns.sample_columns import columns, repeated
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cells", "limits"),
     [

@@ -72,6 +72,7 @@ def test_invalid_features_are_refused(tmp_path, wrong):
         load(tmp_path, features=features)
 
 
+@pytest.mark.integration
 def test_stored_features_and_linear_models_keep_their_inputs(tmp_path):
     new = load(tmp_path, draw_trips(), target="fare")
     old = load(tmp_path, target="fare", preprocessing="0.5")

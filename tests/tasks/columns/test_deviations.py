@@ -40,6 +40,7 @@ def found(own, others=2):
     )
 
 
+@pytest.mark.integration
 def test_similar_sites_get_no_deviation_warnings():
     assert [found(site(seed)) for seed in (0, 7, 8, 9)] == [[]] * 4
     assert found(site(0, 40)) == []

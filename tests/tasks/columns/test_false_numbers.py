@@ -66,6 +66,7 @@ def store_doses(folder, version, **tables):
     return recipe, run_folder.with_original_loading(recipe, folder, {"quorate": version, "splits": "stratified"})
 
 
+@pytest.mark.integration
 def test_a_private_prediction_reads_as_its_model_s_run(tmp_path):
     _, stored = store_doses(tmp_path, "0.7.0")
     task = stored.task(tmp_path)
@@ -79,6 +80,7 @@ def test_a_private_prediction_reads_as_its_model_s_run(tmp_path):
         read_table(tmp_path / "t.csv", description)
 
 
+@pytest.mark.integration
 def test_a_stored_vertical_run_keeps_its_reading(tmp_path):
     task = {"name": "vertical_table", "file": "t.csv", "columns": {"bank": ["age"], "shop": ["dose"]}, "label": "y"}
     program = {"name": "vertical_split_learning", "steps": 2, "batch": 4, "secret_layers": False}
@@ -90,6 +92,7 @@ def test_a_stored_vertical_run_keeps_its_reading(tmp_path):
     assert len(found[:, reader.bins :].unique(dim=0)) == 4
 
 
+@pytest.mark.integration
 def test_a_proof_of_0_7_is_verified_with_its_reading(tmp_path):
     recipe, stored = store_doses(tmp_path, "0.7.0")
     job = make_job(RecipeProcedure(stored, 1, tmp_path), "0" * 32, 1)

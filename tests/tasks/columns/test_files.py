@@ -64,6 +64,7 @@ def test_a_site_with_rules_reads_the_same_forms(tmp_path, content):
     assert table.origins.unique().numel() == len(table.origins) == 3
 
 
+@pytest.mark.integration
 def test_a_workbook_has_texts_numbers_and_dates(tmp_path):
     path, day = tmp_path / "table.xlsx", datetime.datetime(2024, 1, 2)
     with xlsxwriter.Workbook(path) as workbook:
@@ -226,6 +227,7 @@ def test_a_table_far_larger_than_its_file_is_refused(tmp_path, monkeypatch, read
         reader(tmp_path / "a.csv")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reader", [read, read_at_site])
 def test_line_breaks_in_cells_count_as_no_rows(tmp_path, monkeypatch, reader):
     monkeypatch.setattr(limits, "FREE_TABLE", 0)

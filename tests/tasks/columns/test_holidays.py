@@ -20,6 +20,7 @@ def list_days(first, years):
     return days.astype(float), np.array(marks)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("first", [1895, 1995, 2095])
 def test_holiday_inputs_match_datetime(first):
     days, marks = list_days(first, 12)

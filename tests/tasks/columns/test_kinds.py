@@ -42,6 +42,7 @@ def test_other_columns_show_the_decimal_mark(tmp_path):
     assert found["price"].note == "decimal mark `,`, as in the rest of the file"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("cells", "problem", "setting", "value"),
     [
@@ -93,6 +94,7 @@ def test_an_owner_maps_names_spellings_and_units(tmp_path):
     assert error.value.hint == "did you mean `Dosis`?"
 
 
+@pytest.mark.integration
 def test_low_cardinality_fast_path_equals_the_general_path(tmp_path, monkeypatch):
     cells = {
         "sex": repeated("M", " f", "F", "n.a.", "M", rows=17_000),
@@ -150,6 +152,7 @@ def test_numbers_with_a_common_unit_are_read_as_numbers(tmp_path, cells):
     assert columns(tmp_path, {"a": repeated(*cells), "b": repeated("x", "y")})["a"].values[0] == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "form",
     ["%d-%b-%y", "%d %b %y", "%d. %B %y", "%b %d, %y", "%B %d, %y", "%d%b%y", "%d/%b/%y", "%d.%m.%y", "%m/%d/%y"],
@@ -179,6 +182,7 @@ def test_doubtful_years_of_two_digits_are_refused_until_they_are_described(tmp_p
     assert columns(tmp_path, cells, a=setting)["a"].values[0] == (first - date(1970, 1, 1)).days
 
 
+@pytest.mark.integration
 def test_a_unit_may_have_a_plural(tmp_path):
     found = columns(tmp_path, {"stay": repeated("1 day", "2 days", "10 days"), "age": repeated("1 Jahr", "3 Jahre")})
     assert (found["stay"].values.to_list()[:3], found["stay"].unit) == ([1, 2, 10], "days")

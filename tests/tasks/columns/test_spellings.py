@@ -57,6 +57,7 @@ def test_an_owner_says_what_a_marker_means(tmp_path, settings, expected):
     assert found["a"].values.to_list()[:3] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("marker", ["null", "NA", "nan", "N/A"])
 @pytest.mark.parametrize("others", [("down", "up"), ("1", "2")])
 def test_a_frequent_marker_in_a_target_is_refused_until_it_is_explained(tmp_path, marker, others):
@@ -77,6 +78,7 @@ def test_a_rare_marker_in_a_target_is_noted(tmp_path):
     assert task.notes[0].startswith('`y`: read `NA` as a missing value; if it is a class, write not_missing = ["NA"]')
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("cells", [("None", "Mild"), ("NA", "EU"), ("x", ""), ("1_a", "2_b"), ("1.50", "big", "small")])
 def test_a_single_new_row_is_encoded_as_in_the_training(tmp_path, cells):
     write(tmp_path / "t.csv", a=repeated(*cells), b=repeated(1, 2), y=repeated("p", "q", "r", "s"))
@@ -88,6 +90,7 @@ def test_a_single_new_row_is_encoded_as_in_the_training(tmp_path, cells):
 ODD = ["te\u0301rm", "t\u00e9rm.", "T\u00c9RM", "t\u00e9rm\u200b", "t\u00e9rm\u00a0;"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("odd", ODD)
 def test_spelling_variant_does_not_create_a_new_class(tmp_path, odd):
     labels = [*repeated("t\u00e9rm", "early"), odd]

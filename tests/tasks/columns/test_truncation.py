@@ -24,6 +24,7 @@ def count_rows(request, tmp_path):
     return count
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("end", ["An", "Ann Le", "Ann,", "Ann,7", 'Ann,7,"ea', 'Ann,7,"east\nwi'])
 def test_a_file_that_ends_within_a_row_is_truncated(count_rows, end):
     for encode in ENCODERS:
@@ -38,6 +39,7 @@ def test_a_file_that_ends_within_a_character_is_truncated(count_rows):
     assert count_rows(text.encode("cp1252")) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "rows"),
     [("Ann,7,", 3), ('Ann,7,"a\nb"', 3), ("Ann,7\nEve,8", 4), ("Total,11", 2), ("Source: our ward", 2), ("\x1a", 2)],

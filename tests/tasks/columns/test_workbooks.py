@@ -21,6 +21,7 @@ def workbook(path, *cells):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", [60, 16_383])
 def test_a_cell_far_from_the_table_is_refused(tmp_path, column):
     with pytest.raises(DataError, match=r"to read.*\nhint: delete cells that lie far outside"):

@@ -64,6 +64,7 @@ ODD = [
 ]
 
 
+@pytest.mark.integration
 @given(st.lists(PROGRAMS | st.sampled_from(ODD) | st.text("019.,eE+-_ xX", max_size=6), min_size=1, max_size=8))
 def test_fast_number_parser_agrees_with_the_full_parser(cells):
     text = pl.Series(cells)
@@ -75,6 +76,7 @@ def test_fast_number_parser_agrees_with_the_full_parser(cells):
         assert not clean_texts(text).str.contains(r"^0\d").any()
 
 
+@pytest.mark.integration
 @given(
     st.lists(st.integers(-(10**9), 10**9), min_size=3, max_size=20),
     st.sampled_from([(",", "."), (".", ","), (" ", ","), ("'", ".")]),

@@ -30,6 +30,7 @@ def read(kind):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("end", "expected"),

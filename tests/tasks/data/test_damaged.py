@@ -106,6 +106,7 @@ def test_without_skip_samples_are_tried_for_some_seconds(monkeypatch):
         apply_skip_setting(task_of(Samples(Files(dict.fromkeys(range(60), CUT)))), False)
 
 
+@pytest.mark.integration
 def test_damaged_samples_are_listed_before_the_start(tmp_path):
     for begin in (lambda recipe: runs.simulate(recipe, 3, tmp_path / "run"), forecast.summary):
         with pytest.raises(
@@ -122,6 +123,7 @@ def test_damaged_test_samples_give_only_a_warning():
         apply_skip_setting(task, False)
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("without_reports")
 def test_a_run_leaves_them_out_and_counts_them(tmp_path, monkeypatch):
     recipe = recipe_of(tmp_path, skip=True)

@@ -86,6 +86,7 @@ def test_a_missing_category_is_named_and_a_further_one_to_the_site_only():
     assert compared(people(7, names=[f" {name.upper()}" for name in NAMES])) == []
 
 
+@pytest.mark.integration
 def test_label_skew_is_not_reported_as_a_mismatch():
     task = digits()
     others = describe(task.test)

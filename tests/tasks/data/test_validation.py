@@ -11,6 +11,7 @@ from quorate.tasks.data.validation import evaluate_on_held_out
 from tests.tiny import classes
 
 
+@pytest.mark.integration
 def test_each_training_sample_is_learnt_from_or_evaluated_and_no_test_sample_is():
     task = build_recipe("first_run", {}).task(None)
     held = build_recipe("first_run", {"task": {"name": "digits", "validation": 0.25}}).task(None)

@@ -36,7 +36,7 @@ def test_streamed_files_are_refused_at_a_site(data):
         load(data, {"name": "streamed_clicks", "file": "ward.csv"})
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SETTINGS)
 def test_each_file_is_recorded_or_refused_without_the_audit_hook(data, monkeypatch, name):
     monkeypatch.setattr(DataGate, "_check_open", lambda self, path: None)
@@ -81,7 +81,7 @@ def _list_calls(folder, word=""):
                 )
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_only_known_places_open_files_or_list_folders():
     reading = {"open", "read_bytes", "glob", "rglob", "iterdir", "listdir", "scandir", "walk", "load_file", "safe_open"}
     reading |= {"read_csv", "read_parquet", "read_excel", "read_json", "scan_csv", "scan_parquet", "load_workbook"}

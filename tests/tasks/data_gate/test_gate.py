@@ -28,6 +28,7 @@ def data(tmp_path):
     return folder
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("files", "name"),
     [
@@ -53,6 +54,7 @@ def test_a_forbidden_file_is_refused_by_the_name_in_the_recipe(data, files, name
         assert error.value.problem == f"`files` does not allow `{name}`"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("files", "name", "read"),
     [

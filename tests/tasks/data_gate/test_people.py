@@ -58,6 +58,7 @@ def test_people_of_a_table_are_counted_for_any_samples(tmp_path, settings):
             assert gate.count_most_samples(samples, positions) == max(counts.values(), default=0) + blank
 
 
+@pytest.mark.integration
 def test_a_file_that_is_named_twice_has_no_more_rows(tmp_path):
     write(tmp_path, {"ward.csv": ward(20)})
     (tmp_path / "same.csv").hardlink_to(tmp_path / "ward.csv")
@@ -68,6 +69,7 @@ def test_a_file_that_is_named_twice_has_no_more_rows(tmp_path):
     assert (gate.count_people_in_rows(columns), gate.count_most_rows(columns)) == (20, 3)
 
 
+@pytest.mark.integration
 def test_texts_images_and_vertical_tables_have_their_rows_people(tmp_path):
     rows = "".join(f"p{row % 3},{row % 4}.png,{row}.5,{'ab'[row % 2]}\n" for row in range(12))
     write(tmp_path, {"t.csv": f"id,file,age,label\n{rows}", **{f"{n}.png": n for n in range(4)}})

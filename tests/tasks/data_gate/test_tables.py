@@ -18,6 +18,7 @@ MAPPED = '[columns.hiv]\nfrom = "HIV-Status"\n'
 NEVER = {"never": ("hiv",)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "rules", "settings"),
     [
@@ -176,6 +177,7 @@ def _save(path, rows):
         path.write_bytes("".join(f"{','.join(row)}\n" for row in rows).encode("utf-8", "surrogateescape"))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("name", "secrets"),
     [
@@ -223,6 +225,7 @@ def test_an_invalid_mapping_is_explained_to_the_site_only(tmp_path):
     assert "knid" in error.value.hint
 
 
+@pytest.mark.integration
 def test_restrict_columns_withholds_columns_without_lifting_the_gate(tmp_path):
     write(tmp_path, {"ward.csv": ward(heading="HIV-Status"), "site.toml": MAPPED})
     with restrict_columns((), ("hiv", "nmae")) as unknown:

@@ -19,6 +19,7 @@ def test_hash_matches_published_splitmix64_outputs():
     assert [int(hash_ids(torch.tensor([0]), seed)) for seed in range(3)] == [number >> 1 for number in first]
 
 
+@pytest.mark.integration
 @given(ids=ids, seed=st.integers(0, 2**63 - 1), columns=st.integers(1, 5))
 def test_a_row_depends_on_its_id_alone(ids, seed, columns):
     rand = Rand(seed)
@@ -43,6 +44,7 @@ def test_numbers_are_near_normal_and_unrelated():
     assert (neighbours - torch.eye(3)).abs().max() < 0.02
 
 
+@pytest.mark.integration
 @given(ids=ids, servers=st.integers(1, 5))
 def test_each_row_has_one_server(ids, servers):
     pieces, places = split_by_server(ids, servers)

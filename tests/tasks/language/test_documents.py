@@ -81,7 +81,7 @@ def load(path, **settings):
 
 @pytest.mark.parametrize("suffix", [".jsonl", ".json", ".parquet", ".csv", ".arrow"])
 @pytest.mark.parametrize("name", FORMATS)
-@pytest.mark.integration
+@pytest.mark.slow
 def test_each_format_is_read_from_each_kind_of_file(tmp_path, name, suffix):
     record, settings, expected = FORMATS[name]
     task = load(save(tmp_path / f"a{suffix}", [record] * 10), **settings)

@@ -17,6 +17,7 @@ def model():
     return made
 
 
+@pytest.mark.integration
 def test_kv_cache_gives_the_same_tokens_as_a_full_forward_pass(model):
     written = model.tokens.encode("abc")
     for token in generate_tokens(model, written, Sampling(20, temperature=0)):
@@ -25,6 +26,7 @@ def test_kv_cache_gives_the_same_tokens_as_a_full_forward_pass(model):
         written.append(token)
 
 
+@pytest.mark.integration
 def test_generation_may_exceed_the_context_length(model):
     prompt = model.tokens.encode("abcdefgh" * 20)
     found = list(generate_tokens(model, prompt, Sampling(70, seed=1)))
@@ -38,6 +40,7 @@ def test_long_prompts_are_seen_in_parts(model, monkeypatch):
     assert list(generate_tokens(model, prompt, Sampling(9, temperature=0))) == found
 
 
+@pytest.mark.integration
 def test_one_seed_gives_one_text(model):
     texts = [[each.text for each in generate_text(model, [97], Sampling(16, seed=seed))] for seed in (1, 1, 2)]
     assert texts[0] == texts[1] != texts[2]
@@ -65,6 +68,7 @@ def test_only_likely_tokens_are_chosen(model):
     assert list(generate_tokens(model, [97], narrow)) == list(generate_tokens(model, [97], Sampling(12, temperature=0)))
 
 
+@pytest.mark.integration
 def test_pretrained_generation_equals_transformers(tmp_path):
     folder = tiny(tmp_path, "llama")
     from quorate.tasks.language.pretrained import PretrainedModel

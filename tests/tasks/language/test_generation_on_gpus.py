@@ -42,6 +42,7 @@ def test_tokens_are_chosen_on_the_gpu(folder, monkeypatch):
     assert list(generate_tokens(model, PROMPT, sampling)) == sampled  # the emulation has the CPU's random numbers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("precision", "device"), [("bfloat16", "cpu"), ("float16", "cuda")])
 def test_lower_precision_gives_the_logits_of_autocast(precision, device, folder, monkeypatch):
     dtype = getattr(torch, precision)

@@ -20,6 +20,7 @@ RECIPE = {
 }
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_packing_does_not_change_the_loss_of_a_document(tmp_path, kind):
     model = PretrainedModel(str(tiny(tmp_path, kind)), 16, None).eval()
@@ -33,6 +34,7 @@ def test_packing_does_not_change_the_loss_of_a_document(tmp_path, kind):
     assert torch.allclose(together, torch.cat(alone), atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("a", ["trained", "frozen"])
 def test_only_adapters_are_trained_stored_and_exported(tmp_path, a):
     folder = tiny(tmp_path / "model")
@@ -79,6 +81,7 @@ def test_adapters_of_embeddings_are_exported_without_the_embeddings(tmp_path):
     assert {name.split(".")[-1] for name in names} == {"lora_embedding_A", "lora_embedding_B"}
 
 
+@pytest.mark.integration
 def test_layers_without_the_name_of_a_target_are_refused_with_the_names_that_fit(tmp_path):
     with pytest.raises(RecipeError) as error:
         PretrainedModel(str(tiny(tmp_path)), 16, Lora(targets=("q",)))

@@ -96,6 +96,7 @@ def compare_run(kind, lora, program, data, **engine):
     torch.testing.assert_close({name: loaded[name] for name in expected}, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "lora"), CASES)
 def test_a_divided_model_with_tied_embeddings_gets_the_parameters_of_a_plain_loop(kind, lora, tmp_path):
     folder = save_tiny(tmp_path / "model", kind, tie_word_embeddings=True)
@@ -110,6 +111,7 @@ def test_a_divided_model_with_tied_embeddings_gets_the_parameters_of_a_plain_loo
         torch.testing.assert_close(found, expected, rtol=0, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_a_run_stores_the_adapters_only_and_can_be_loaded(tmp_path):
     compare_run("llama", True, SHARDED, tmp_path)
 
@@ -123,6 +125,7 @@ if ALL_CASES:
         compare_run(kind, lora, program, tmp_path, workers=2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "program", "tables", "problem", "hint"),
     [

@@ -30,7 +30,7 @@ def test_any_range_is_decoded_into_a_buffer_with_the_bits_of_bitsandbytes():
         assert torch.equal(encoded.decode(begin, end, torch.empty(end - begin)), expected[begin:end])
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "quantize"), [("llama", "none"), ("llama", "nf4"), ("gpt2", "nf4")])
 def test_a_stored_run_computes_what_the_libraries_do_with_its_exported_adapters(tmp_path, kind, quantize):
     base = tiny(tmp_path / "base", kind)

@@ -1,3 +1,4 @@
+import pytest
 import torch
 from safetensors.torch import load_file, save_file
 from torch import nn
@@ -26,6 +27,7 @@ def task():
     return Task(Adapted, nn.functional.mse_loss, Data(x, x), Data(x, x))
 
 
+@pytest.mark.integration
 def test_the_frozen_model_is_not_stored_and_runs_that_hold_it_still_load(tmp_path):
     recipe = {
         "workers": 1,

@@ -160,6 +160,7 @@ def admit(server, client, data):
     return recipe_problem(Hello(protocol=PROTOCOL, configuration={}, facts=theirs), {}, ours)
 
 
+@pytest.mark.slow
 def test_a_site_needs_the_servers_model_in_a_folder_of_any_name(project):
     shutil.copytree(project / "base", project / "own")
     (project / "site.recipe").write_text(RECIPE.replace('"base"', '"own"'))

@@ -13,6 +13,7 @@ RECIPE = {
 }
 
 
+@pytest.mark.integration
 def test_a_pretrained_model_in_a_folder_learns_new_classes_of_texts(tmp_path):
     words = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "day"]
     (tmp_path / "vocab.txt").write_text("\n".join(words))
@@ -27,6 +28,7 @@ def test_a_pretrained_model_in_a_folder_learns_new_classes_of_texts(tmp_path):
     assert 0 <= run.result["accuracy"] <= 1
 
 
+@pytest.mark.integration
 def test_a_pretrained_model_in_a_folder_learns_new_classes_of_images(tmp_path):
     config = transformers.ResNetConfig(embedding_size=4, hidden_sizes=[4, 4], depths=[1, 1], layer_type="basic")
     transformers.ResNetModel(config).save_pretrained(tmp_path / "model")

@@ -15,11 +15,13 @@ def sizes_of(n, size, **settings):
     return [len(part) for part in by_size(Data(torch.zeros(n), torch.zeros(n)), size, Rand(0), **settings)]
 
 
+@pytest.mark.integration
 @given(parts=st.lists(st.integers(1, 20), min_size=1, max_size=6), times=st.integers(1, 5))
 def test_whole_proportions_are_met_exactly(parts, times):
     assert sizes_of(times * sum(parts), len(parts), sizes=tuple(parts)) == [times * part for part in parts]
 
 
+@pytest.mark.integration
 @given(n=st.integers(6, 100), sizes=st.tuples(*[st.floats(1e-300, 1e300)] * 6))
 def test_sizes_are_within_one_of_their_proportion_unless_a_worker_would_have_none(n, sizes):
     got = sizes_of(n, 6, sizes=sizes)

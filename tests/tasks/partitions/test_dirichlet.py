@@ -27,6 +27,7 @@ def test_a_small_alpha_gives_each_class_to_one_worker(alpha):
     assert (shares(alpha).amax(dim=0) > 0.98).all()
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("alpha", [0.05, 0.5, 3.0])
 def test_proportions_have_the_moments_of_the_distribution(alpha):
     chance, k = np.random.default_rng(0), 4

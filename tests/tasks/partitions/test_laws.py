@@ -41,6 +41,7 @@ def test_components_are_discovered():
     assert {"iid", "shards", "dirichlet", "by_size", "natural"} <= set(NAMES)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 @given(
     n=st.integers(1, 60),
@@ -62,6 +63,7 @@ def test_parts_are_sorted_disjoint_complete_and_not_empty_or_refused_with_a_hint
         assert_divides(parts, n, size)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", NAMES)
 @given(size=st.integers(1, 10), seed=st.integers(0, 2**62))
 @settings(deadline=None, max_examples=20)

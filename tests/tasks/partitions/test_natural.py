@@ -15,6 +15,7 @@ def keyed(key) -> Data:
     return Data(torch.zeros(len(key)), torch.zeros(len(key)), torch.tensor(key))
 
 
+@pytest.mark.integration
 @given(counts=st.lists(st.integers(1, 9), min_size=4, max_size=12), size=st.integers(1, 4), seed=st.integers(0, 10**6))
 def test_a_key_stays_whole_and_sizes_balance(counts, size, seed):
     key = torch.arange(len(counts)).repeat_interleave(torch.tensor(counts)) * 7 - 20

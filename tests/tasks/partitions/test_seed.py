@@ -17,6 +17,7 @@ def shards(of_run, **more):
     return [shard.tolist() for shard in recipe.training(4, None).shards]
 
 
+@pytest.mark.integration
 def test_runs_with_other_seeds_have_the_partition_of_its_seed():
     assert shards(1) != shards(2)
     assert shards(1, seed=5) == shards(2, seed=5) == shards(5)

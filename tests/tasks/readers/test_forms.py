@@ -195,6 +195,7 @@ def test_each_file_variant_reads_like_the_clean_file_or_names_the_cause(tmp_path
     check(reader, READERS[reader][1], tmp_path, form)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", [pytest.param(each, marks=pytest.mark.data(SAMPLES[each][0])) for each in SAMPLES])
 def test_real_data_in_all_forms(tmp_path, data_folder, reader):
     file, count = SAMPLES[reader]

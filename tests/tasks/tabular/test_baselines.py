@@ -27,6 +27,7 @@ def test_the_linear_baseline_is_a_line_in_the_original_numbers(tmp_path, monkeyp
     assert "trees" not in found
 
 
+@pytest.mark.integration
 def test_several_classes_share_the_trees_and_get_a_mean_auc(tmp_path, monkeypatch):
     monkeypatch.setattr(_baselines, "_MOST_TREES", 60)
     task = load(tmp_path, draw_patients(), target="ward", model="linear")
@@ -52,7 +53,7 @@ def test_baselines_need_pooled_rows_without_an_epsilon(tmp_path, more, engine, e
     assert _may_fit(SimpleNamespace(recipe=recipe, size=4, facts={"engine": engine})) == expected
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize(("power", "steps", "warns"), [(1, 1, True), (0.1, 150, False)])
 def test_the_summary_warns_only_if_the_linear_model_wins(tmp_path, monkeypatch, reports, power, steps, warns):
     monkeypatch.delenv("QUORATE_EXPERIMENTS")

@@ -10,7 +10,7 @@ from quorate.runs.run import simulate
 from tests.tasks.tabular.tables import build_recipe, draw_trips, load
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_onnx_predicts_from_raw_dates_and_skewed_numbers(tmp_path):
     trips = draw_trips()
     trips[3, "start"] = None

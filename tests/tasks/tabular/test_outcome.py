@@ -55,6 +55,7 @@ def test_sites_agree_on_the_weights_and_scales_of_a_simulation(tmp_path):
     assert found["features"][0]["scale"] == pytest.approx(simulated["features"][0]["scale"], rel=0.1)
 
 
+@pytest.mark.integration
 def test_predictions_and_measures_say_that_weighted_probabilities_are_no_risks(tmp_path):
     draw_patients().write_csv(tmp_path / "t.csv")
     validation = Validation(design="held_out", pooled=Performance())

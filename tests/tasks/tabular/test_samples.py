@@ -7,6 +7,7 @@ from quorate.tasks.tabular import samples
 from tests.tasks.tabular.tables import draw_patients, load
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "cells"),
     [

@@ -12,6 +12,7 @@ FRAME = draw_patients().with_columns(
 )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("rows", "expected"),
     [
@@ -33,6 +34,7 @@ def test_conditions_choose_the_rows_of_a_task_and_of_an_agreement(tmp_path, rows
     assert (list(columns), columns["mark"].values.to_list()) == (["mark", "ward", "seen", "sick"], wanted)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -60,6 +62,7 @@ def test_columns_that_are_no_predictors_may_be_invalid(tmp_path):
     assert load(tmp_path, frame, predictors=["ward", "mark"]).train.x.shape == (80, 5)
 
 
+@pytest.mark.integration
 def test_a_target_is_read_as_its_owner_means(tmp_path):
     frame = FRAME.with_columns(sick=pl.Series(["250.0", "401.9", "428.0", "250.0"] * 25))
     assert any("if they are the codes" in note for note in load(tmp_path, frame).notes)
@@ -72,6 +75,7 @@ def test_a_target_is_read_as_its_owner_means(tmp_path):
     assert load(tmp_path, FRAME.with_columns(sick=pl.int_range(100) % 4)).train.y.is_floating_point()
 
 
+@pytest.mark.integration
 def test_files_without_a_header_are_named_and_may_write_whole_numbers_differently(tmp_path):
     for name, end in (("a", ".0"), ("b", "")):
         lines = (f"{row % 3}{end},{row % 2}{end},{row % 5 * 100}{end},{row % 4}\n" for row in range(40))

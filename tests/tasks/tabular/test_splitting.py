@@ -21,6 +21,7 @@ from tests.tasks.tabular.tables import build_recipe, draw_patients, list_marks, 
 NATURAL = {"partition": {"name": "natural"}}
 
 
+@pytest.mark.integration
 def test_each_class_gets_its_share_and_the_split_follows_the_seed(tmp_path):
     tasks = [load(tmp_path, draw_patients(), {"seed": seed}) for seed in (0, 1)]
     assert [each.test.y.bincount().tolist() for each in tasks] == [[16, 4]] * 2
@@ -28,6 +29,7 @@ def test_each_class_gets_its_share_and_the_split_follows_the_seed(tmp_path):
     assert torch.equal(load(tmp_path, None, {"seed": 1}, split_seed=0).test.x, tasks[0].test.x)
 
 
+@pytest.mark.integration
 def test_proof_seed_does_not_change_the_data_split(tmp_path):
     draw_patients().write_csv(tmp_path / "t.csv")
     recipe = build_recipe(tmp_path, {"seed": 3})
@@ -47,6 +49,7 @@ def test_owners_that_are_too_small_are_split_together():
     assert Splitter(0, True).choose(np.arange(50) % 2, None, np.arange(50), 0.2, "test").sum() == 10
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("settings", [{"group": "patient"}, {"target": "age", "validation": 0.25}])
 def test_a_site_holds_out_the_rows_that_it_does_in_a_simulation(tmp_path, settings):
     sites = [draw_patients(rows, seed, visits=2) for seed, rows in enumerate((60, 80))]
@@ -78,6 +81,7 @@ def test_no_split_separates_a_group(tmp_path):
     assert sum(map(len, ids)) == len(set.union(*ids)) == 50
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", ["iid", "dirichlet", "shards", "by_size"])
 def test_a_partition_gives_all_rows_of_a_group_to_one_worker(tmp_path, name):
     frame = draw_patients(80, visits=4).sample(fraction=1.0, shuffle=True, seed=0)
@@ -112,6 +116,7 @@ def test_the_people_of_a_site_stay_together_even_if_their_column_is_withheld(tmp
         assert (task.records.train.count_people(), task.records.test.count_people()) == (20, 5)
 
 
+@pytest.mark.integration
 def test_test_files_lose_known_groups_and_keep_the_numbers_of_owners(tmp_path):
     known, new = draw_patients(), draw_patients(seed=1).filter(pl.col("ward") == "west")
     pl.concat([known.filter(pl.col("ward") == "west")[:3], new]).write_csv(tmp_path / "test.csv")
@@ -129,6 +134,7 @@ def test_a_site_holds_out_rows_once(tmp_path):
     assert (len(kept), len(held), len(task.test)) == (70, 0, 30)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(("settings", "rows"), [({}, 30), ({"test": 0.2}, 20), ({"test": 0.1}, 10)])
 def test_held_out_sets_the_test_share_only_if_the_recipe_states_none(tmp_path, settings, rows):
     draw_patients().write_csv(tmp_path / "t.csv")

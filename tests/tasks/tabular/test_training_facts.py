@@ -20,6 +20,7 @@ def draw_sales():
     return pl.DataFrame({"day": days, "rain": random.lognormal(size=len(days)).round(2), "sales": sales})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("more", "expected"),
     [
@@ -40,11 +41,13 @@ def test_folds_warn_of_copied_holidays(tmp_path):
     assert "`holidays`" in "".join(list_warnings(load(tmp_path, more=FOLDS, target="sales", **settled)))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("more", [{}, ADAM | FEDERATED, {"optimizer": {"name": "adam", "lr": 0.1}}])
 def test_sgd_federations_and_long_steps_get_no_gain(tmp_path, more):
     assert "init_gain" not in load(tmp_path, draw_patients(), more).settled
 
 
+@pytest.mark.integration
 def test_a_gain_is_stored_and_starts_from_a_constant(tmp_path):
     task = load(tmp_path, draw_patients(), ADAM)
     assert task.settled["init_gain"] > 1

@@ -9,6 +9,7 @@ SICK, NOISE = pl.col("sick") == "yes", pl.Series(np.random.default_rng(1).random
 VISITS = pl.int_range(200) // 4
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("leak", "target", "reason"),
     [
@@ -25,7 +26,7 @@ def test_a_predictor_that_gives_the_outcome_away_is_named(tmp_path, leak, target
     assert reason in warning
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_strong_predictors_of_real_tables_are_no_leaks(tmp_path):
     from sklearn import datasets
 
@@ -35,6 +36,7 @@ def test_strong_predictors_of_real_tables_are_no_leaks(tmp_path):
             assert not list_warnings(load(tmp_path, pl.DataFrame(x).with_columns(sick=y), {"seed": seed}))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "values", "warns"),
     [
@@ -53,6 +55,7 @@ def test_ids_that_repeat_are_named_unless_they_are_the_group(tmp_path, name, val
     assert not list_warnings(load(tmp_path, group=name))
 
 
+@pytest.mark.integration
 def test_owners_that_are_people_get_a_warning(tmp_path):
     frame = draw_patients(200, visits=4)
     (warning,) = list_warnings(load(tmp_path, frame, owner="patient"))

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,6 +10,7 @@ from quorate.tasks.vertical.binned import BinnedColumns, select_input_rows
 CELLS = st.tuples(st.integers(-1, 4), st.floats(0, 1, width=32))
 
 
+@pytest.mark.integration
 @settings(max_examples=30, deadline=None)
 @given(st.lists(CELLS, min_size=1, max_size=8), st.booleans())
 def test_binned_columns_expand_to_the_expected_dense_matrix(cells, filled):

@@ -20,6 +20,7 @@ def columns(cells, bins=4, *, is_text=False):
     return encode_cells(PATH, "age", range(2, len(cells) + 2), cells, bins, is_text)
 
 
+@pytest.mark.integration
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.floats(-1e6, 1e6, width=32), min_size=2, max_size=20), st.integers(1, 8))
 def test_larger_numbers_have_larger_entries(values, bins):

@@ -31,6 +31,7 @@ def require_equal_in_parts(made, samples=losses.SAMPLES, parts=5):
     torch.testing.assert_close(divided[1], whole[1])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", losses.LOSSES)
 def test_only_losses_that_are_no_mean_over_the_samples_are_weighted(name):
     made = training(losses.task(name))

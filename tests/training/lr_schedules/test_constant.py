@@ -18,6 +18,7 @@ def test_constant_factor_is_always_one():
     assert constant(0, 1) == constant(10**6, 10**4) == 1
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", [synchronous_sgd, local_sgd, diloco, gossip])
 def test_is_the_default_of_programs_and_another_schedule_changes_the_result(program):
     def ends(**settings):
@@ -28,6 +29,7 @@ def test_is_the_default_of_programs_and_another_schedule_changes_the_result(prog
     assert not torch.equal(ends(), ends(learning_rate=lambda step, size: steps(step, size, at=[4])))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("program", [synchronous_sgd, local_sgd, gossip])
 def test_half_the_factor_is_half_the_learning_rate(program):
     def ends(lr, factor):

@@ -41,6 +41,7 @@ def nested():
 UNITS = Units({"a": lambda: nn.Linear(6, 8), "b": nn.ReLU, "c": lambda: nn.Linear(8, 3)})
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("build", [nested, Residual, UNITS])
 def test_any_cut_gives_the_bits_of_the_whole_model(build):
     model, x = build().eval(), torch.randn(5, 6)

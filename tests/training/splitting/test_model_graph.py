@@ -23,6 +23,7 @@ from tests.tiny import randn
 from tests.training.splitting.residual_model import pictures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stages", "schedule"), [(2, zbv), (3, gpipe), (4, gpipe), (3, partial(zero_bubble, parts=1))])
 def test_a_residual_network_in_stages_has_the_bits_of_one_worker(stages, schedule):
     assert same(staged(pictures(), stages, schedule=schedule), whole(pictures()))
@@ -42,6 +43,7 @@ class Tied(nn.Module):
         return self.head(self.hidden(self.tokens(x).mean(1)).relu())
 
 
+@pytest.mark.integration
 def test_a_pretrained_model_in_stages_keeps_its_tied_weights():
     data = Data(torch.arange(96).view(48, 2) % 5, torch.arange(48) % 5)
     task = Task(Tied, functional.cross_entropy, data, data)
@@ -75,6 +77,7 @@ def after_all(model, x):
     return list(graph.graphs), x
 
 
+@pytest.mark.integration
 @given(sources=connections())
 @settings(max_examples=15)
 def test_units_in_their_order_compute_what_the_model_does(sources):

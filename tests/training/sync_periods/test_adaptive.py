@@ -35,6 +35,7 @@ def slow_adpsgd(variances, rates, steps, *, initial=4, sampling=0.25, low=0.7, h
     return syncs
 
 
+@pytest.mark.integration
 @given(seed=st.integers(0, 10**6), initial=st.integers(1, 6), sampling=st.sampled_from([0.0, 0.25, 1.0]))
 @settings(deadline=None)
 def test_agrees_with_the_definition(seed, initial, sampling):

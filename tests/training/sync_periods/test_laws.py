@@ -59,6 +59,7 @@ def test_a_fixed_period_is_a_pure_function(period):
         assert stateful(period).init() == {}
 
 
+@pytest.mark.slow
 @every_period
 @given(told=st.lists(measured, max_size=12))
 @settings(deadline=None, max_examples=30)
@@ -81,6 +82,7 @@ def test_any_statistics_lead_to_another_synchronisation_and_a_state_of_scalars(p
         state = saved
 
 
+@pytest.mark.slow
 @every_period
 @pytest.mark.parametrize("step", [1, 3, 5])
 def test_a_run_that_goes_on_from_any_step_ends_with_the_same_bits(period, step):
@@ -91,6 +93,7 @@ def test_a_run_that_goes_on_from_any_step_ends_with_the_same_bits(period, step):
     assert_same(simulate(bound("local_sgd", training(size=3, unequal=True), **settings), 3, recorder=rest), ends)
 
 
+@pytest.mark.integration
 @every_period
 @pytest.mark.usefixtures("shared_tensors")
 def test_aliasing_checks_do_not_change_the_result(period):

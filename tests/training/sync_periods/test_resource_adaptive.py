@@ -33,6 +33,7 @@ positive = st.floats(0.01, 10)
 cost = st.tuples(st.floats(0, 2), st.floats(0, 50), st.floats(1, 1e4))
 
 
+@pytest.mark.integration
 @given(
     costs=st.lists(cost, min_size=1, max_size=2),
     eta=st.floats(1e-3, 0.5),
@@ -80,6 +81,7 @@ def test_period_grows_at_most_tenfold():
     assert periods(ResourceAdaptive(seconds=1e4, longest=70), divergence=0.0)[0][:3] == [10, 70, 70]
 
 
+@pytest.mark.integration
 @given(seconds=st.floats(0.5, 100), size=st.floats(1e3, 1e5), sync=st.floats(0, 3))
 @settings(deadline=None)
 def test_stays_within_the_budget_if_costs_are_constant(seconds, size, sync):
@@ -99,6 +101,7 @@ def test_estimates_are_averaged_over_synchronisations():
     assert when.metrics(when.next(state, statistics(2, divergence=8.0)))["divergence"] == 5
 
 
+@pytest.mark.integration
 def test_the_program_ends_when_the_budget_is_spent():
     """With steps of 1 second and synchronisations of 0.4 seconds: the last round fits into the budget."""
     cluster = Cluster(seconds_per_sample=0.25, uplink=inf, downlink=inf, latency=0.1)

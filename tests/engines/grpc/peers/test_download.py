@@ -5,6 +5,7 @@ import tempfile
 import time
 from pathlib import Path
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ class Clients:
         await asyncio.wait_for(self.download.run(), 20)
 
 
+@pytest.mark.integration
 @settings(max_examples=15)
 @given(
     behaviours=st.lists(st.sampled_from(BEHAVIOURS), min_size=4, max_size=4),
@@ -78,6 +80,7 @@ def test_a_client_that_fails_is_not_asked_again(tmp_path):
     assert (clients.partial.missing, clients.asked, clients.suspended) == (set(), [], {0, 1})
 
 
+@pytest.mark.integration
 def test_a_client_without_a_chunk_is_waited_for_while_the_server_still_sends(tmp_path):
     clients = Clients(["never ready"], tmp_path)
 

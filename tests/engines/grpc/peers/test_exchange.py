@@ -42,6 +42,7 @@ def exchanging(clients: int, rounds: int, peers: str = "true"):
     )
 
 
+@pytest.mark.slow
 def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path, monkeypatch):
     # Rounds don't wait for the check of the clients' ports, which takes several rounds on a busy machine.
     monkeypatch.setattr(directory, "is_reachable", AsyncMock(return_value=True))
@@ -60,6 +61,7 @@ def test_the_server_sends_less_than_half_of_what_its_clients_receive(tmp_path, m
     run(main)
 
 
+@pytest.mark.slow
 def test_wrong_chunks_are_never_used_and_the_server_learns_who_sends_them(tmp_path, monkeypatch):
     async def result(folder: Path, peers: str) -> tuple[str, list[str]]:
         folder.mkdir()
@@ -76,6 +78,7 @@ def test_wrong_chunks_are_never_used_and_the_server_learns_who_sends_them(tmp_pa
     assert run(lambda: result(tmp_path / "without", "false"))[0] == parameters
 
 
+@pytest.mark.slow
 def test_clients_of_earlier_versions_take_part(tmp_path):
     async def main() -> None:
         async with lab(tmp_path, exchanging(3, 2), create_identities(tmp_path, 3)) as it:
@@ -94,6 +97,7 @@ def test_clients_of_earlier_versions_take_part(tmp_path):
     run(main)
 
 
+@pytest.mark.integration
 def test_revoked_certificates_are_pushed_to_connected_clients(tmp_path):
     identities = create_identities(tmp_path, 3)
 

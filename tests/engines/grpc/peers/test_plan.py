@@ -2,6 +2,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -10,6 +11,7 @@ from quorate.engines.grpc.peers.plan import GROUP, plan
 CHUNKS = [f"{number:x}" for number in range(12)]
 
 
+@pytest.mark.integration
 @given(
     has=st.lists(st.sets(st.sampled_from(CHUNKS)), min_size=1, max_size=80),
     asked=st.sets(st.integers(0, 79)),

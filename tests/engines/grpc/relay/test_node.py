@@ -16,6 +16,7 @@ from tests.tiny import classes, randn, simulate, training
 REPEATABLE = ("synchronous_sgd", "local_sgd", "gossip", "diloco")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("name", REPEATABLE)
 def test_a_program_gives_the_bits_of_the_simulator(name):
     assert name in NAMES
@@ -23,6 +24,7 @@ def test_a_program_gives_the_bits_of_the_simulator(name):
     assert_same(run(lambda node: bound(name, made[node.rank])(node), 3), simulate(bound(name, made[0]), 3))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
 def test_split_learning_gives_the_bits_of_the_simulator(parallel, last):
@@ -36,6 +38,7 @@ def test_split_learning_gives_the_bits_of_the_simulator(parallel, last):
     assert_same(run(program, 4), simulate(program, 4))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("entries", [1, 7, 3000])
 def test_sums_have_the_bits_of_the_simulator_even_if_they_overlap(size, entries):
@@ -89,6 +92,7 @@ def test_ranks_that_do_not_exist_and_tensors_of_another_shape_are_refused():
         run(unlike, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "dimensions"), [(4, (ROWS, COLUMNS)), (5, (THREE_OF_FIVE,))])
 def test_members_of_groups_get_the_bits_of_a_simulation_of_their_group_alone(size, dimensions):
     for found, expected in zip(run(in_groups(*dimensions), size), alone(size, *dimensions), strict=True):

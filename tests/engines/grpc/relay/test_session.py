@@ -25,6 +25,7 @@ class Line:
                 receiver.acknowledge(header.received)
 
 
+@pytest.mark.integration
 @given(st.lists(st.tuples(st.sampled_from(["send", "move", "fail"]), st.integers(1, 60)), max_size=60))
 def test_all_messages_arrive_once_and_in_order_whenever_the_stream_fails(acts):
     here, there, sent, received = Session(), Session(), [], []

@@ -22,6 +22,7 @@ def check(x: torch.Tensor, threshold: float) -> int:
     return len(indices)
 
 
+@pytest.mark.integration
 @given(
     d=lengths,
     seed=st.integers(0, 99),
@@ -34,6 +35,7 @@ def test_the_result_is_that_of_the_definition(d, seed, dtype, offset, threshold)
     check(drawn(d, seed, dtype, offset), threshold)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("crowd", [above._ROOM - 1, above._ROOM, above._ROOM + 1, above._TILE])
 def test_sparse_dense_and_empty_tiles_are_counted_correctly(crowd):
     """Few in the first tile, a crowd in the second, none in the third, one in the last, which is short."""

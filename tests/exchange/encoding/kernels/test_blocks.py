@@ -12,6 +12,7 @@ from tests.exchange.encoding.kernels.devices import DEVICE, drawn, dtypes, kerne
 blocks = kernel("blocks")
 
 
+@pytest.mark.integration
 @given(
     d=lengths,
     seed=st.integers(0, 99),

@@ -41,6 +41,7 @@ def encode_plainly(codec, fused, change):
     return [(head, *side) for head, side, _ in encoded]
 
 
+@pytest.mark.slow
 @given(codec=codecs, lengths=divisions, seed=st.integers(0, 99), exponent=st.integers(-100, 100))
 @settings(max_examples=30)
 def test_a_change_has_the_codecs_message(codec, lengths, seed, exponent):
@@ -51,6 +52,7 @@ def test_a_change_has_the_codecs_message(codec, lengths, seed, exponent):
     torch.testing.assert_close(found, encode_plainly(codec, fused, local - average), rtol=tolerance, atol=0)
 
 
+@pytest.mark.slow
 @given(codec=codecs, lengths=divisions, seed=st.integers(0, 99), own=st.sampled_from([None, 0, 1, 2]))
 @settings(max_examples=30)
 def test_a_merge_adds_the_mean_to_both_models_and_takes_the_own_change_off(codec, lengths, seed, own):

@@ -38,15 +38,18 @@ def launches(tmp_path_factory):
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+@pytest.mark.integration
 def test_every_kernel_compiles(launches):
     assert {each["kernel"] for each in launches} == KERNELS
     assert all(each["bytes"] > 1000 for each in launches)
 
 
+@pytest.mark.integration
 def test_passes_over_updates_move_16_bytes_at_a_time_whatever_their_length(launches):
     assert [each for each in launches if each["kernel"] not in SCATTERED and not each["wide"]] == []
 
 
+@pytest.mark.integration
 def test_quantisers_round_products_before_they_add_them(launches):
     exact = [each for each in launches if each["kernel"].startswith(("int8", "_packed", "signs"))]
     assert exact

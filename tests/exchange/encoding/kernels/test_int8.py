@@ -23,6 +23,7 @@ def encoded(x: torch.Tensor, block: int, *, take: bool):
     return codes, numbers
 
 
+@pytest.mark.integration
 @given(d=lengths, seed=st.integers(0, 99), block=blocks, exponent=st.integers(-130, 120), take=st.booleans())
 @settings(max_examples=30)
 def test_encoding_gives_the_bits_of_the_codec(d, seed, block, exponent, take):
@@ -36,6 +37,7 @@ def test_encoding_gives_the_bits_of_the_codec(d, seed, block, exponent, take):
     assert (frame_of(left) == 77).all()
 
 
+@pytest.mark.integration
 @given(d=lengths, seed=st.integers(0, 99), block=blocks, share=st.sampled_from([None, 1.0, 0.25, 1 / 3]))
 @settings(max_examples=30)
 def test_decoding_gives_the_values_of_the_codec(d, seed, block, share):

@@ -45,6 +45,7 @@ def messages(codec, device: str):
     return [tensor.cpu() for tensor in [*everything, *flatten(state).values()]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("codec", [*SPARSIFIERS, BlockTopK(64), *QUANTISERS], ids=str)
 @pytest.mark.parametrize("feedback", [False, True], ids=["alone", "error_feedback"])
 def test_codecs_give_the_same_messages_with_and_without_kernels(monkeypatch, codec, feedback):

@@ -22,6 +22,7 @@ def require_bits_of_codec(codec, x, take):
     assert all((frame_of(each.flatten()) == 77).all() for each in (codes, numbers, left))
 
 
+@pytest.mark.integration
 @given(codec=codecs, d=lengths, seed=st.integers(0, 99), exponent=st.integers(-130, 120), take=st.booleans())
 @settings(max_examples=40)
 def test_encoding_gives_the_bits_of_the_codec(codec, d, seed, exponent, take):
@@ -34,6 +35,7 @@ def test_extremes_and_halves_do_too(codec, value):
     require_bits_of_codec(codec, value * torch.tensor([1, -1, 0, 0.5, 0.25, -0.25, 2.5 / 7], device=DEVICE), False)
 
 
+@pytest.mark.integration
 @given(codec=codecs, d=lengths, seed=st.integers(0, 99), share=st.sampled_from([None, 1.0, 1 / 3]))
 @settings(max_examples=40)
 def test_decoding_gives_the_values_of_the_codec(codec, d, seed, share):

@@ -24,6 +24,7 @@ def encoded(codec, x: torch.Tensor, *, take: bool):
     return codes, numbers
 
 
+@pytest.mark.integration
 @given(codec=codecs, d=lengths, seed=st.integers(0, 99), exponent=st.integers(-100, 100), take=st.booleans())
 @settings(max_examples=40)
 def test_encoding_gives_the_message_of_the_codec(codec, d, seed, exponent, take):
@@ -39,6 +40,7 @@ def test_encoding_gives_the_message_of_the_codec(codec, d, seed, exponent, take)
     assert (frame_of(left) == 77).all()
 
 
+@pytest.mark.slow
 @given(codec=codecs, d=lengths, seed=st.integers(0, 99), share=st.sampled_from([None, 1.0, 0.25, 1 / 3]))
 @settings(max_examples=40)
 def test_decoding_gives_the_values_of_the_codec(codec, d, seed, share):
@@ -56,6 +58,7 @@ def test_decoding_gives_the_values_of_the_codec(codec, d, seed, share):
     assert (frame_of(total) == 77).all()
 
 
+@pytest.mark.integration
 @pytest.mark.filterwarnings("ignore:overflow encountered in reduce:RuntimeWarning")  # by the interpreter
 @pytest.mark.parametrize("codec", [Sign(8), OneBit(8)], ids=str)
 def test_extremes_are_decoded_to_finite_numbers(codec):

@@ -10,6 +10,7 @@ from tests.exchange.encoding.kernels.devices import DEVICE, drawn, dtypes, kerne
 sums = kernel("sums")
 
 
+@pytest.mark.integration
 @given(d=lengths, seed=st.integers(0, 99), dtype=dtypes, offset=st.integers(0, 9))
 @settings(max_examples=20)
 def test_sums_are_those_of_double_precision(d, seed, dtype, offset):
@@ -23,6 +24,7 @@ def test_sums_are_those_of_double_precision(d, seed, dtype, offset):
     assert top == float(wide.abs().max())
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("programs", [1, 2, 5])
 def test_every_entry_counts_once_however_many_programs_there_are(monkeypatch, programs):
     monkeypatch.setattr(sums, "_PROGRAMS", programs)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -9,6 +10,7 @@ from tests.exchange.encoding.kernels.devices import drawn, dtypes, frame_of, fra
 take = kernel("take")
 
 
+@pytest.mark.integration
 @given(d=lengths, seed=st.integers(0, 99), dtype=dtypes, offset=st.integers(0, 9), every=st.sampled_from([1, 3, 99]))
 @settings(max_examples=20)
 def test_taken_and_remaining_entries_make_up_the_vector(d, seed, dtype, offset, every):

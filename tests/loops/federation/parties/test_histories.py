@@ -172,6 +172,7 @@ def list_seeds():
     return [*range(4), *(pytest.param(each, marks=pytest.mark.integration) for each in slow)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", list_seeds())
 def test_all_parties_end_with_one_model_and_right_metrics(seed, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)

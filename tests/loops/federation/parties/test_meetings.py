@@ -47,6 +47,7 @@ def find_error(weights, parties):
     return float((weights - mean).norm() / mean.norm())
 
 
+@pytest.mark.slow
 def test_totals_return_while_later_parts_of_the_gradients_leave(world):
     machines = [world.start(pull, party, rate=RATE, steps=50) for party in range(3)]
     world.heard = deque()
@@ -59,12 +60,14 @@ def test_totals_return_while_later_parts_of_the_gradients_leave(world):
     assert find_error(weights[-1], range(3)) < 0.15
 
 
+@pytest.mark.integration
 def test_equal_shared_gradients_are_not_taken_for_equal_batches(world):
     machines = [world.start(pull, party, steps=12) for party in range(3)]
     world.run()
     assert not any(getattr(packet.header, "same_batch", False) for each in machines for packet in each.received)
 
 
+@pytest.mark.slow
 def test_the_rounds_that_bring_the_server_up_to_date_take_little_of_a_slow_link(world):
     for party in range(3):
         world.start(pull, party, rate=RATE, steps=80)
@@ -73,6 +76,7 @@ def test_the_rounds_that_bring_the_server_up_to_date_take_little_of_a_slow_link(
     assert second.step - first.step > 30
 
 
+@pytest.mark.slow
 def test_a_step_has_no_update_if_a_party_leaves_between_its_parts(world):
     machines = [world.start(pull, party, rate=RATE, steps=60) for party in range(3)]
 
@@ -92,6 +96,7 @@ def test_a_step_has_no_update_if_a_party_leaves_between_its_parts(world):
     assert find_error(first[-1], range(2)) < 0.15
 
 
+@pytest.mark.slow
 def test_a_party_that_has_missed_totals_adds_no_term_before_the_roll_is_called_again(world):
     for party in range(2):
         world.start(pull, party, steps=80, timeout=20)

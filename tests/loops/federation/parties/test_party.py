@@ -30,6 +30,7 @@ def validate(run):
     run.results.append((quorate.pool_metrics(loss=loss, samples=len(run.x))["loss"], run.model.weight.detach().clone()))
 
 
+@pytest.mark.promise
 @MASKS
 def test_parties_of_different_sizes_find_the_least_squares_of_their_pooled_rows(world, masks):
     start(world, secure_aggregation=masks)
@@ -40,6 +41,7 @@ def test_parties_of_different_sizes_find_the_least_squares_of_their_pooled_rows(
     assert [each.schedule.last_epoch for each in runs] == [each.total for each in runs]
 
 
+@pytest.mark.slow
 def test_the_run_says_once_that_it_takes_more_batches_than_the_pooled_script(world):
     machines = start(world)
     world.run()
@@ -56,6 +58,7 @@ def test_the_announced_upload_has_16_bits_for_each_parameter_with_masks(masks, s
     assert describe_sharing(setup).endswith(f"upload of about {size}")
 
 
+@pytest.mark.integration
 def test_the_last_line_compares_with_the_pooled_data_and_spares_no_party(world):
     machines = start(world, epochs=1)
     world.run()
@@ -65,12 +68,14 @@ def test_the_last_line_compares_with_the_pooled_data_and_spares_no_party(world):
     assert "about as fast" not in line
 
 
+@pytest.mark.slow
 def test_equal_weighting_minimises_the_mean_of_the_parties_losses(world):
     start(world, weighting="equal")
     weight = world.run()[0].weight
     assert solve(SIZES, weighting="equal")(weight) < 1.02 < 1.1 < solve(SIZES)(weight)
 
 
+@pytest.mark.integration
 @MASKS
 def test_fedavg_weights_each_party_by_its_rows(world, masks):
     def pull(machine, federation, rows):
@@ -89,6 +94,7 @@ def test_fedavg_weights_each_party_by_its_rows(world, masks):
     assert world.run() == pytest.approx([1 + (SIZES[1] + 2 * SIZES[2]) / sum(SIZES)] * 3, rel=0.01)
 
 
+@pytest.mark.promise
 def test_with_masks_the_server_gets_no_size_and_no_metric(world):
     world.heard = deque()
     start(world, secure_aggregation=True, epochs=2, after_epoch=validate)
@@ -100,6 +106,7 @@ def test_with_masks_the_server_gets_no_size_and_no_metric(world):
     assert len({(each.step, each.schedule.rates) for each in updates}) == len({each.step for each in updates})
 
 
+@pytest.mark.promise
 @MASKS
 def test_a_validation_is_weighted_by_rows_and_its_model_is_the_one_that_the_server_keeps(world, masks):
     start(world, secure_aggregation=masks, epochs=3, after_epoch=validate)
@@ -113,6 +120,7 @@ def test_a_validation_is_weighted_by_rows_and_its_model_is_the_one_that_the_serv
         assert all(each.results[epoch][1][0].equal(model[PARAMETERS]) for each in runs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("steps", [None, 168])
 def test_one_party_that_stops_after_a_validation_ends_the_run(world, steps):
     stop = lambda run: validate(run) or len(run.results) == 2  # noqa: E731
@@ -125,6 +133,7 @@ def test_one_party_that_stops_after_a_validation_ends_the_run(world, steps):
     assert all(each.weight.equal(runs[0].weight) for each in runs)
 
 
+@pytest.mark.slow
 def test_parties_with_equal_data_go_on_with_local_steps(world):
     sizes = (640,) * 4
     start(world, sizes, spread=0.0, epochs=2, after_epoch=validate)
@@ -136,6 +145,7 @@ def test_parties_with_equal_data_go_on_with_local_steps(world):
     assert runs[0].results[0][1][0].equal(world.validations[0][1][1][PARAMETERS])
 
 
+@pytest.mark.slow
 def test_parties_of_equal_sizes_with_different_data_keep_sharing(world):
     start(world, (160,) * 3)
     runs = world.run()
@@ -144,6 +154,7 @@ def test_parties_of_equal_sizes_with_different_data_keep_sharing(world):
     assert runs[0].schedule.last_epoch == runs[0].total
 
 
+@pytest.mark.integration
 def test_a_short_loop_without_split_work_does_not_end_the_others(world):
     start(world, split=False)
     runs = world.run()
@@ -151,6 +162,7 @@ def test_a_short_loop_without_split_work_does_not_end_the_others(world):
     assert all(each.weight.equal(runs[0].weight) for each in runs)
 
 
+@pytest.mark.integration
 def test_a_masked_run_that_finished_parties_leave_without_a_quorum_ends_with_its_model(world):
     machines = start(world, split=False, secure_aggregation=True)
     runs = world.run()
@@ -159,6 +171,7 @@ def test_a_masked_run_that_finished_parties_leave_without_a_quorum_ends_with_its
     assert any("the loops of 1 of its 3 workers have ended" in each for each in machines[0].lines)
 
 
+@pytest.mark.slow
 def test_a_run_names_the_party_that_it_waits_for_and_ends_after_the_timeout(world):
     machines = start(world, secure_aggregation=True, timeout=100)
     world.at(5.0, machines[1].kill)
@@ -168,6 +181,7 @@ def test_a_run_names_the_party_that_it_waits_for_and_ends_after_the_timeout(worl
     assert runs[0].weight.equal(runs[1].weight)
 
 
+@pytest.mark.slow
 def test_the_others_say_that_they_wait_for_a_party_that_hangs(world):
     machines = [world.start(train, party, rows=rows, workers=3) for party, rows in enumerate(SIZES[:2])]
     hang = lambda run: run.made == 20 and world.current.sleep(60)  # noqa: E731
@@ -177,6 +191,7 @@ def test_the_others_say_that_they_wait_for_a_party_that_hangs(world):
     assert solve(SIZES)(runs[0].weight) < 1.02
 
 
+@pytest.mark.promise
 @MASKS
 def test_a_restarted_party_catches_up_and_gets_the_pooled_model(world, masks):
     machines = start(world, secure_aggregation=masks)
@@ -188,6 +203,7 @@ def test_a_restarted_party_catches_up_and_gets_the_pooled_model(world, masks):
     assert solve(SIZES)(runs[-1].weight) < 1.03
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize("returns", [9.0, 41.1, 43.6])
 def test_a_restarted_party_gets_the_same_results_of_all_validations_as_the_others(world, masks, returns):
@@ -202,6 +218,7 @@ def test_a_restarted_party_gets_the_same_results_of_all_validations_as_the_other
     assert world.validations[-1][0].parties == 4
 
 
+@pytest.mark.slow
 def test_a_party_that_has_not_got_the_others_results_does_not_end_the_run(world):
     machines = start(world, after_epoch=validate, epochs=12)
     world.list_validations = list
@@ -211,6 +228,7 @@ def test_a_party_that_has_not_got_the_others_results_does_not_end_the_run(world)
     assert len(world.run()[0].results) == 12
 
 
+@pytest.mark.slow
 def test_the_parties_learn_that_steps_and_validations_lack_one_of_them(world):
     machines = start(world, after_epoch=validate)
     world.at(3.0, machines[0].kill)
@@ -221,6 +239,7 @@ def test_the_parties_learn_that_steps_and_validations_lack_one_of_them(world):
     assert any("gradients of only 2 of the 3 parties" in each for each in texts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeps_folder", [True, False])
 def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(world, keeps_folder):
     machines = start(world, secure_aggregation=True)
@@ -233,6 +252,7 @@ def test_a_new_server_and_a_later_newcomer_learn_the_sizes_from_the_parties(worl
     assert solve(SIZES)(runs[0].weight) < 1.03
 
 
+@pytest.mark.slow
 @MASKS
 @pytest.mark.parametrize("value", [float("nan"), 1e6])
 def test_a_party_whose_weights_break_does_not_harm_the_others(world, masks, value):
@@ -244,12 +264,14 @@ def test_a_party_whose_weights_break_does_not_harm_the_others(world, masks, valu
     assert world.list_faults() == [0]
 
 
+@pytest.mark.integration
 def test_steps_that_follow_from_equally_long_loaders_are_refused(world):
     start(world, (64,) * 3, steps=24)
     with pytest.raises(QuorateError, match="an epoch over all parties' data has 12 batches"):
         world.run()
 
 
+@pytest.mark.integration
 def test_steps_that_follow_from_unequal_loaders_are_refused(world):
     for party, rows in enumerate(SIZES):
         world.start(train, party, rows=rows, workers=3, steps=6 * rows // BATCH)

@@ -61,6 +61,7 @@ def test_a_round_needs_as_many_replies_as_secure_aggregation():
 SLOW = '[[cluster.node]]\nranks = [1]\nuplink = "{} B/s"'
 
 
+@pytest.mark.integration
 def test_clients_that_miss_each_deadline_are_forecast():
     def said(program, bytes_per_second, privacy=""):
         chosen = recipe(program, privacy, SLOW.format(bytes_per_second))
@@ -82,6 +83,7 @@ def test_who_can_read_names_the_measures_of_each_client():
     assert "how well" not in readers(recipe(privacy=f"{SECURE}\n[comparison]\nclients = 0"), 3)["server"]
 
 
+@pytest.mark.slow
 def test_lora_averaging_and_sequence_level_privacy_get_warnings(tmp_path):
     """A mean of both factors of adapters is not exact, and DP-SGD protects sequences, not texts."""
     (tmp_path / "a.csv").write_text("text\n" + "abcdefgh\n" * 40)

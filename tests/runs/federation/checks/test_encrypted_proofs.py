@@ -17,6 +17,7 @@ def load(**changes):
     return recipe, partitioned_training(recipe, None, recipe.workers)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "why"),
     [

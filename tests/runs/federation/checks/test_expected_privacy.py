@@ -61,6 +61,7 @@ def test_what_the_ledger_has_spent_before_counts(tmp_path):
         )
 
 
+@pytest.mark.slow
 def test_correlated_noise_and_noise_on_examples_have_an_upper_bound():
     assert expected_epsilon(recipe(noise="tree")) > expected_epsilon(recipe(noise="local"))
     chosen = recipe(noise_multiplier=0.0, example_clip_norm=1.0, example_noise_multiplier=1.0)

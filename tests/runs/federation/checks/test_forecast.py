@@ -12,6 +12,7 @@ from quorate.runs.federation.checks.forecast import forecast_federation
 from quorate.runs.recipe.recipe import resolve
 
 
+@pytest.mark.slow
 def test_whether_examples_can_afford_a_run_is_known_without_dp_sgd(monkeypatch):
     def forecast(limit):
         privacy = {"example_clip_norm": 1.0, "example_noise_multiplier": 0.5, "max_epsilon": limit}

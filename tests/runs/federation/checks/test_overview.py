@@ -39,6 +39,7 @@ def test_check_puts_the_forecast_before_the_settings_and_loses_no_line(tmp_path)
     assert set(lines) <= set(shown)
 
 
+@pytest.mark.integration
 def test_recipes_that_the_sentences_would_misdescribe_have_no_overview(tmp_path):
     for recipe in (load(RECIPES / "first_run.toml"), load_federation(tmp_path, 'algorithm = {name = "local_only"}')):
         assert describe_start(recipe, is_simulated=True) == []

@@ -74,6 +74,7 @@ def test_a_small_epsilon_with_a_large_delta_is_not_called_strong():
     )
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("in_memory", [True, False])
 def test_identical_samples_are_warned_of(in_memory):
     x, y = (torch.cat([each, each[:1], each[:1]]) for each in (X, Y))

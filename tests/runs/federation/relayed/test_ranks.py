@@ -75,6 +75,7 @@ def test_a_rank_has_the_batches_of_the_simulation_though_it_knows_no_other_s_dat
     assert [many.batch(rank, 7, 32).size for rank in range(3)] == [32, 1, 0]
 
 
+@pytest.mark.integration
 def test_all_settings_of_a_program_must_agree_and_its_timeouts_may_differ():
     one, other = recipe(), recipe(tables="[federation]\nabsence = 5.0")
     assert fingerprints(one) == fingerprints(other)

@@ -60,6 +60,7 @@ def same(real, simulated):
     return all(real[name] == simulated[name] for name in ("parameters_sha256", "bytes", "accuracy", "loss", "steps"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("parallel", [False, True])
 @pytest.mark.parametrize("last", [0, 1])
 def test_split_learning_equals_the_simulation_bitwise_though_clients_reconnect(tmp_path, identities, parallel, last):
@@ -94,6 +95,7 @@ def test_split_learning_equals_the_simulation_bitwise_though_clients_reconnect(t
         final_model.load(tmp_path / "run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip", "local_sgd"])
 def test_programs_without_a_server_rank_are_only_relayed(tmp_path, identities, name):
     recipe = recipe_of(tmp_path, 3, name=name)
@@ -109,6 +111,7 @@ def test_programs_without_a_server_rank_are_only_relayed(tmp_path, identities, n
     assert run(main)["parameters_sha256"] == simulated["parameters_sha256"]
 
 
+@pytest.mark.integration
 def test_the_server_cannot_read_what_clients_send_to_each_other(tmp_path, identities, monkeypatch):
     recipe, seen = recipe_of(tmp_path, parallel=True, steps=2), []
     relay = Router.relay
@@ -132,6 +135,7 @@ def test_the_server_cannot_read_what_clients_send_to_each_other(tmp_path, identi
     assert not any(layers[:16] in content for content in between)
 
 
+@pytest.mark.integration
 def test_a_client_that_sends_another_form_of_tensors_is_left_behind(tmp_path, identities):
     recipe = recipe_of(tmp_path)
     (tmp_path / "odd").mkdir()
@@ -149,6 +153,7 @@ def test_a_client_that_sends_another_form_of_tensors_is_left_behind(tmp_path, id
     run(main)
 
 
+@pytest.mark.integration
 def test_a_message_that_was_changed_on_its_way_to_rank_0_excludes_its_sender(tmp_path, identities):
     recipe = recipe_of(tmp_path, steps=30)
 
@@ -167,6 +172,7 @@ def test_a_message_that_was_changed_on_its_way_to_rank_0_excludes_its_sender(tmp
     run(main)
 
 
+@pytest.mark.integration
 def test_clients_that_do_not_fit_are_rejected_with_the_reason(tmp_path, identities):
     recipe = recipe_of(tmp_path, 3)
     (tmp_path / "other").mkdir()
@@ -193,6 +199,7 @@ def test_clients_that_do_not_fit_are_rejected_with_the_reason(tmp_path, identiti
     run(main)
 
 
+@pytest.mark.integration
 def test_a_client_that_is_started_again_has_left_the_run(tmp_path, identities):
     recipe = recipe_of(tmp_path, steps=300)
 
@@ -209,6 +216,7 @@ def test_a_client_that_is_started_again_has_left_the_run(tmp_path, identities):
     run(main)
 
 
+@pytest.mark.integration
 def test_a_recipe_for_more_clients_than_there_are_is_refused(tmp_path, identities):
     async def main():
         async with relay_lab(tmp_path, recipe_of(tmp_path, 6), identities):
@@ -221,6 +229,7 @@ def test_a_recipe_for_more_clients_than_there_are_is_refused(tmp_path, identitie
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.integration
 def test_a_client_that_vanishes_loses_only_its_own_batches(tmp_path, identities):
     recipe = recipe_of(tmp_path, steps=40)
 
@@ -240,6 +249,7 @@ def test_a_client_that_vanishes_loses_only_its_own_batches(tmp_path, identities)
     assert result["loss"] < 0.8  # log(3) = 1.1 is chance
 
 
+@pytest.mark.integration
 def test_a_frozen_client_is_disconnected_after_twice_keepalive_and_may_return(tmp_path, identities):
     recipe = recipe_of(tmp_path)
     simulated = runs.simulate(recipe, 4, tmp_path / "simulated")
@@ -269,6 +279,7 @@ def test_a_frozen_client_is_disconnected_after_twice_keepalive_and_may_return(tm
     assert same(run(main), simulated)
 
 
+@pytest.mark.slow
 def test_clients_that_are_started_after_the_end_are_informed_of_it(tmp_path, identities):
     recipe, log = recipe_of(tmp_path, steps=40), list[str]()
 
@@ -308,6 +319,7 @@ def test_clients_that_are_started_after_the_end_are_informed_of_it(tmp_path, ide
     assert "the run has ended without this client, which has no trained model" in str(left)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("program", [{}, {"name": "parameter_server", "colocated": False}], ids=["split", "server"])
 def test_the_run_ends_for_all_without_rank_0_and_is_resumed_with_the_same_bits(tmp_path, identities, program):
     recipe = recipe_of(tmp_path, **program)
@@ -353,6 +365,7 @@ def test_the_run_ends_for_all_without_rank_0_and_is_resumed_with_the_same_bits(t
     assert [line["step"] for line in metrics(tmp_path / "run")] == list(range(2, 13, 2))
 
 
+@pytest.mark.integration
 def test_a_model_that_can_not_be_cut_there_is_refused_before_clients_connect(tmp_path, identities):
     ports, recipe, own = list[int](), recipe_of(tmp_path, cut=9), ServerIdentity.load(identities)
     serving = run_server(tmp_path / "run", recipe, own, "127.0.0.1:0", on_listening=ports.append)
@@ -376,7 +389,7 @@ def serve_until(folder, recipe, identities, step=None):
     return run(main)
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["synchronous_sgd", "local_sgd", "diloco", "streaming_sgd"])
 def test_a_client_without_its_home_gets_the_state_of_another(tmp_path, identities, name):
     # Without local momentum, a client has nothing of its own after a synchronisation, at whichever step it is lost.
@@ -396,7 +409,7 @@ def test_a_client_without_its_home_gets_the_state_of_another(tmp_path, identitie
         assert result["parameters_sha256"] == simulated["parameters_sha256"]
 
 
-@pytest.mark.integration
+@pytest.mark.slow
 def test_a_loss_that_can_not_be_replaced_deletes_no_checkpoint(tmp_path, identities):
     recipe = recipe_of(tmp_path, 3, name="gossip", steps=60)
     serve_until(tmp_path, recipe, identities, 5)
@@ -415,6 +428,7 @@ def test_a_loss_that_can_not_be_replaced_deletes_no_checkpoint(tmp_path, identit
     assert [each.exists() for each in kept] == [True, True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own", [False, True])
 def test_a_users_program_resumes_only_if_its_shared_state_was_equal(tmp_path, identities, is_own):
     recipe = load(write_momentum_recipe(tmp_path, is_own, federation=FAST))

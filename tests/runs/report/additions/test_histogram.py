@@ -51,6 +51,7 @@ def test_caption_counts_values_above_the_bell_shape_bound(tmp_path):
     assert "2 of 2 measured values are above it" in draw_distributions(read(tmp_path))[-1].reading
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("update", [torch.zeros(9), torch.empty(0), torch.tensor([torch.nan])])
 def test_degenerate_updates_give_no_figure_and_no_error(tmp_path, update):
     write_lines(tmp_path, [update])
@@ -60,12 +61,14 @@ def test_degenerate_updates_give_no_figure_and_no_error(tmp_path, update):
     assert len(draw_distributions(read(tmp_path))) == 3
 
 
+@pytest.mark.integration
 def test_very_many_steps_are_thinned_out(tmp_path):
     write_lines(tmp_path, [torch.ones(4)] * (COLUMNS + 50))
     heat = draw_distributions(read(tmp_path))[0].figure.data[0]
     assert (len(heat.x), heat.x[0], heat.x[-1]) == (COLUMNS, 1, COLUMNS + 50)
 
 
+@pytest.mark.integration
 def test_report_has_histogram_figures_only_if_recorded(tmp_path):
     run = write_run(tmp_path / "run", steps=5)
     assert "Energy lost by top-k" not in write_report([run], tmp_path / "without.html").read_text()

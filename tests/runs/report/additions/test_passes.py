@@ -61,6 +61,7 @@ def test_passes_without_a_duration_are_not_drawn(drawn):
     assert found.figure is None
 
 
+@pytest.mark.integration
 def test_the_report_of_a_pipeline_has_the_figure(drawn, tmp_path):
     folder, _ = drawn(one_f_one_b, 4, 4)
     text = write_report([folder], tmp_path / "report.html").read_text()

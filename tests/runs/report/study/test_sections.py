@@ -35,6 +35,7 @@ def page(tmp_path_factory):
     return report(tmp_path_factory.mktemp("study"), make_study(), readers={"server": "sums of `x`"})
 
 
+@pytest.mark.integration
 def test_the_study_is_the_report_of_a_regression(page):
     assert re.findall("<h2>(.*?)</h2>", page) == [
         *("Summary", "Cohort", "Kaplan-Meier curves", "Odds ratios", "How well does the model predict?"),
