@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from quorate.engines.processes.process_group import group as group
     from quorate.exchange.exchange import Exchange as Exchange
     from quorate.loops._log import log as log
+    from quorate.loops._loop import Loop as Loop
     from quorate.loops._losses.watch import set_denominator as set_denominator
     from quorate.loops._parties.metrics import pool_metrics as pool_metrics
     from quorate.loops._start import finish as finish
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from quorate.loops.group.split_batches import split_batches as split_batches
     from quorate.loops.group.training_loop import DistributedLoop as DistributedLoop
     from quorate.loops.group.training_loop import Driven as Driven
-    from quorate.loops.script._loop import Loop as Loop
     from quorate.runs.result import Run as Run
     from quorate.runs.run import start as _start_run
     from quorate.runs.trackers import Tracker as Tracker
@@ -53,7 +53,7 @@ _PUBLIC = {
     "DistributedLoop": "loops.group.training_loop",
     "Driven": "loops.group.training_loop",
     "Exchange": "exchange.exchange",
-    "Loop": "loops.script._loop",
+    "Loop": "loops._loop",
     "Overlap": "loops.ddp.overlap",
     "Run": "runs.result",
     "Task": "tasks",

@@ -2,7 +2,7 @@
 
 `tests/core/test_torch_internals.py` tests the behaviour that is needed of each. Three modules subclass `Tensor`, and
 use its private hooks in place: `quorate.tasks.models.frozen_weights`, `quorate.federated.lazy_updates` and
-`quorate.loops.group.local_gradients`. `quorate.engines.local_training.matmul` checks a private kernel before it
+`quorate.loops._step.marks`. `quorate.engines.local_training.matmul` checks a private kernel before it
 uses it. Private attributes of modules and tensors, such as their dictionaries of hooks, are read in place, too; the
 test file lists them.
 """

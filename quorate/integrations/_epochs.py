@@ -13,14 +13,14 @@ from math import ceil
 from typing import Any, Literal, NamedTuple, Protocol
 
 from quorate.core.errors import QuorateError
+from quorate.loops._loop import Loop
 from quorate.loops._work.common_draws import draw_in_common
 from quorate.loops._work.contents import describe_item
-from quorate.loops._work.items import Items, read_lap
+from quorate.loops._work.items import PassItems, read_lap
 from quorate.loops._work.loaders import find_length, get_sampler, has_indices
 from quorate.loops._work.passes import Passes
 from quorate.loops._work.stops import SHORTEST_PERIOD, STEPS, LoopSource, Stop
 from quorate.loops._work.work import OPEN
-from quorate.loops.script._loop import Loop
 
 _KEY = "quorate_batches"  # in the first parameter group, beside the clock
 _COMPARED = 128  # batches among which repetitions are looked for
@@ -106,11 +106,11 @@ class Epoch:
         taken: The number of batches that this worker has had before `first`.
     """
 
-    def __init__(self, loop: Loop, passes: Passes, counters: Counters, loader: Any, first: int, taken: int) -> None:
-        self._clock = loop._script.clock
+    def __init__(self, passes: Passes, items: PassItems, counters: Counters, first: int, taken: int) -> None:
+        self._passes = passes
         self._counters = counters
         self._first = first
-        self._items = Items(loader, passes.place, self._clock.passes)
+        self._items = items
         self._batches = islice(self._read_batches(), taken, None)
         self._ahead: list[Any] = []
         self.taken = taken
@@ -155,7 +155,7 @@ class Epoch:
         for each in self._counters.list_intervals():
             size = batches if each.counts_batches else steps
             is_frequent_log = each.kind == "log" and each.period < SHORTEST_PERIOD
-            is_done_by_others = each.kind != "end" and self._clock.is_behind
+            is_done_by_others = each.kind != "end" and self._passes.skips_stops
             if each.period > 0 and size and not is_frequent_log and not is_done_by_others:
                 distance = (-1 - each.value) % each.period
                 positions.append(self.position + distance // size * batches)
@@ -191,17 +191,21 @@ class Epochs:
     Args:
         hook_owners: The callbacks and other objects whose methods may test the counters.
         stack: A stack that is closed when training ends.
+        calls_schedulers: False if `Counters.skip` does that.
     """
 
-    def __init__(self, counters: Counters, hook_owners: Iterable[object], stack: ExitStack) -> None:
+    def __init__(
+        self, counters: Counters, hook_owners: Iterable[object], stack: ExitStack, calls_schedulers: bool = True
+    ) -> None:
+        self._calls_schedulers = calls_schedulers
         self._work = OPEN.get()[-1]
         self._counters = counters
         self._hook_owners = hook_owners
-        self._clock = self._work.loop._script.clock
-        self._warn = self._work.loop._transport.warn
+        self._clock = self._work.script.clock
+        self._warn = self._work.processes.warn
         self.current: Epoch | None = None
         self._passes: Passes | None = None
-        optimizer = self._work.loop._script.optimizers[0]
+        optimizer = self._work.script.optimizers[0]
         self._resumed_taken = optimizer.param_groups[0].pop(_KEY, None)
         stack.enter_context(optimizer.register_state_dict_post_hook(self._save))
         stack.callback(self.end)
@@ -214,23 +218,30 @@ class Epochs:
         """Set the clock to the global step, since a checkpoint may have been saved without `split_work`."""
         self._clock.time = self._counters.get_step()
 
+    @property
+    def has_own_data(self) -> bool:
+        """Whether this worker is a party, whose epochs are those over all parties' data."""
+        return self._work.has_own_data
+
+    def count_batches(self, loader: Any) -> int:
+        """Return the length that a party's loader would have with all parties' data; the first call is a collective."""
+        return self._work.count_items(loader)
+
+    def set_length(self, steps: int) -> None:
+        """Tell the loop the steps that follow from that, before the first epoch."""
+        self._work.length = steps
+
     def can_split(self, loader: Any) -> bool:
         """Return whether all processes have the whole data. The first call is a collective, and starts the clock."""
-        if self._work.has_own_data:
-            raise QuorateError(
-                "a framework counts the batches of this party's loader, so `split_work` can't give it epochs over all"
-                " parties' data",
-                "leave out `split_work`, and give all parties the same number of steps, as by `max_steps`",
-            )
         if self._passes is None:
             stops = [Stop(STEPS, 0, each.period) for each in self._counters.list_intervals()]
-            self._passes = self._work.open_passes(loader, LoopSource(stops))
+            self._passes = self._work.open_passes(loader, LoopSource(stops), self._calls_schedulers)
             if self._passes is not None:
                 self._check_script(loader)
         return self._passes is not None
 
-    def begin(self, loader: Any, first: int) -> Epoch:
-        """Begin an epoch at one machine's batch `first`."""
+    def begin(self, loader: Any, first: int, length: int | None = None) -> Epoch:
+        """Begin an epoch at one machine's batch `first`; `length` may limit a party's."""
         passes = self._passes
         assert passes is not None
         taken = 0
@@ -238,7 +249,7 @@ class Epochs:
             self._clock.passes = max(0, self._clock.passes - 1)  # the interrupted pass keeps its order
         if first and (passes.place.share is None or not passes.place.share.cursor.taken):  # or else the server knows
             taken = self._resumed_taken or ceil(first / passes.place.size)
-        self.current = Epoch(self._work.loop, passes, self._counters, loader, first, taken)
+        self.current = Epoch(passes, self._work.deal(passes, loader, length), self._counters, first, taken)
         return self.current
 
     def end(self) -> None:

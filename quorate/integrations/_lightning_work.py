@@ -39,7 +39,9 @@ def _prepare_loader(connector: Any, dataloader: Any, shuffle: bool, mode: Runnin
 
 def require_splittable(trainer: Trainer) -> None:
     """Raise `QuorateError` if the trainer's counters can't follow the clock."""
-    require_attributes("lightning", trainer.fit_loop, "_combined_loader._iterator", "epoch_loop._batches_that_stepped")
+    require_attributes(
+        "lightning", trainer.fit_loop, "_combined_loader._iterator", "epoch_loop._batches_that_stepped", "max_batches"
+    )
     for each in trainer.callbacks:
         if isinstance(each, callbacks.ModelCheckpoint):
             require_attributes("lightning", each, "_every_n_train_steps")
@@ -54,11 +56,26 @@ def require_splittable(trainer: Trainer) -> None:
 
 def follow_clock(trainer: Trainer, stack: ExitStack) -> None:
     """Run the trainer's epochs by the clock of the open loop, until the stack is closed."""
-    epochs = Epochs(_Counters(trainer), [trainer.lightning_module, *trainer.callbacks], stack)
-    if trainer.lightning_module.automatic_optimization:
+    is_automatic = trainer.lightning_module.automatic_optimization
+    epochs = Epochs(_Counters(trainer), [trainer.lightning_module, *trainer.callbacks], stack, not is_automatic)
+    if is_automatic:
         epochs.set_clock()
+    if epochs.has_own_data:
+        _count_batches_of_parties(trainer, epochs)
+        if is_automatic and isfinite(trainer.estimated_stepping_batches):
+            epochs.set_length(int(trainer.estimated_stepping_batches))
     epoch_loop = trainer.fit_loop.epoch_loop
     stack.enter_context(replace_attributes(epoch_loop, run=partial(_run_epoch, trainer, epochs, epoch_loop.run)))
+
+
+def _count_batches_of_parties(trainer: Trainer, epochs: Epochs) -> None:
+    """Give the trainer the length of an epoch over all parties' data, and the validations that follow from it."""
+    batches = epochs.count_batches(trainer.fit_loop._combined_loader.flattened[0])
+    limit = trainer.limit_train_batches
+    batches = min(batches, limit) if isinstance(limit, int) else max(1, int(batches * limit))
+    trainer.fit_loop.max_batches = batches
+    if isinstance(trainer.val_check_interval, float):
+        trainer.val_check_batch = max(1, int(batches * trainer.val_check_interval))
 
 
 def _run_epoch(trainer: Trainer, epochs: Epochs, run: Callable[[Any], None], data_fetcher: Any) -> None:
@@ -67,6 +84,8 @@ def _run_epoch(trainer: Trainer, epochs: Epochs, run: Callable[[Any], None], dat
     if trainer.fit_loop._skip_backward or not epochs.can_split(combined.flattened[0]):
         run(data_fetcher)
         return
+    if epochs.has_own_data:  # the loader may be a new one
+        _count_batches_of_parties(trainer, epochs)
     combined._iterator.reset()  # Lightning has begun a pass of its own
     try:
         run(_Fetcher(trainer, epochs))
@@ -83,8 +102,9 @@ class _Fetcher:
         combined = trainer.fit_loop._combined_loader
         self._is_single = combined.iterables is combined.flattened[0]
         self._loader = combined.iterables if self._is_single else combined
-        if isfinite(trainer.num_training_batches):
-            self._loader = limit_batches(self._loader, int(trainer.num_training_batches))
+        self._length = int(trainer.num_training_batches) if isfinite(trainer.num_training_batches) else None
+        if self._length is not None and not epochs.has_own_data:
+            self._loader = limit_batches(self._loader, self._length)
         self.fetched = 0  # Lightning adds the batches before a checkpoint
         self.done = False
 
@@ -92,7 +112,7 @@ class _Fetcher:
         return self
 
     def __next__(self) -> tuple[Any, int, int]:
-        epoch = self._epochs.current or self._epochs.begin(self._loader, self.fetched)
+        epoch = self._epochs.current or self._epochs.begin(self._loader, self.fetched, self._length)
         with self._trainer.profiler.profile("[_TrainingEpochLoop].train_dataloader_next"):
             item = next(epoch)
         self.done = epoch.is_done

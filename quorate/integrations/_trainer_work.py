@@ -8,7 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 from transformers import Trainer, optimization
 
 from quorate.core._library_versions import require_attributes, require_version
@@ -45,6 +45,8 @@ class _WholeLoader:
         self.loader = loader
         self.epoch = 0
         self.first = 0
+        self.length: int | None = None
+        """That of a party's epochs, once it is known."""
 
     def __getattr__(self, name: str) -> Any:
         if name == "loader":
@@ -52,7 +54,7 @@ class _WholeLoader:
         return getattr(self.loader, name)
 
     def __len__(self) -> int:
-        return len(self.loader)
+        return self.length or len(self.loader)
 
     def __iter__(self) -> Iterator[Any]:
         yield from islice(self.loader, self.first, None)  # a generator, so that an unused one starts no processes
@@ -69,11 +71,65 @@ class _WholeLoader:
                 each.set_epoch(epoch)
 
 
+class _PartyEpochs:
+    """Corrects what a trainer has computed from its own loader, once the parties have counted their batches."""
+
+    def __init__(self, trainer: Trainer) -> None:
+        require_attributes("transformers", trainer, "_init_training_state", "_run_epoch", "_created_lr_scheduler")
+        self._trainer = trainer
+        self._lengths: dict[str, int] = {}  # the arguments of `Trainer._run_epoch` that change
+
+    def list_replacements(self) -> dict[str, Any]:
+        """Return the trainer's methods that depend on the length of an epoch."""
+        trainer = self._trainer
+        return {
+            "_init_training_state": partial(self._load_state, trainer._init_training_state),
+            "_run_epoch": partial(self._run_epoch, trainer._run_epoch),
+        }
+
+    def _load_state(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> tuple[int, int]:
+        load(*args, **kwargs)
+        return 0, 0  # the epoch and the batch of a checkpoint are not known yet
+
+    def follow(self, loader: _WholeLoader) -> None:
+        """Give the trainer's state and its own schedule the length of a run over all parties' data."""
+        trainer = self._trainer
+        args = trainer.args
+        state = trainer.state
+        epochs, steps, *_, batches, max_steps = trainer.set_initial_training_values(args, loader)
+        done_epochs, done_steps = divmod(state.global_step, steps)
+        self._lengths = {
+            "steps_in_epoch": batches,
+            "num_update_steps_per_epoch": steps,
+            "epochs_trained": done_epochs,
+            "steps_trained_in_current_epoch": 0
+            if args.ignore_data_skip
+            else done_steps * args.gradient_accumulation_steps,
+        }
+        state.max_steps = max_steps
+        state.num_train_epochs = epochs
+        state.compute_steps(args, max_steps)
+        if trainer._created_lr_scheduler and isinstance(trainer.lr_scheduler, LambdaLR):
+            self._rebuild_schedule(trainer.lr_scheduler, max_steps)
+
+    def _rebuild_schedule(self, scheduler: LambdaLR, steps: int) -> None:
+        trainer = self._trainer
+        with replace_attributes(trainer, lr_scheduler=None):
+            scheduler.lr_lambdas = trainer.create_scheduler(num_training_steps=steps).lr_lambdas
+        factors = (each(scheduler.last_epoch) for each in scheduler.lr_lambdas)
+        for group, base, factor in zip(scheduler.optimizer.param_groups, scheduler.base_lrs, factors, strict=True):
+            group["lr"] = base * factor
+
+    def _run_epoch(self, run: Callable[..., None], *, epoch: int, **arguments: Any) -> None:
+        run(**arguments | self._lengths, epoch=epoch + self._lengths.get("epochs_trained", 0))
+
+
 class TrainerWork:
     """Gives a trainer this worker's batches, and is its `Counters`.
 
     Args:
         divide: Returns this process's part of a loader, if several processes together are one machine.
+        is_party: Whether the trainer has `samples`.
 
     Raises:
         QuorateError: If the trainer's batches can't be skipped.
@@ -82,8 +138,9 @@ class TrainerWork:
     _loader: _WholeLoader
     _epochs: Epochs
 
-    def __init__(self, trainer: Trainer, divide: Callable[[Any], Any] | None = None) -> None:
+    def __init__(self, trainer: Trainer, divide: Callable[[Any], Any] | None = None, is_party: bool = False) -> None:
         _require_splittable(trainer)
+        self._party = _PartyEpochs(trainer) if is_party else None
         self._divide = divide
         self._trainer = trainer
         self._skipped = 0  # the steps just before the present one
@@ -97,6 +154,7 @@ class TrainerWork:
             get_resumed_dataloader=_WholeLoader.resume,
             get_batch_samples=partial(self._take_batches, trainer.get_batch_samples),
             training_step=partial(self._run_training_step, trainer.training_step),
+            **({} if self._party is None else self._party.list_replacements()),
         )
 
     def begin(self, stack: ExitStack) -> None:
@@ -105,6 +163,10 @@ class TrainerWork:
         self._loader = trainer.callback_handler.train_dataloader
         self._epochs = Epochs(self, [trainer, *trainer.callback_handler.callbacks], stack)
         self._epochs.set_clock()
+        if self._party is not None and self._epochs.has_own_data:
+            self._loader.length = self._epochs.count_batches(self._loader.loader)
+            self._party.follow(self._loader)
+            self._epochs.set_length(trainer.state.max_steps)
         scheduler = getattr(trainer.lr_scheduler, "scheduler", trainer.lr_scheduler)
         if not isinstance(scheduler, LRScheduler | optimization.GreedyLR):
             raise QuorateError(

@@ -22,13 +22,13 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.integrations._epochs import must_stop, require_flag
 from quorate.loops._log import log_numbers
+from quorate.loops._loop import Loop
 from quorate.loops._script_warnings import warn_in_script
-from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
-from quorate.loops.group.joining import join_processes
-from quorate.loops.group.loop_checkpoints import KEY
-from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.distributed import _read_settings, distributed
+from quorate.loops.group._joining import join_processes
+from quorate.loops.group._loop_checkpoints import KEY
+from quorate.loops.group._replicated_model import ReplicatedModel
 from quorate.loops.script._hooks import replace_attributes
-from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
 
 require("Lightning strategies", "lightning")
@@ -88,7 +88,7 @@ class QuorateStrategy(ShardingStrategy):
     ) -> None:
         require_flag(split_work)
         _read_settings(program, codec, federation, settings)  # refuses wrong settings before processes are started
-        self._kind = _find_loop_class(federation)
+        self._has_server = federation is not None
         seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
         super().__init__(
             cluster_environment=cluster_environment,
@@ -101,6 +101,7 @@ class QuorateStrategy(ShardingStrategy):
         )
         self._steps = settings.get("steps")
         self._split_work = split_work
+        self._is_party = settings.get("samples") is not None
         self.loop: Loop | None = None
         """The loop of `quorate.distributed` during training, and None at other times."""
         self._training = ExitStack()
@@ -114,12 +115,12 @@ class QuorateStrategy(ShardingStrategy):
 
     @property
     def _follows_clock(self) -> bool:
-        return self._split_work and (self._kind._has_server or self.world_size > 1)
+        return self._split_work and (self._has_server or self.world_size > 1)
 
     def setup_environment(self) -> None:
         """Connect the processes as DDP does. From then on, a hook may ask for the length of the training loader."""
         super().setup_environment()
-        self._offer_mesh(self._kind._has_server)
+        self._offer_mesh(self._has_server)
         if self._follows_clock:
             _lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
 
@@ -141,7 +142,7 @@ class QuorateStrategy(ShardingStrategy):
         for each in trainer.callbacks:
             if isinstance(each, _AVERAGING_CALLBACKS):
                 require_attributes("lightning", each, "_average_model")
-                if self._kind._has_server:
+                if self._has_server:
                     raise QuorateError(
                         f"with `{type(each).__name__}`, the workers of a federation would end with different models",
                         "leave out this callback",
@@ -166,7 +167,7 @@ class QuorateStrategy(ShardingStrategy):
         trainer = self.lightning_module.trainer
         if self._follows_clock:
             _lightning_work.require_splittable(trainer)
-        if self._kind._has_server:
+        if self._has_server:
             self._join_federation(trainer)
         elif self.optimizers:
             self._join_group(trainer)
@@ -177,30 +178,41 @@ class QuorateStrategy(ShardingStrategy):
         """Return the schedulers that the loop calls for skipped steps; None lets it search for them."""
         skips = self._follows_clock and not is_split(trainer.fit_loop._combined_loader.flattened[0], self._shards)
         if skips and self.lightning_module.automatic_optimization:
-            return []  # Lightning calls them
+            # Lightning calls them, but a party's may have been built for its own loader, and are then stretched.
+            return [each.scheduler for each in trainer.lr_scheduler_configs if each.interval == "step"]
         return [each.scheduler for each in trainer.lr_scheduler_configs] or None
+
+    def _count_steps(self, trainer: Trainer) -> float | None:
+        """Return the length of the run; None if it depends on the data of the other parties."""
+        if self._steps or not (self._is_party and self._follows_clock):
+            return float(self._steps or trainer.estimated_stepping_batches)
+        return trainer.max_steps if trainer.max_epochs == -1 and trainer.max_steps > 0 else None
 
     def _join_group(self, trainer: Trainer) -> None:
         module = self.lightning_module
         arguments: dict[str, Any] = {}
         if self._follows_clock:
             arguments["scheduler"] = self._list_schedulers(trainer)
-            if module.automatic_optimization and 0 < trainer.estimated_stepping_batches < float("inf"):
-                arguments["steps"] = self._steps or int(trainer.estimated_stepping_batches)
+            steps = self._count_steps(trainer) if module.automatic_optimization else None
+            if steps is not None and 0 < steps < float("inf"):
+                arguments["steps"] = int(steps)
         self._training.enter_context(overlap_sigterm_checks(trainer))
         self.loop = self._training.enter_context(self._distributed(module, self.optimizers, **arguments))
         self._has_trained = self._mesh is None  # shards are saved with one node's optimizer
 
     def _join_federation(self, trainer: Trainer) -> None:
         require_attributes("lightning", trainer, "fit_loop._data_fetcher")
-        steps = self._steps or trainer.estimated_stepping_batches
-        if not self._steps and (not 0 < steps < float("inf") or not self.lightning_module.automatic_optimization):
+        steps = self._count_steps(trainer)
+        is_known = steps is None or (0 < steps < float("inf") and self.lightning_module.automatic_optimization)
+        if not self._steps and not is_known:
             raise QuorateError(
                 "the length of the run is unknown, since this trainer has no end, or its module optimizes manually",
                 "give `QuorateStrategy` the number of the first optimizer's steps, as in `steps=1000`",
             )
         schedulers = self._list_schedulers(trainer)
-        context = self._distributed(self.lightning_module, self.optimizers, steps=int(steps), scheduler=schedulers)
+        context = self._distributed(
+            self.lightning_module, self.optimizers, steps=steps and int(steps), scheduler=schedulers
+        )
         loop: Any = self._training.enter_context(context)
         self.loop = loop
         if loop._adapt_to_framework():  # the first epoch's order may have been drawn already
@@ -314,7 +326,7 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
     def on_train_batch_end(self, trainer: Trainer, pl_module: Any, outputs: Any, *_: Any) -> None:
         """Report to a federation, and stop with its run, which may end before the trainer has made all its steps."""
         loop = trainer.strategy.loop
-        if loop is not None and loop._has_server:
+        if loop is not None and trainer.strategy._has_server:
             log_numbers(self._take_new_metrics(trainer) | _read_loss(trainer, pl_module, outputs))
         if loop is not None and must_stop(loop, trainer.strategy._steps):
             trainer.fit_loop.epoch_loop.max_steps = trainer.global_step
@@ -323,11 +335,11 @@ class _EarlyHooks(Callback):  # type: ignore[misc]
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         """Synchronise the workers' models, and weight-averaging callbacks' copies, before the user's hooks."""
         loop = trainer.strategy.loop
-        if loop is not None and loop._has_server:
+        if loop is not None and trainer.strategy._has_server:
             log_numbers(self._take_new_metrics(trainer))
             trainer.strategy.on_train_end()
         elif loop is not None:
-            loop._group.synchronize(is_last=True)
+            loop._group.passes.synchronize(is_last=True)
             _average_copies(loop, trainer)
 
 

@@ -20,9 +20,9 @@ from quorate.core.errors import QuorateError
 from quorate.core.extras import require
 from quorate.integrations._epochs import must_stop, require_flag
 from quorate.loops._log import log_numbers
-from quorate.loops.distributed import _find_loop_class, _read_settings, distributed
+from quorate.loops._loop import Loop
+from quorate.loops.distributed import _read_settings, distributed
 from quorate.loops.script._hooks import replace_attributes
-from quorate.loops.script._loop import Loop
 
 for _package, _version in OLDEST_FOR_TRAINER.items():
     require("Integrations with `Trainer`", _package, version=_version)
@@ -93,13 +93,16 @@ def distribute(
         is_alone = shards.is_alone
     work = None
     if split_work and not is_alone:
-        work = TrainerWork(trainer, None if shards is None else shards.divide)
+        work = TrainerWork(
+            trainer, None if shards is None else shards.divide, is_party=settings.get("samples") is not None
+        )
     callback = _attach(trainer)
     callback._work = work
     arguments = {"program": program, "codec": codec, "timeout": timeout, "federation": federation} | settings
     callback.start = partial(distributed, **arguments)
-    callback._kind = _find_loop_class(federation)
+    callback._has_server = federation is not None
     callback._steps = settings.get("steps")
+    callback._counts_later = work is not None and settings.get("samples") is not None
     return trainer
 
 
@@ -238,8 +241,9 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Trainer) -> None:
         self._trainer, self._stack = trainer, ExitStack()
-        self._kind = _find_loop_class(None)
+        self._has_server = False
         self._steps: int | None = None
+        self._counts_later = False  # whether the length of an epoch depends on the other parties
         self._work: TrainerWork | None = None
         self._loss: Any = None  # of the batches of the present step
         self.loop: Loop | None = None
@@ -249,7 +253,8 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         """Start the program. The trainer has restored the model and the optimizer by now."""
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
         trainer = self._trainer
-        length = {"steps": self._steps or trainer.state.max_steps} if self._kind._has_server or self._work else {}
+        steps = self._steps or (trainer.args.max_steps if self._counts_later else trainer.state.max_steps)
+        length = {"steps": steps} if steps > 0 and (self._has_server or self._work) else {}
         context = self.start(trainer.model_wrapped, trainer.optimizer, scheduler=trainer.lr_scheduler, **length)
         loop: Any = self._stack.enter_context(context)
         self.loop = loop
@@ -260,7 +265,7 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
 
     def _run_training_step(self, step: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         loss = step(*args, **kwargs)
-        if self._kind._has_server:
+        if self._has_server:
             self._loss = loss.detach() if self._loss is None else self._loss + loss.detach()
         return loss
 

@@ -3,13 +3,13 @@
 Follow a step of a loop inside `with quorate.distributed(model, optimizer)`:
 
 1. `loops/distributed.py` is the entry point. It reads its arguments, and chooses the transport.
-2. `loops/script/_loop.py` owns the hooks and guards. `Loop._run_step` shows a whole step, which it hands to a
-   `Transport` (`loops/script/_transport.py`).
+2. `loops/_loop.py` owns the hooks and guards. `Loop._run_step` shows a whole step, which it hands to a
+   `Transport` (`loops/_step/transport.py`).
 3. In a process group, that is `loops/group/_transport.py`. It gives all workers the same model, and starts one program
    for each optimizer.
 4. `programs/synchronous_sgd.py` is the default program. It asks for a gradient, exchanges it, and asks for an update.
-5. `loops/group/program_adapter.py` suspends the program at both requests, because the script does the computing.
-   `loops/group/optimizer_loop.py` resumes it when the script first reads a gradient, and after the update.
+5. `loops/group/_program_adapter.py` suspends the program at both requests, because the script does the computing.
+   `loops/group/_optimizer_loop.py` resumes it when the script first reads a gradient, and after the update.
 6. `loops/group/_gradient_exchange.py` sends the gradient in buckets. `exchange/exchange.py` compresses and averages
    them, over `engines/processes/node.py`.
 

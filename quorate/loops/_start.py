@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch import nn
 
 from quorate.core.errors import QuorateError
+from quorate.loops._loop import Loop
 from quorate.loops.distributed import distributed
-from quorate.loops.script._loop import Loop
 
 
 class _Started(NamedTuple):

@@ -21,21 +21,23 @@ from quorate.core.extras import require
 from quorate.core.log import print_event
 from quorate.engines.processes.same_on_all import require_same
 from quorate.exchange.codecs import Codec
+from quorate.loops._loop import Loop
+from quorate.loops._node.replicas import Replicas
+from quorate.loops._node.team import Team
 from quorate.loops._parties.metrics import pool_within
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._script_warnings import warn_in_script
+from quorate.loops._settings import LoopSettings, _count_processes
 from quorate.loops._work.work import Work
+from quorate.loops.group._joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group._machine_mesh import list_machines
-from quorate.loops.group.joining import _TIMEOUT, is_distributed, join_processes
 from quorate.loops.group.split_batches import ACTIVE
 from quorate.loops.group.split_batches import split_batches as split_batches
 from quorate.loops.group.training_loop import DistributedLoop
-from quorate.loops.script._loop import Loop
 from quorate.loops.script._meshes import find_mesh, require_fully_sharded
 from quorate.loops.script._script_objects import ScriptObjects
-from quorate.loops.script.wrappers import unwrap_model, wrap_saving
-from quorate.loops.settings import LoopSettings, _count_processes
+from quorate.loops.script._wrappers import unwrap_model, wrap_saving
 
 _P = ParamSpec("_P")
 _C = TypeVar("_C")
@@ -83,15 +85,6 @@ def _read_settings(program: Any, codec: Any, federation: object, settings: Mappi
     return Settings.from_arguments(program, codec, common)
 
 
-def _find_loop_class(federation: object) -> type[Loop]:
-    """Return the class of the loop that `distributed` will yield, whose properties a framework needs before."""
-    if federation is None:
-        return DistributedLoop
-    from quorate.loops._federation.worker.loop import FederatedLoop
-
-    return FederatedLoop
-
-
 @_warn_unless_entered
 @contextmanager
 def distributed(
@@ -132,8 +125,8 @@ def distributed(
         federation: The path of an invitation or a shared secret from `quorate federation invite`, or "env:NAME" for
             an environment variable with its text. This script, with all processes of its process group, is then one
             worker, which connects only to the federation's server, and may join or leave at any time. The program
-            must be "auto", "streaming_sgd", "local_sgd" or "diloco". Updates are then compressed by default, and
-            `timeout` also limits the wait for a server.
+            must be "auto", "synchronous_sgd", "streaming_sgd", "local_sgd" or "diloco". All but the second one then
+            compress by default, and `timeout` also limits the wait for a server.
         scheduler: The loop's learning rate scheduler, or a list of them, which `split_work` and a federation keep at
             the run's place. It may be of any class. None searches for those of `torch.optim.lr_scheduler`, and
             `split_work` also among the loop's variables.
@@ -197,17 +190,16 @@ def distributed(
         else:
             from quorate.loops._federation.worker.loop import FederatedLoop
 
-            team = stack.enter_context(_form_team(model, optimizer, device, timeout))
+            team, inner = stack.enter_context(_form_team(model, optimizer, device, timeout))
             offload = settings.get("offload")
             run = settings.get("run")
             own = read_own_data(settings.get("samples"), chosen.weighting)
-            loop = FederatedLoop(
-                model, optimizer, chosen, federation, team, timeout or _TIMEOUT, objects, offload, audited, run, own
-            )
-            stack.enter_context(loop)
-        loop._script.may_repeat_data = loop._transport.party.own is None
-        stack.enter_context(pool_within(loop._transport.party, loop._script.has_own_model))
-        stack.enter_context(Work(loop, objects, chosen.steps, knows_torchrun).open())
+            arguments = (federation, team, timeout or _TIMEOUT, objects, offload, audited, run, own, inner)
+            loop = stack.enter_context(FederatedLoop(model, optimizer, chosen, *arguments))
+        step = loop._step
+        step.script.may_repeat_data = step.transport.party.own is None
+        stack.enter_context(pool_within(step.transport.party, step.script.has_own_model))
+        stack.enter_context(Work(loop, step, objects, chosen.steps, knows_torchrun).open())
         if accelerator is not None:
             stack.enter_context(_wrap_saving(accelerator, loop))
         try:
@@ -236,10 +228,10 @@ def _is_one_sharded_node(model: nn.Module, timeout: float | None) -> bool:
 
 
 @contextmanager
-def _form_team(model: nn.Module, optimizer: Any, device: str | None, timeout: float | None) -> Iterator[Any]:
-    """Yield the `Team` of the script's processes, which are one worker of a federation."""
-    from quorate.loops._federation.worker.team import Team
-
+def _form_team(
+    model: nn.Module, optimizer: Any, device: str | None, timeout: float | None
+) -> Iterator[tuple[Team, Loop | None]]:
+    """Yield the script's processes, which are one worker of a federation, and the loop of their gradients."""
     found = _find_device(model)
     if shards := require_fully_sharded(unwrap_model(model)):
         if shards != list(range(dist.get_world_size())):
@@ -248,12 +240,12 @@ def _form_team(model: nn.Module, optimizer: Any, device: str | None, timeout: fl
                 "start each node by itself, with `torchrun --standalone`, and call `fully_shard` without a mesh",
             )
         with join_processes(found, device or found.type, timeout) as node:
-            yield Team(None, node)
+            yield Team(Replicas(node, node.device), is_sharded=True), None
     elif _count_processes() > 1:
         with _run_in_group(model, optimizer, LoopSettings("synchronous_sgd", None, {}), device, timeout) as group:
-            yield Team(group)
+            yield Team(group._group.model.everyone, group._group), group
     else:
-        yield Team(None)
+        yield Team(), None
 
 
 def _wrap_saving(accelerator: Any, loop: Loop) -> AbstractContextManager[None]:

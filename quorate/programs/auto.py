@@ -167,9 +167,9 @@ async def auto(
         await handover.end_local_steps()
         choice = Choice(Way(), choice.limits)
         handover.begin(choice.way, choice.state())
-    if done and script is not None and script.can_share_gradients:  # a checkpoint goes on as it was
+    if done and script is not None and script.data.can_share_gradients:  # a checkpoint goes on as it was
         was_sharing = choice.timings is None and choice.way.reason == DIFFERENT_DATA
-        script.shares_gradients = was_sharing or (script.shares_gradients and choice.way.is_synchronous)
+        script.data.shares_gradients = was_sharing or (script.data.shares_gradients and choice.way.is_synchronous)
     report = None if script is None else LoopReport(node, script, training.initial(), done)
     if report is not None and handover.crew is not None:
         handover.crew.report = report.add_note
@@ -223,7 +223,7 @@ async def _train(
     script = chooser.training.script
     if script is not None:
         script.set_factors(boost)
-        script.streams = way.streams
+        script.stream.is_on = way.streams
     settings: dict[str, Any] = {"optimizer": optimizer, "steps": until, "batch": batch, "load_balancing": True}
     settings["learning_rate"] = lambda step, _: boost * learning_rate(step, size)
     exchange = way.exchange(chooser.exchange, training.layout)

@@ -182,15 +182,15 @@ async def streaming_sgd(
             warms_up=has_clock and optimizer._tolerance.warms_up,
             skew=skew,
             max_gain=None if script is None else script.max_gain,
-            processes=() if script is None else script.processes,
+            processes=() if script is None else script.nodes.processes,
         )
         averager.set_conditions(conditions)
 
     set_conditions(start)
     if script is not None:
         spacing = 1 if crew is None or crew.roster is None else crew.roster.spacing
-        script.cycle = rounds.cycle * spacing
-        script.average_cost = script.cycle * averager.count_final_cycles()
+        script.stream.cycle = rounds.cycle * spacing
+        script.stream.average_cost = script.stream.cycle * averager.count_final_cycles()
     worker = LocalSteps(averager, overlap, averager.send_again(shared, own))
     optimizer_state = branch(own, "optimizer")
     balancer = LoadBalancer(node, training, batch, load_balancing, shared, own)
@@ -215,7 +215,7 @@ async def streaming_sgd(
             script.offer_average(partial(average_now, step), is_mean=True)
             boost = averager.decision.boost if adaptive_rate else script.boost  # `auto` may have set a fixed one
             script.set_factors(boost, averager.decision.stretch, adapts_rate=adaptive_rate)
-            script.is_behind = averager.is_behind if script.followers else bool
+            script.laggards.is_behind = averager.is_behind if script.laggards.followers else bool
 
         balancer.begin_step()
         boost = averager.decision.boost
@@ -230,7 +230,7 @@ async def streaming_sgd(
             update.at(step), averager.local, gradient, optimizer_state, factor, boost, donate=True
         )
         del gradient  # it is as large as the model
-        if script is None or not script.sits_out:
+        if script is None or not script.laggards.sits_out:
             balancer.end_step()
 
         if script is not None:  # whose clock may have begun in this step

@@ -49,6 +49,11 @@ def find_tolerance(optimizer: torch.optim.Optimizer) -> Tolerance:
     return Tolerance(isinstance(optimizer, _OTHERS))
 
 
+def is_adaptive(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether an optimizer is one of PyTorch's that divide by the size of past gradients, as Adam does."""
+    return type(optimizer) in (*_ADAM, torch.optim.NAdam, torch.optim.RAdam, torch.optim.RMSprop)
+
+
 def has_decoupled_decay(optimizer: torch.optim.Optimizer, group: dict[str, Any]) -> bool:
     """Return whether a parameter group's weight decay is a factor of its learning rate, and no part of the gradient."""
     return bool(group.get("decoupled_weight_decay")) or _is_muon(optimizer)

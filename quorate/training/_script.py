@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 import torch
@@ -12,7 +13,7 @@ from quorate.core.node import Node
 from quorate.training._outlook import Outlook
 
 NOT_YET_KNOWN = "no ordinary iteration has been watched yet"
-"""The first value of `Script.why_all_step`."""
+"""The first value of `Laggards.why_all_step`."""
 
 
 class Rates(Protocol):
@@ -39,43 +40,71 @@ class Rates(Protocol):
         """Take all workers' results of `queue`, without the flags."""
 
 
+@dataclass
+class Stream:
+    """What a program tells a script of its stream of changes."""
+
+    is_on: bool = False
+    """Whether a program that chooses its strategy keeps the link busy."""
+    cycle: int = 0
+    """The steps in which the stream renews the common model."""
+    average_cost: float = 0.0
+    """The steps whose messages are as long as those of the average that the stream offers."""
+
+
+@dataclass
+class Laggards:
+    """The workers for which a program does not wait, and whether the script allows that."""
+
+    followers: Mapping[int, float] = field(default_factory=dict)
+    """Their ranks, each with its share of the steps; the program sets it."""
+    is_behind: Callable[[], bool] = bool
+    """Returns whether the others have finished the step that this worker is about to begin; the program sets it."""
+    sits_out: bool = False
+    """Whether the script has left out its last iteration for that reason, so that the step had no update."""
+    why_all_step: str = NOT_YET_KNOWN
+    """Why the script can leave out none; "" if it can."""
+    why_all_lead: Callable[[], str] = str
+    """Returns why all workers must take part in each round; "" if they need not."""
+
+
+@dataclass
+class Data:
+    """Whether the workers' data differ."""
+
+    has_same_data: bool = False
+    """Whether the workers have compared a sample of their data, and found it equal."""
+    can_share_gradients: bool = False
+    """Whether the script has its own exchange for workers with different data."""
+    shares_gradients: bool = False
+    """Whether that takes the place of an exchange of gradients; `samples` and the program set it."""
+    are_data_alike: bool = False
+    """Whether that exchange has found that local steps would do."""
+
+
+@dataclass
+class Nodes:
+    """The processes of workers that have several."""
+
+    has_nodes: bool = False
+    """Whether the workers are the machines of a user's cluster, and not its ranks."""
+    processes: tuple[int, ...] = ()
+    """For each worker, the processes whose own steps it averages; () if each has one."""
+    gather_shards: Callable[[Any], list[Any]] = lambda value: [value]
+    """Returns a JSON value of each process that has a shard of this worker's model; all of them must call it."""
+
+
 class Script(Protocol):
     """One optimizer of a script, as a program sees it in `training.script`."""
 
-    streams: bool
-    """Whether a program that chooses its strategy keeps the link busy; that program sets it."""
-    followers: Mapping[int, float]
-    """The ranks for which that program does not wait, each with its share of the steps."""
-    is_behind: Callable[[], bool]
-    """Returns whether the others have finished the step that this worker is about to begin; the program sets it."""
-    sits_out: bool
-    """Whether the script has left out its last iteration for that reason, so that the step had no update."""
-    why_all_step: str
-    """Why the script can leave out none; "" if it can."""
-    why_all_lead: Callable[[], str]
-    """Returns why all workers must take part in each round; "" if they need not."""
-    has_same_data: bool
-    """Whether the workers have compared a sample of their data, and found it equal."""
-    can_share_gradients: bool
-    """Whether the script has its own exchange for workers with different data."""
-    shares_gradients: bool
-    """Whether that takes the place of an exchange of gradients; `samples` and the program set it."""
-    are_data_alike: bool
-    """Whether that exchange has found that local steps would do."""
-    cycle: int
-    """The steps in which a stream renews the common model; the program sets it."""
-    average_cost: float
-    """The steps whose messages are as long as those of the average that a stream offers; the program sets it."""
+    stream: Stream
+    laggards: Laggards
+    data: Data
+    nodes: Nodes
     max_gain: float | None
     """The user's limit of a measured boost."""
-    processes: tuple[int, ...]
-    """For each worker, the processes whose own steps it averages; () if each has one."""
-    has_nodes: bool
-    """Whether the workers are the machines of a user's cluster, and not its ranks."""
     outlook: Outlook
     """What the status lines need to know of the run."""
-    gather_shards: Callable[[Any], list[Any]]
-    """Returns a JSON value of each process that has a shard of this worker's model; all of them must call it."""
 
     @property
     def undoes_merges(self) -> bool:

@@ -37,5 +37,5 @@ class Distributed:
         self.loop = Worker(optimizer=getattr(optimizer, "optimizer", None) or optimizer[0])
         schedulers = arguments.get("scheduler") or []
         with self.loop.open(schedulers if isinstance(schedulers, list) else [schedulers], arguments.get("steps")):
-            self.loop._has_server = arguments["federation"] is not None
+            self.loop.link.has_server = arguments["federation"] is not None
             yield self.loop

@@ -113,7 +113,6 @@ def test_a_federation_refuses_weight_averaging():
 def test_a_federation_gets_each_logged_value_once_and_the_undivided_loss(distributed):
     trainer = make_trainer(FEDERATION)
     trainer.strategy.loop = Worker()
-    trainer.strategy.loop._has_server = True
     module = trainer.strategy.lightning_module
     trainer.accumulate_grad_batches = 3
     hooks = integration._EarlyHooks()
@@ -132,14 +131,14 @@ def test_a_group_reports_nothing_and_ends_with_averages(distributed):
     averaging = StochasticWeightAveraging(0.1)
     averaging._average_model = "copy"
     trainer.callbacks = [averaging]
-    loop = mock.Mock(_has_server=False, is_over=False)
+    loop = mock.Mock(is_over=False)
     hooks = integration._EarlyHooks()
     for each in (None, loop):
         trainer.strategy.loop = each
         hooks.on_train_batch_end(trainer, None, None)
         hooks.on_train_end(trainer, None)
     assert distributed.reports == []
-    loop._group.synchronize.assert_called_once_with(is_last=True)
+    loop._group.passes.synchronize.assert_called_once_with(is_last=True)
     loop.average_copy.assert_called_once_with("copy")
 
 

@@ -38,7 +38,7 @@ def train(schedule, pause=lambda: None, first_rate=1.0, **settings):
     with quorate.distributed(model, optimizer, "streaming_sgd", fragments=2, scheduler=schedulers, **settings) as loop:
         for made in range(STEPS):
             pause()
-            step = loop._server.step if "federation" in settings else made
+            step = loop._server.processes.step if "federation" in settings else made
             emulated_gpu.compute(0.03)  # so that the host is ahead
             with emulated_gpu.record_work() as work:
                 optimizer.step()

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from quorate.loops.script._boost import Boost, RateFactors
+from quorate.loops._step.boost import Boost, RateFactors
+from quorate.loops._step.trials import GainTrials
 from quorate.loops.script._clock import Clock
-from quorate.loops.script._gain_trials import GainTrials
 from quorate.training._optimizer_trial import Behaviour
 from quorate.training._step_response import observe_steps
 

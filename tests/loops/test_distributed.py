@@ -11,9 +11,8 @@ import torch
 from quorate.core.errors import QuorateError
 from quorate.loops._federation.worker import loop as federated
 from quorate.loops._work.work import OPEN
-from quorate.loops.distributed import _find_loop_class, distributed
+from quorate.loops.distributed import distributed
 from quorate.loops.group.split_batches import split_batches
-from quorate.loops.group.training_loop import DistributedLoop
 from tests.forked import as_torchrun
 from tests.integrations.launch import in_tiers, require_cases_pass
 
@@ -208,19 +207,14 @@ def test_a_users_program_may_have_a_setting_named_like_a_protection(monkeypatch,
         assert loop is None
 
 
-def test_a_framework_learns_the_class_of_the_loop():
-    assert _find_loop_class(None) is DistributedLoop
-    assert _find_loop_class("invitation.json") is federated.FederatedLoop
-
-
 def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_work(monkeypatch):
-    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own):
-        loop = nullcontext()
-        loop._transport = SimpleNamespace(party=SimpleNamespace(own=own))
-        loop._script = SimpleNamespace(has_own_model=bool)
-        loop._has_server = False
+    def make_loop(model, optimizer, chosen, federation, group, timeout, objects, offload, audited, run, own, inner):
+        loop = SimpleNamespace()
+        transport = SimpleNamespace(party=SimpleNamespace(own=own), processes=None, has_server=False)
+        loop._script = SimpleNamespace(has_own_model=bool, uses=SimpleNamespace())
+        loop._step = SimpleNamespace(script=loop._script, transport=transport)
         loop.settings = (chosen.steps, timeout, offload, audited, run)
-        return loop
+        return nullcontext(loop)
 
     monkeypatch.setattr(federated, "FederatedLoop", make_loop)
     audited = SimpleNamespace(steps=7)
@@ -228,7 +222,7 @@ def test_nested_federated_loops_get_their_own_settings_and_are_open_to_split_wor
     model = torch.nn.Linear(1, 1)
     with distributed(model, None, "auto", offload=True, run="a", **common) as outer:
         with distributed(model, None, "auto", timeout=9, steps=5, **common) as inner:
-            assert [(each.loop, each._length) for each in OPEN.get()] == [(outer, 7), (inner, 5)]
+            assert [(each.loop, each.length) for each in OPEN.get()] == [(outer, 7), (inner, 5)]
         assert [each.loop for each in OPEN.get()] == [outer]
     assert outer.settings == (7, 300, True, audited, "a")
     assert inner.settings == (5, 9, None, audited, None)

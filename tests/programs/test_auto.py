@@ -411,6 +411,6 @@ def test_a_script_and_the_rounds_learn_what_has_been_chosen(monkeypatch, adaptiv
     simulate(lambda _: auto_module._train(chooser, choice, ADAM, 4, None, 12, False), 1)
 
     assert boosts == [1.3]
-    assert made.script.streams
+    assert made.script.stream.is_on
     assert node.skew == skew
     assert [settings[name] for name in ("fragments", "overlap", "adaptive_rate", "steps")] == [3, 2, adaptive_rate, 12]

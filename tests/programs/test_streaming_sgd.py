@@ -349,7 +349,7 @@ def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_
     script = Script(has_clock=True, followers={1: 0.5}, sits_out=True)
     roster = SimpleNamespace(list_efforts=lambda: efforts, spacing=1)
     node = run_chosen(script, {"roster": roster}, load_balancing=True, adaptive_rate=True)
-    assert script.is_behind == node.averager.is_behind
+    assert script.laggards.is_behind == node.averager.is_behind
     assert node.averager.conditions.efforts == efforts
     assert node.watched == [(1, 0, 1)]
 

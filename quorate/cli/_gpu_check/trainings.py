@@ -20,7 +20,7 @@ from torch.distributed.fsdp import fully_shard
 from quorate.cli._gpu_check.findings import Mismatch, Skipped
 from quorate.core.extras import install_command
 from quorate.loops.distributed import distributed
-from quorate.loops.script.sharding import is_sharded
+from quorate.loops.script._sharding import is_sharded
 
 _STEPS = 8
 _BATCH = 16

@@ -29,7 +29,7 @@ from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, ch
 from quorate.loops._parties.architecture import PERSONAL, Architecture, compare_architectures, name_some
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
-from quorate.loops.settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
+from quorate.loops._settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
 from quorate.network.frames import Count
 from quorate.programs._local_steps.change_buckets import require_suitable_codec
 from quorate.programs._local_steps.merges import MergeName
@@ -55,6 +55,7 @@ _Shapes = tuple[tuple[str, tuple[Count, ...]], ...]
 _COMPONENTS = ("codec", "downlink", "outer_optimizer", "aggregator", "pre_aggregator")
 _DERIVED = ("program", "has_default_codec", "own_data")
 _OWN_STEPS = "; with `samples`, it counts the steps over all parties' data, so leave it out if a loader gives it"
+_PROGRAMS = (*RULES, "synchronous_sgd")
 _OF_RULES = {name for settings in RULES.values() for name in settings}
 
 
@@ -63,7 +64,7 @@ class Settings(BaseModel):
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
-    program: Literal["auto", "streaming_sgd", "local_sgd", "diloco"] = "diloco"
+    program: Literal["auto", "synchronous_sgd", "streaming_sgd", "local_sgd", "diloco"] = "diloco"
     steps: _Positive | None = None
     period: _Positive = 50
     fragments: _Positive = 1
@@ -98,12 +99,12 @@ class Settings(BaseModel):
         if isinstance(program, Mapping):
             values = {**program, **values}
             program = values.pop("name", None)
-        if not isinstance(program, str) or program not in RULES:
-            if isinstance(program, str) and (close := nearest(program, RULES)):
+        if not isinstance(program, str) or program not in _PROGRAMS:
+            if isinstance(program, str) and (close := nearest(program, _PROGRAMS)):
                 raise RecipeError(f"a federation has no program {program!r}", f'did you mean "{close}"?')
-            names = ", ".join(f'"{each}"' for each in RULES)
+            names = ", ".join(f'"{each}"' for each in _PROGRAMS)
             raise RecipeError(
-                f"the workers of a federation don't wait for each other, so they can't run {program!r}",
+                f"the workers of a federation talk only to their server, so they can't run {program!r}",
                 f'name one of {names} as the program, as in `quorate.distributed(model, optimizer, "auto", ...)`',
             )
         if program == "diloco" and not values.pop("finish_rounds", True):
@@ -111,6 +112,10 @@ class Settings(BaseModel):
         own_data = read_own_data(values.pop("samples", None), values.get("weighting", "samples")) is not None
         if codec is not None:
             values["codec"] = codec
+        if program == "synchronous_sgd":
+            values.setdefault("codec", "identity")
+            for name in sorted(_OF_RULES & values.keys()):
+                raise RecipeError(f'"{program}" has no setting `{name}`', "leave it out")
         for name, value in values.items():
             known = [each for each in (*cls.model_fields, "samples") if each not in _DERIVED]
             if name not in known:
@@ -126,7 +131,7 @@ class Settings(BaseModel):
             first = error.errors()[0]
             name = str(first["loc"][0])
             raise RecipeError(f"`{name}` is {first['input']!r}", EXAMPLES.get(name, first["msg"].lower())) from None
-        own = complete_settings(program, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
+        own = complete_settings(settings.rule, {name: getattr(settings, name) for name in _OF_RULES & values.keys()})
         settings = settings.model_copy(update=own)
         settings = settings.model_copy(update=choose_trust_defaults(settings, values))
         if settings.streams and "codec" not in values:
@@ -137,9 +142,32 @@ class Settings(BaseModel):
         return settings
 
     @property
+    def always_shares(self) -> bool:
+        """Whether the workers average their gradients in every step."""
+        return self.program == "synchronous_sgd"
+
+    @property
+    def rule(self) -> str:
+        """The one of `RULES` by which the server gets the model."""
+        return "auto" if self.always_shares else self.program
+
+    def describe_obstacle_to_sharing(self) -> str:
+        """Return why the workers can't share their gradients; "" if they can."""
+        if self.audits or is_robust(self.build_aggregator(1)):
+            return "a robust aggregator and `audits` judge each worker's own steps, which shared gradients don't have"
+        return ""
+
+    def share_always(self) -> Settings:
+        """Return the settings of "synchronous_sgd" that are nearest to these."""
+        defaults = {name: Settings.model_fields[name].default for name in (*_OF_RULES, "outer_optimizer")}
+        settings = self.model_copy(update={**defaults, "program": "synchronous_sgd"})
+        settings.require_valid()
+        return settings
+
+    @property
     def streams(self) -> bool:
         """Whether the rule is that of `streaming_sgd`."""
-        return "period" not in RULES[self.program]
+        return "period" not in RULES[self.rule]
 
     @property
     def word_bits(self) -> int:
@@ -149,7 +177,7 @@ class Settings(BaseModel):
         """
         if self.codec == "identity":
             return 32
-        return 16 if self.audits or (self.own_data and self.program != "auto") else 8
+        return 16 if self.audits or (self.own_data and self.rule != "auto") else 8
 
     @property
     def pinned(self) -> frozenset[bytes] | None:
@@ -158,7 +186,7 @@ class Settings(BaseModel):
 
     def describe(self) -> str:
         """Return the program and the settings that it uses, in words."""
-        own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.program]]
+        own = [f"{name} {getattr(self, name)}" for name in ("period", "fragments") if name in RULES[self.rule]]
         named = {"program", "period", "fragments", "codec", "has_default_codec", "members", "auditor", "own_data"}
         others = self.model_dump(exclude=named, exclude_defaults=True)
         own += [f"{name} {value}" for name, value in {"codec": self.codec, **others}.items()]
@@ -166,7 +194,7 @@ class Settings(BaseModel):
 
     def describe_training(self) -> str:
         """Return what the workers do, and for how long; the settings follow on request."""
-        if self.own_data and self.program == "auto":
+        if self.always_shares or (self.own_data and self.program == "auto"):
             exchange = "share their gradients through the server"
         elif self.streams:
             changes = "weight changes" if self.codec == "identity" else "compressed weight changes"
@@ -184,7 +212,7 @@ class Settings(BaseModel):
     def require_valid(self) -> None:
         """Raise a `RecipeError` unless all components are built in, and work with a server."""
         self._require_built_in()
-        make_pace(self.program, dict(self))
+        make_pace(self.rule, dict(self))
         for exchange in self.build_exchanges():
             if exchange.runs_own_collective:
                 raise RecipeError(f"{exchange.codec} needs connections between all workers", 'codec="int4"')
@@ -200,6 +228,8 @@ class Settings(BaseModel):
                 "a robust aggregator and `audits` believe no worker, but `samples` weights each by its own word",
                 "leave out `samples`, so that each worker counts equally, and passes over its own data",
             )
+        if self.always_shares and (obstacle := self.describe_obstacle_to_sharing()):
+            raise RecipeError(obstacle, 'use "diloco" in place of "synchronous_sgd"')
         require_valid_trust(self)
         self.build_outer_optimizer()
         count_needed_updates(aggregator)
@@ -280,7 +310,7 @@ class Setup(BaseModel):
         layout = self.make_layout()
         offsets = (offset for position, (_, _, offset) in enumerate(layout.places) if position in self.rate_changes)
         method = build_method(
-            settings.program,
+            settings.rule,
             dict(settings),
             layout=replace(layout, rate_changes=tuple(offsets)),
             templates=self.make_templates(),

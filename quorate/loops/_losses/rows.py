@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from quorate.core._torch_internals import get_backward_pass_id, get_dataset, get_index_sampler, tree_leaves
 from quorate.loops._losses.means import Mean, Shape
+from quorate.loops._source.search import find_iterators
 from quorate.loops._work.loaders import find_length
 from quorate.loops.script._hooks import Hook
-from quorate.loops.script._search import find_iterators
 
 
 class _Source(Enum):

@@ -10,12 +10,12 @@ from typing import Any, NamedTuple
 from torch import nn
 
 from quorate.core.errors import RecipeError
-from quorate.loops._parties.batch_norm import list_batch_norms
 from quorate.loops._parties.sums import Sums
+from quorate.loops._step.batch_norm import list_batch_norms
 from quorate.training._step_response import StepResponse
 
 _MOST_ROWS = 10**12
-SHARING = (
+_SHARING = (
     "the parties share their gradients in every step, as their data may differ. Each step waits for the slowest party,"
     " and for its upload of about {size}"
 )
@@ -66,10 +66,10 @@ def read_own_data(samples: Any, weighting: Any) -> OwnData | None:
     return OwnData(int(samples), weighting == "samples")
 
 
-def describe_traffic(entries: int, bits: float = _BITS) -> str:
-    """Return the size of a message with the gradients of a model."""
-    size = entries * bits / 8
-    return f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB"
+def describe_sharing(entries: int, bits: float | None) -> str:
+    """Return the line that announces shared gradients, given the size of a party's message; None: rounded entries."""
+    size = entries * (bits or _BITS) / 8
+    return _SHARING.format(size=f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB")
 
 
 def describe_uncorrected_norm(name: str, can_be_corrected: bool) -> str:

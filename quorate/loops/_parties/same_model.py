@@ -23,7 +23,7 @@ from quorate.loops._parties.architecture import (
 )
 from quorate.loops._parties.party import Party
 from quorate.loops.script._checksums import compute_checksums
-from quorate.loops.script.sharding import is_sharded
+from quorate.loops.script._sharding import is_sharded
 from quorate.training._miniature import list_parameters
 
 Gather = Callable[[Any], list[Any]]

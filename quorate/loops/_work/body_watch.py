@@ -18,12 +18,12 @@ import torch
 from torch import Tensor
 
 from quorate.core.library_files import is_library_file
+from quorate.loops._source.statements import find_first_target, find_loop
+from quorate.loops._source.variables import Variable, list_consumers, list_variables, read_names
 from quorate.loops._work.own_averages import UpdateWatch
 from quorate.loops._work.own_counts import WEIGHT, Finding, Growth, explain_counts
 from quorate.loops._work.repeated_calls import RepeatedCalls
-from quorate.loops._work.source import find_first_target, find_loop
 from quorate.loops._work.stops import make_evaluator
-from quorate.loops._work.variables import Variable, list_consumers, list_variables, read_names
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._averages import AverageWatch
 from quorate.loops.script._watched import WatchedScript

@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from quorate.core.global_generators import seed_all_temporarily, set_seed
-from quorate.loops._work.variables import read_attributes
+from quorate.loops._source.variables import read_attributes
 from quorate.loops.script._seeds import OwnGenerator, Seed, use_seed, write_seed
 
 _DEEPEST = 8  # levels of objects; the transforms of a data set may be nested

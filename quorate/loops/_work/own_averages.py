@@ -10,11 +10,11 @@ from types import FrameType
 import torch
 from torch import Tensor
 
-from quorate.loops._work.lines import LineWatch
+from quorate.loops._source.lines import LineWatch
+from quorate.loops._source.statements import LoopCode, describe_node
+from quorate.loops._source.variables import Variable, read_names
 from quorate.loops._work.own_counts import WEIGHT
-from quorate.loops._work.source import LoopCode, describe_node
 from quorate.loops._work.stops import has_weight
-from quorate.loops._work.variables import Variable, read_names
 from quorate.loops._work.weights import Weight
 from quorate.loops.script._averages import AverageWatch
 from quorate.loops.script._clock import Clock

@@ -15,9 +15,9 @@ from types import FunctionType
 from typing import Any, NamedTuple
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._work.source import LoopCode, describe_node, find_function, has_own_variable
+from quorate.loops._source.statements import LoopCode, describe_node, find_function, has_own_variable
+from quorate.loops._source.variables import Variable
 from quorate.loops._work.stops import find_weighted_names, has_weight
-from quorate.loops._work.variables import Variable
 
 WEIGHT = "quorate.iteration_weight()"
 

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 
 from quorate.core.errors import QuorateError
 from quorate.loops._parties.party import Party
+from quorate.loops._source.statements import find_loop
 from quorate.loops._work.loaders import find_length
-from quorate.loops._work.source import find_loop
 from quorate.loops._work.stops import make_evaluator
 from quorate.loops._work.wrappers import find_first_count
 from quorate.loops.script._same_data import is_split
@@ -127,8 +127,8 @@ class OwnPasses:
         drops_last = isinstance(iterable, DataLoader) and iterable.drop_last
         return max(1, floor(items + _ROUNDING) if drops_last else ceil(items - _ROUNDING))
 
-    def begin(self, iterable: Any) -> OwnItems:
+    def begin(self, iterable: Any, length: int | None = None) -> OwnItems:
         """Return the items of a pass."""
         if self._laps is None or self._laps.iterable is not iterable:
             self._laps = Laps(iterable)
-        return OwnItems(self._laps, self.count_items(iterable))
+        return OwnItems(self._laps, length or self.count_items(iterable))

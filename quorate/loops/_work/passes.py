@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 from quorate.core.errors import QuorateError
 from quorate.core.torchrun import count_local_ranks
+from quorate.loops._step.shared_rates import read_rates
+from quorate.loops._step.transport import InStep, Transport
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.items import Counts, Items, PassItems
 from quorate.loops._work.own_bars import OwnBars
@@ -19,8 +21,7 @@ from quorate.loops._work.sitting_out import SittingOut
 from quorate.loops._work.stops import INDEX, SHORTEST_PERIOD, LoopSource, Stop
 from quorate.loops._work.validation_draws import ValidationDraws
 from quorate.loops._work.weights import Weight
-from quorate.loops.script._shared_rates import read_rates
-from quorate.loops.script._transport import InStep, Transport
+from quorate.loops.script._clock import Place
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._outlook import EPOCH_TIME, LOOP_TIME, REMAINING_TIME
 
@@ -51,6 +52,7 @@ class Passes:
     """The passes of one loop.
 
     Args:
+        place: That of this process, whose clock has begun.
         length: The steps of the whole run, if the script has given them.
     """
 
@@ -58,6 +60,7 @@ class Passes:
         self,
         script: WatchedScript,
         transport: Transport,
+        place: Place,
         schedulers: Sequence[Any],
         length: int | None,
         weight: Weight,
@@ -70,7 +73,9 @@ class Passes:
         self.calls = RepeatedCalls(schedulers)
         self.bars = OwnBars()
         self._statistics = RunningStatistics(script.model)
-        self._sitting_out = SittingOut(transport) if isinstance(transport, InStep) else None
+        self._sitting_out = None
+        if isinstance(transport.passes, InStep):
+            self._sitting_out = SittingOut(transport.passes, transport.processes.log)
         self._stride: Stride | None = None  # the last one
         self._usual: Stride | None = None  # the last one that came twice in a row
         self.is_regular = True
@@ -81,15 +86,12 @@ class Passes:
         self._findings: list[str] = []  # which matter only once something is skipped
         self._warned: set[str] = set()
         self._has_advised_weight = False  # to a counter, which may be the one that sets the rate
-        if text := script.describe_lost_clock():
-            transport.log(text)
-        self._clock.is_used = True
         self._clock.on_step = self._statistics.end_step
-        self.place = transport.begin_clock()
-        self.draws = ValidationDraws(script, self.place.seed, transport.warn)
-        self.report = TimeReport(self._clock, transport)
+        self.place = place
+        self.draws = ValidationDraws(script, self.place.seed, transport.processes.warn)
+        self.report = TimeReport(self._clock, transport.processes, transport.party.own is not None)
         is_on_cpu = all(each.is_cpu for each in script.model.parameters())
-        self.report.shares_cpu = is_on_cpu and count_local_ranks(1) > transport.shards
+        self.report.shares_cpu = is_on_cpu and count_local_ranks(1) > transport.processes.shards
 
     def run(
         self,
@@ -198,7 +200,7 @@ class Passes:
         self.is_regular &= stride == usual
         if usual is not None and source.is_read and stride.steps == usual.steps and stride.items >= usual.items:
             if stride != usual:  # the script has left out a batch, and the other processes may not have
-                self._transport.expect_uneven_steps()
+                self._transport.passes.expect_uneven_steps()
             return usual
         return stride if stride == self._stride else None  # the first one of a pass may be incomplete
 
@@ -250,6 +252,11 @@ class Passes:
             limits.append((items.length - position) // stride.items - 1)
         return max(0, min(limits + self._list_distances(stride, position, start, source, SHORTEST_PERIOD)))
 
+    @property
+    def skips_stops(self) -> bool:
+        """Whether a latecomer leaves out validations and saves. A party repeats them, to know its best model."""
+        return self._clock.is_behind and self._transport.party.own is None
+
     def _list_distances(
         self, stride: Stride, position: int, start: int | None, source: LoopSource, shortest_period: float
     ) -> list[int]:
@@ -258,9 +265,7 @@ class Passes:
         limits = []
         if self._length is not None and clock.time < self._length:
             limits.append((self._length - clock.time - 1) // stride.steps)
-        # A party's script must repeat the validations that it has missed, to know its best model.
-        skips_stops = clock.is_behind and self._transport.party.own is None
-        for stop in () if skips_stops else source.stops:
+        for stop in () if self.skips_stops else source.stops:
             count, size = clock.time + 1, stride.steps
             if stop.counter == INDEX:
                 count, size = (start or 0) + position, stride.items
@@ -291,7 +296,7 @@ class Passes:
         """Warn once."""
         if text not in self._warned:
             self._warned.add(text)
-            self._transport.warn(text)
+            self._transport.processes.warn(text)
 
     def _check_script(self, stride: Stride, source: LoopSource, has_count: bool, watch: BodyWatch | None) -> None:
         """Say in the first steps what of the script does not follow the clock."""

@@ -11,10 +11,10 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 
+from quorate.loops._source.search import is_or_wraps
+from quorate.loops._source.variables import read_attributes
 from quorate.loops._work.recorder import Call, Recorder
-from quorate.loops._work.variables import read_attributes
 from quorate.loops.script._schedulers import Schedulers, can_be_called
-from quorate.loops.script._search import is_or_wraps
 
 
 def is_scheduler(candidate: Any, optimizers: Sequence[Optimizer]) -> bool:
@@ -91,6 +91,17 @@ class RepeatedCalls:
         self._repeat({key: skipped + owed.get(key, 0) for key in self._regular})
         owners = [self._calls[key].args[0] if key in self._calls else None for key in self._regular]
         self.follows_scheduler |= any(not isinstance(each, AveragedModel) for each in owners)
+
+    def count_regular(self, scheduler: Any) -> int:
+        """Return the calls of one of PyTorch's schedulers that are repeated for a skipped stride."""
+        return self._regular[id(scheduler)]
+
+    def expect(self, scheduler: Any, calls: int) -> None:
+        """Learn that a scheduler is at its right place now, and its calls in each stride if these are known."""
+        self._owed.pop(id(scheduler), None)
+        if calls and can_be_called(scheduler):
+            self._regular[id(scheduler)] = calls
+            self._last[id(scheduler)] = calls
 
     def advances(self, owner: Any, attribute: str) -> bool:
         """Return whether a number of an object follows the clock, since a call that changes it is repeated."""

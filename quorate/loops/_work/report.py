@@ -6,8 +6,8 @@ from collections import deque
 from math import ceil, sqrt
 from statistics import median
 
+from quorate.loops._step.transport import Processes
 from quorate.loops.script._clock import Clock
-from quorate.loops.script._transport import Transport
 from quorate.programs._status import describe_duration, format_seconds
 
 _WARM_UP = 4  # steps that also load and compile code; as many more give the first duration of a step
@@ -23,11 +23,12 @@ _IDLE = 4.0  # machines for each one that counts, from which on half of them add
 class TimeReport:
     """Estimates one machine's time as this worker's own, plus a typical step for each one that it has skipped."""
 
-    def __init__(self, clock: Clock, transport: Transport) -> None:
+    def __init__(self, clock: Clock, processes: Processes, has_own_data: bool = False) -> None:
         self._clock = clock
-        self._transport = transport
-        self._own_began = transport.read_own_seconds()
-        self._first = (transport.now(), clock.made)
+        self._processes = processes
+        self._has_own_data = has_own_data
+        self._own_began = processes.read_own_seconds()
+        self._first = (processes.now(), clock.made)
         self._step_seconds: deque[float] = deque(maxlen=_KEPT)
         self._warm: tuple[float, int] | None = None  # the time and the steps at the end of the warm-up
         self._mark: float | None = None
@@ -45,7 +46,7 @@ class TimeReport:
     def begin_steps(self) -> None:
         """Note that the script begins an iteration after a step."""
         is_timed = self._clock.made < _EARLY or self._clock.made % _TIMED_EVERY == 1
-        self._mark = self._transport.read_own_seconds() if is_timed else None
+        self._mark = self._processes.read_own_seconds() if is_timed else None
 
     def sit_out(self) -> None:
         """Note that the script has left that iteration to faster workers."""
@@ -55,7 +56,7 @@ class TimeReport:
     def end_steps(self, made: int, skipped: int) -> None:
         """Count the steps since `begin_steps`, and those that are skipped after them."""
         if self._mark is not None:
-            self._step_seconds.append((self._transport.read_own_seconds() - self._mark) / made)
+            self._step_seconds.append((self._processes.read_own_seconds() - self._mark) / made)
         if self._clock.is_behind:
             self._missed += skipped
         else:
@@ -75,23 +76,23 @@ class TimeReport:
         if gain < _NEWS * self._told_gain or made < _EARLY or not self._step_seconds:
             return
         self._told_gain = gain
-        text = f"step {self._transport.get_step()}: each step now does the work of {gain:.1f} steps"
+        text = f"step {self._processes.get_step()}: each step now does the work of {gain:.1f} steps"
         if left is not None:
-            seconds = left / gain * (self._transport.now() - began) / made
+            seconds = left / gain * (self._processes.now() - began) / made
             alone = left * median(self._step_seconds)
             text += f". Estimated {span}: {format_seconds(seconds)} (one machine: {format_seconds(alone)})"
-        self._transport.log(text)
+        self._processes.log(text)
 
     def _tell_duration(self, made: int) -> None:
         """Say how long a step takes, once that is measured. Only `auto` in a process group says so by itself."""
         if self._warm is None:
-            self._warm = (self._transport.now(), made)
+            self._warm = (self._processes.now(), made)
         began, made_before = self._warm
         if made < made_before + _WARM_UP:
             return
-        seconds = (self._transport.now() - began) / (made - made_before)
+        seconds = (self._processes.now() - began) / (made - made_before)
         duration = describe_duration(seconds, self._clock.outlook, saves_steps=True)
-        self._transport.log(f"step {self._transport.get_step()}: a step takes {duration}")
+        self._processes.log(f"step {self._processes.get_step()}: a step takes {duration}")
         self._clock.outlook.was_timed = True
 
     def finish(self, own_ended: float, workers: int, is_cut_off: bool = False) -> None:
@@ -102,7 +103,7 @@ class TimeReport:
             is_cut_off: Whether the loop has ended long before the run would have, so that a speed-up means nothing.
         """
         made = self._clock.made - self._first[1]
-        seconds = self._transport.now()
+        seconds = self._processes.now()
         if self.came_too_late or not self._step_seconds or seconds <= 0:
             return
         text = f"{made} steps did the work of {made + self._skipped} in {format_seconds(seconds)}"
@@ -111,13 +112,12 @@ class TimeReport:
         if self._missed:
             text += f"; the other workers did the work of {self._missed} more steps without this one"
         if is_cut_off:
-            self._transport.log(f"stopped early: {text}")
+            self._processes.log(f"stopped early: {text}")
             return
         alone = own_ended - self._own_began + (self._skipped + self._sat_out) * median(self._step_seconds)
         gain = (made + self._skipped) / made
-        has_own_data = self._transport.party.own is not None
-        unit = "process" if self._transport.shards == 1 else "node"
-        baseline = f"One {unit} with the pooled data" if has_own_data else f"One {unit} alone"
+        unit = "process" if self._processes.shards == 1 else "node"
+        baseline = f"One {unit} with the pooled data" if self._has_own_data else f"One {unit} alone"
         text = (
             f"finished: {text}. {baseline} would need about {format_seconds(alone)}. If the model is as good, that is"
             f" a speed-up of {alone / seconds:.2f}"
@@ -126,7 +126,7 @@ class TimeReport:
             text += " at most, since that estimate includes the waiting in the script's own collective calls"
         elif self.shares_cpu:
             text += " at most, since that estimate comes from steps in which the workers shared this computer's CPU"
-        may_spare = not has_own_data  # a party is there for its data
+        may_spare = not self._has_own_data  # a party is there for its data
         if may_spare and alone < _NO_GAIN * seconds:
             text += f". One {unit} would be about as fast, or faster"
         elif may_spare and workers > _IDLE * gain:
@@ -136,4 +136,4 @@ class TimeReport:
         if gain > _NO_GAIN:
             text += f". If the model is worse, pass `max_gain={sqrt(gain):.1f}` to `quorate.distributed`"
             text += ", which limits the work of a step"
-        self._transport.log(text)
+        self._processes.log(text)

@@ -6,9 +6,11 @@ iterations, which meet none of them, make no such call.
 
 from __future__ import annotations
 
-from quorate.loops._work.hidden_collectives import CallWatch
+from collections.abc import Callable
+
+from quorate.loops._source.hidden_collectives import CallWatch
+from quorate.loops._step.transport import InStep
 from quorate.loops._work.stops import LoopSource
-from quorate.loops.script._transport import InStep
 from quorate.training._script import NOT_YET_KNOWN
 
 _COLLECTIVE = "the script makes a collective call in each step; reduce its logged values under `if step % 50 == 0:`"
@@ -22,8 +24,9 @@ _HIDDEN = "may make a collective call in some; make that call in the loop, under
 class SittingOut:
     """Watches a script's iterations, from one step to the next."""
 
-    def __init__(self, transport: InStep) -> None:
-        self._transport = transport
+    def __init__(self, passes: InStep, log: Callable[[str], None]) -> None:
+        self._passes = passes
+        self._log = log
         self._seen = NOT_YET_KNOWN
         self._obstacle = NOT_YET_KNOWN
         self._calls: int | None = None
@@ -36,9 +39,9 @@ class SittingOut:
 
     def is_due(self, is_ordinary: bool) -> bool:
         """Return whether to leave out the next iterations; if not, they are watched."""
-        if is_ordinary and not self._obstacle and self._transport.is_behind():
+        if is_ordinary and not self._obstacle and self._passes.is_behind():
             return True
-        self._calls = self._transport.count_collectives() if is_ordinary else None
+        self._calls = self._passes.count_collectives() if is_ordinary else None
         if self._calls is not None and self._seen == NOT_YET_KNOWN:
             self.watch.start()
         return False
@@ -46,11 +49,11 @@ class SittingOut:
     def sit_out(self) -> None:
         """Pass their step."""
         self._calls = None
-        self._transport.sit_out()
+        self._passes.sit_out()
 
     def end_step(self, source: LoopSource, steps: int, observed: str = "") -> None:
         """Note that an iteration, or an accumulation, has made some steps; `observed` is an obstacle in its body."""
-        calls = self._transport.count_collectives()
+        calls = self._passes.count_collectives()
         if self._calls is not None and calls is not None and self._seen != _COLLECTIVE:
             if self._seen == NOT_YET_KNOWN:
                 suspect = self.watch.find_suspect()
@@ -58,12 +61,12 @@ class SittingOut:
             if calls != self._calls:  # the wait hides in the steps, so no worker seems slow
                 self._seen = _COLLECTIVE
                 cause = _COLLECTIVE if source.is_read else _FRAMEWORK_COLLECTIVE
-                self._transport.log(f"all workers wait for the slowest one, since {cause}")
+                self._log(f"all workers wait for the slowest one, since {cause}")
         # The body's verdict comes just after the first plan. That plan expects no obstacle, since a second one would
         # cost a measurement of all links. Only this process waits for the verdict, before it leaves out an iteration.
         found = "" if observed == NOT_YET_KNOWN else observed
         expected = _find_obstacle(source, steps) or found or self._seen
-        self._transport.note_obstacle(expected)
+        self._passes.note_obstacle(expected)
         self._obstacle = expected or observed
 
 

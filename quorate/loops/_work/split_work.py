@@ -18,10 +18,10 @@ import torch.distributed as dist
 from quorate.core.errors import QuorateError
 from quorate.core.library_files import is_library_file
 from quorate.core.torchrun import under_torchrun
+from quorate.loops._source.statements import find_loop, has_source, is_in_for_loop
+from quorate.loops._source.variables import list_consumers, read_names
 from quorate.loops._work.progress import ByIterator, Progress
-from quorate.loops._work.source import find_loop, has_source, is_in_for_loop
 from quorate.loops._work.stops import INDEX, LoopSource, Stop, passes_items_on, read_loop
-from quorate.loops._work.variables import list_consumers, read_names
 from quorate.loops._work.work import OPEN, UNSPLIT, Work
 from quorate.loops._work.wrappers import Unwrapped, find_first_count, is_bar, show_progress, unwrap, wrap_loader_within
 
@@ -86,7 +86,7 @@ def _read_source(work: Work, start: int | None, counts_at_end: bool) -> LoopSour
         start: The first count of the pass, if it yields counts.
         counts_at_end: Whether only the outermost loop gets them.
     """
-    counted = work.loop._script.clock.time - work.weight.pending
+    counted = work.script.clock.time - work.weight.pending
     sources = []
     own_start = None if counts_at_end else start
     gets_items = True
@@ -122,8 +122,8 @@ def _describe_unknown_loop(work: Work, frame: FrameType, has_counts: bool) -> Lo
         return LoopSource(
             [], unknown=(f"any condition of the loop at {place}, whose file has changed since its start,",)
         )
-    if has_counts and not work.loop._script.clock.is_used:
-        work.loop._transport.log(f"the source at {place} is unknown, so only multiples of 50 are sure to be counted")
+    if has_counts and not work.script.clock.is_used:
+        work.processes.log(f"the source at {place} is unknown, so only multiples of 50 are sure to be counted")
     return LoopSource([])
 
 
@@ -171,7 +171,7 @@ class _SplitWork(_StandIn):
 
 def _show_progress(work: Work, items: Any, inner_bars: Sequence[Any]) -> Any:
     owners = [read_names(each).get("self") for each in list_consumers(sys._getframe()) if _is_generator(each)]
-    return show_progress(items, inner_bars, list(filter(is_bar, owners)), work.loop._script.clock)
+    return show_progress(items, inner_bars, list(filter(is_bar, owners)), work.script.clock)
 
 
 def _run_pass(work: Work, found: Unwrapped) -> Any:

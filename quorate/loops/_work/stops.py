@@ -15,9 +15,9 @@ from functools import partial
 from types import FrameType
 from typing import Any, NamedTuple
 
-from quorate.loops._work.count_readers import list_count_readers
-from quorate.loops._work.source import LoopCode, describe_node, find_function
-from quorate.loops._work.variables import read_names
+from quorate.loops._source.count_readers import list_count_readers
+from quorate.loops._source.statements import LoopCode, describe_node, find_function
+from quorate.loops._source.variables import read_names
 from quorate.loops._work.weights import iteration_weight
 
 _OPERATORS: Mapping[type, Any] = {

@@ -15,10 +15,10 @@ from types import FrameType
 
 from quorate.core.library_files import is_library_file
 from quorate.core.prng import Rand
+from quorate.loops._source.lines import LineWatch
+from quorate.loops._source.statements import LoopCode
+from quorate.loops._source.validation_code import ValidationCode
 from quorate.loops._work.late_draws import LateDraws, describe_generators
-from quorate.loops._work.lines import LineWatch
-from quorate.loops._work.source import LoopCode
-from quorate.loops._work.validation_code import ValidationCode
 from quorate.loops.script._module_calls import NextCall
 from quorate.loops.script._watched import WatchedScript
 

@@ -16,6 +16,9 @@ import torch
 
 from quorate.core.errors import QuorateError
 from quorate.core.prng import Rand
+from quorate.loops._source.statements import find_loop
+from quorate.loops._source.variables import list_consumers, list_variables, read_names
+from quorate.loops._step.step import Step
 from quorate.loops._work.body_watch import BodyWatch
 from quorate.loops._work.data_check import Verdict, compare_data, require_no_overlap
 from quorate.loops._work.items import Counts, Items, PassItems, is_sequence
@@ -23,16 +26,14 @@ from quorate.loops._work.loaders import find_length, has_indices, keeps_position
 from quorate.loops._work.own_data import OwnPasses, count_epochs
 from quorate.loops._work.own_schedules import Stretched, follow_own_loaders
 from quorate.loops._work.passes import Passes
+from quorate.loops._work.pauses import Pauses
 from quorate.loops._work.progress import Progress
 from quorate.loops._work.recorder import Recorder
 from quorate.loops._work.repeated_calls import is_scheduler
-from quorate.loops._work.source import find_loop
 from quorate.loops._work.stops import LoopSource
 from quorate.loops._work.streams import Begun
-from quorate.loops._work.variables import list_consumers, list_variables, read_names
 from quorate.loops._work.weights import CURRENT, Weight
 from quorate.loops._work.wrappers import find_first_count, forget_unused_iterators, is_bar, shuffle_again
-from quorate.loops.script._loop import Loop
 from quorate.loops.script._same_data import is_split
 from quorate.loops.script._schedulers import Schedulers, ends_after
 from quorate.loops.script._script_objects import ScriptObjects
@@ -113,21 +114,27 @@ class Work:
     """The passes of one `quorate.distributed`.
 
     Args:
+        loop: The object that the script has got.
         length: The argument `steps`.
         knows_torchrun: Whether the script has made its own process group.
     """
 
-    def __init__(self, loop: Loop, objects: ScriptObjects, length: int | None, knows_torchrun: bool = False) -> None:
+    def __init__(
+        self, loop: object, step: Step, objects: ScriptObjects, length: int | None, knows_torchrun: bool = False
+    ) -> None:
         self.loop = loop
+        self._step = step
+        self._pauses = Pauses(step)
+        self.processes = step.transport.processes
         self.weight = Weight()
         self.passes: Passes | None = None
-        self._script = loop._script
+        self.script = step.script
         self._objects = objects
-        self._length = length
+        self.length = length
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
-        self._processes = 1  # that have compared their data
+        self._compared = 1  # that have compared their data
         self.are_alike = True
         """Whether the passes have one length, and the same conditions, on all processes."""
         self._watches: dict[tuple[CodeType, int], BodyWatch] = {}
@@ -137,17 +144,17 @@ class Work:
         self._is_open = False
         self._has_read_iterator = False  # in the last pass, and so faster than one machine would
         self._own: OwnPasses | None = None
-        self._party = loop._transport.party
+        self._party = step.transport.party
         if self._party.own is not None and not self._party.keeps_steps:
-            self._own = OwnPasses(self._party, len(loop.shares) if loop._has_server else 1)
+            self._own = OwnPasses(self._party, len(self.processes.gather(None)) if step.transport.has_server else 1)
         self._stretched: list[Any] = []
-        if loop._has_server and UNSPLIT:
+        if step.transport.has_server and UNSPLIT:
             self._warn_of_early_call(*UNSPLIT.pop())
 
     def _warn_of_early_call(self, code: CodeType, line: int) -> None:
         # A function that has trained alone before, and now opens a context, comes to that line again.
         if not any(frame.f_code is code and now < line for frame, now in walk_stack(sys._getframe())):
-            self.loop._transport.warn(
+            self.processes.warn(
                 f"`quorate.split_work` at {basename(code.co_filename)}:{line} came before the federation was known, and"
                 " so has no effect; call it within the `with`"
             )
@@ -165,28 +172,34 @@ class Work:
             self._is_open = True
             yield
 
-    def open_passes(self, iterable: Any, source: LoopSource) -> Passes | None:
-        """Return the loop's passes; None if the data are split already. The first call is a collective."""
+    def open_passes(self, iterable: Any, source: LoopSource, calls_schedulers: bool = True) -> Passes | None:
+        """Return the loop's passes; None if the data are split already. The first call is a collective.
+
+        Args:
+            calls_schedulers: False if a framework calls them for the skipped steps.
+        """
         if not self._has_compared:
             self._has_compared = True
-            self._script.may_repeat_data = False
+            self.script.may_repeat_data = False
             if self._party.own is None:
                 verdict = self._compare_shards(self._compare_workers(iterable, source))
             else:
                 verdict = Verdict.SAME if self._own is not None else Verdict.SPLIT
             if self._party.keeps_steps and self._party.own is not None:
-                self.loop._transport.log(_OWN_STEPS)
+                self.processes.log(_OWN_STEPS)
             elif verdict in _NOTES:
-                notes = _NOTES if self.loop._transport.shards == 1 else _NOTES | {Verdict.SPLIT: _SPLIT_OVER_NODES}
-                self.loop._transport.log(notes[verdict])
+                notes = _NOTES if self.processes.shards == 1 else _NOTES | {Verdict.SPLIT: _SPLIT_OVER_NODES}
+                self.processes.log(notes[verdict])
             if verdict != Verdict.SPLIT:
-                schedulers = self._objects.list_schedulers(self._script.optimizers)
+                schedulers = self._objects.list_schedulers(self.script.optimizers)
                 if self._own is not None:
                     schedulers = self._stretch_schedules(self._own, iterable, schedulers)
-                self.passes = Passes(self._script, self.loop._transport, schedulers, self._length, self.weight)
-                self.passes.report.came_too_late = self.loop.is_over
+                schedulers = schedulers if calls_schedulers else []
+                place = self._step.begin_clock()
+                self.passes = Passes(self.script, self._step.transport, place, schedulers, self.length, self.weight)
+                self.passes.report.came_too_late = self._step.transport.is_over
                 self._stack.callback(self.passes.draws.release_script)
-                self.loop._on_finish = self._finish
+                self._step.on_finish = self._finish
         return self.passes
 
     @property
@@ -210,20 +223,21 @@ class Work:
         items = own.count_items(data)
         own_items = find_length(data) or items
         epochs = count_epochs(list_consumers(sys._getframe()))
-        if epochs and own_items < items and self._length == epochs * own_items:
+        if epochs and own_items < items and self.length == epochs * own_items:
             raise QuorateError(
-                f"`steps` is {self._length}, as for {epochs} epochs over this party's loader, but an epoch over all"
+                f"`steps` is {self.length}, as for {epochs} epochs over this party's loader, but an epoch over all"
                 f" parties' data has {items} batches",
                 "leave out `steps`",
             )
+        advice = "; to show progress, use `len(quorate.split_work(loader))` in place of `len(loader)`"
         self._party.log(
-            f"an epoch over all parties' data has {items} batches, and this party's loader has {own_items}; to show"
-            " progress, use `len(quorate.split_work(loader))` in place of `len(loader)`"
+            f"an epoch over all parties' data has {items} batches, and this party's loader has {own_items}"
+            + (advice if self._begun else "")  # a framework has been given that length
         )
-        pooled = [self._length, epochs and epochs * items]
+        pooled = [self.length, epochs and epochs * items]
         self._stretched = follow_own_loaders(self._party, schedulers, own_items, own.has_equal_lengths, pooled)
         self._party.has_own_schedules = bool(self._stretched)
-        clock = self._script.clock
+        clock = self.script.clock
         return [
             Stretched(each, own_items / items, clock, self._stack) if self._is_stretched(each) else each
             for each in schedulers
@@ -236,18 +250,18 @@ class Work:
 
     def _compare_shards(self, verdict: Verdict) -> Verdict:
         """Return one verdict for the processes of a sharded model, which need one clock, or none."""
-        if self.loop._transport.shards == 1:
+        if self.processes.shards == 1:
             return verdict
-        return Verdict(max(self.loop._transport.gather(verdict.value)))
+        return Verdict(max(self.processes.gather(verdict.value)))
 
     def _compare_workers(self, iterable: Any, source: LoopSource) -> Verdict:
-        gather = self.loop._transport.gather_replicas
+        gather = self.processes.gather_replicas
         plain = iterable.iterable if isinstance(iterable, Begun) else iterable
         first = find_first_count(plain)
         stops = [each._replace(line="") for each in source.stops]
-        own = [is_split(plain, self.loop._transport.shards), first, [find_length(plain), stops]]
+        own = [is_split(plain, self.processes.shards), first, [find_length(plain), stops]]
         are_split, firsts, shapes = zip(*gather(own), strict=True)
-        self._processes = len(shapes)
+        self._compared = len(shapes)
         self.are_alike = all(each == shapes[0] for each in shapes)
         if any(are_split) or len(set(firsts)) > 1:
             return Verdict.SPLIT
@@ -260,10 +274,11 @@ class Work:
             return Verdict.SAME
         is_indexed = is_sequence(iterable) or has_indices(iterable) or isinstance(iterable, Begun)
         verdict = compare_data(iterable if is_indexed else Begun(iterable), gather)
-        self._script.has_same_data = verdict in (Verdict.SAME, Verdict.OTHER_ORDER) and not isinstance(plain, range)
+        self.script.has_same_data = verdict in (Verdict.SAME, Verdict.OTHER_ORDER) and not isinstance(plain, range)
         return verdict
 
-    def _finish(self, own_seconds: float, workers: int) -> None:
+    def _finish(self, own_seconds: float) -> None:
+        workers = self.processes.workers
         assert self.passes is not None
         self.passes.report.finish(own_seconds, workers, self._is_cut_off())
         if self._knows_torchrun and not self._stretched and workers > 1 and self.passes.calls.follows_scheduler:
@@ -273,16 +288,16 @@ class Work:
 
     def _is_cut_off(self) -> bool:
         """Return whether the loop has ended before its run, as after a time limit."""
-        if self.loop._has_server:
-            return not self.loop.is_over
-        return self._length is not None and self._script.clock.time < _NEARLY_ALL * self._length
+        if self._step.transport.has_server:
+            return not self._step.transport.is_over
+        return self.length is not None and self.script.clock.time < _NEARLY_ALL * self.length
 
     def _is_in_training_mode(self) -> bool:
-        return any(each.training for each in self._script.model.modules() if each._parameters)
+        return any(each.training for each in self.script.model.modules() if each._parameters)
 
     def _note_mode(self, is_training: bool) -> None:
         # If a body calls `train()` before its step, its later passes may begin in evaluation mode.
-        self._body_sets_mode |= is_training and self._begun == 1 and not self._script.clock.made
+        self._body_sets_mode |= is_training and self._begun == 1 and not self.script.clock.made
         if self.passes is not None:
             self.passes.draws.note_mode(is_training)
 
@@ -294,11 +309,11 @@ class Work:
 
     def run_validation(self, iterable: Iterable[Any]) -> Iterator[tuple[int, Any]]:
         """Yield all items, each after its position."""
-        made = self._script.clock.made
+        made = self.script.clock.made
         yield from enumerate(iterable)
-        if self._script.clock.made > made:
+        if self.script.clock.made > made:
             self._trains_in_eval_mode = True
-            self.loop._transport.log(_TRAINED_IN_EVAL_MODE)
+            self.processes.log(_TRAINED_IN_EVAL_MODE)
             self.end_late_steps()
 
     def run_pass(
@@ -318,11 +333,11 @@ class Work:
         """
         if self._trains_in_eval_mode is None:
             self._trains_in_eval_mode = not self._is_in_training_mode()
-            self._script.uses.on_mode = self._note_mode
-            self._script.uses.watch_mode(self._script.model, self._stack)
+            self.script.uses.on_mode = self._note_mode
+            self.script.uses.watch_mode(self.script.model, self._stack)
         self._begun += 1
         number = self._begun
-        self.loop._begin_pass()
+        self._pauses.begin_pass()
         if self.passes is not None:
             self.passes.draws.end()
         is_counting = find_first_count(iterable) is not None
@@ -335,8 +350,8 @@ class Work:
         is_first = not self._has_compared
         passes = self.open_passes(data, source)
         seed = None
-        if passes is None or (self._own is None and is_split(iterable, self.loop._transport.shards)):
-            schedulers = self._objects.list_schedulers(self._script.optimizers) if is_first else []
+        if passes is None or (self._own is None and is_split(iterable, self.processes.shards)):
+            schedulers = self._objects.list_schedulers(self.script.optimizers) if is_first else []
             items = self._run_as_it_is(data, progress, Schedulers(schedulers))
         else:
             if is_first:
@@ -348,10 +363,10 @@ class Work:
             is_regular = yield from items
         except GeneratorExit:
             if self._is_open and number == self._begun:
-                self.loop._leave_pass(seed)
+                self._pauses.leave_pass(seed)
                 self._expect_validation(is_counting)
             raise
-        self.loop._end_pass(is_regular and self.are_alike, seed)
+        self._pauses.end_pass(is_regular and self.are_alike, seed)
         self._expect_validation(is_counting)
         if passes is not None:
             passes.catch_up()
@@ -363,21 +378,21 @@ class Work:
 
     def end_late_steps(self) -> None:
         """Show the common model after steps that were no part of a pass, such as those of batches loaded ahead."""
-        if self._script.has_own_model():
-            self.loop._leave_pass(None)
+        if self.script.has_own_model():
+            self._pauses.leave_pass(None)
 
     def _begin_script(self, passes: Passes, is_counting: bool) -> None:
         """Begin what only a script's own loop needs; a framework knows its schedulers and averaged models."""
-        passes.calls.start_recording(Recorder(self._script.clock, self._script.optimizers, self._stack))
+        passes.calls.start_recording(Recorder(self.script.clock, self.script.optimizers, self._stack))
         if is_counting:
-            self._script.same_batch_remedy = _OWN_BATCHES
+            self.script.same_batch_remedy = _OWN_BATCHES
             shuffle_again(value for each in list_consumers(sys._getframe()) for _, value in list_variables(each))
-        if self._knows_torchrun and self.loop._transport.shards == 1:
-            self.loop._transport.log(_OWN_GROUP)
+        if self._knows_torchrun and self.processes.shards == 1:
+            self.processes.log(_OWN_GROUP)
 
     def _run_as_it_is(self, data: Any, progress: Progress, watched: Schedulers) -> Any:
         """Yield all items, and return whether each step has taken equally many."""
-        clock = self._script.clock
+        clock = self.script.clock
         made = clock.made
         strides: set[int] = set()
         pending = 0
@@ -401,43 +416,43 @@ class Work:
         Other scripts with split data are not warned: their settings may have been chosen for all processes.
         """
         calls = [last - first for first, last in zip(before, after, strict=True)]
-        if self._processes > 1 and self._processes * steps in calls:
-            self.loop._transport.warn(_MERGED_STEPS.format(processes=self._processes))
+        if self._compared > 1 and self._compared * steps in calls:
+            self.processes.warn(_MERGED_STEPS.format(processes=self._compared))
 
     def _run_by_clock(
         self, passes: Passes, data: Any, progress: Progress, start: int | None, source: LoopSource
     ) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
         watch = self._look_at_script(passes, has_counts=start is not None)
-        items = progress.resume(partial(self._deal, passes, data))
+        items = progress.resume(partial(self.deal, passes, data))
         follows_iterator = self._has_read_iterator
         self._has_read_iterator = isinstance(data, Begun) and isinstance(data.iterable, Iterator)
         yield from passes.run(items, start, source, watch=watch)
         if follows_iterator and self._has_read_iterator and items.length == 0:
             passes.warn(_USED_UP)
-        self._script.clock.cursor = []
+        self.script.clock.cursor = []
         return passes.is_regular
 
-    def _deal(self, passes: Passes, data: Any) -> PassItems:
-        """Return this process's items of a new iteration over some data."""
-        clock = self._script.clock
+    def deal(self, passes: Passes, data: Any, length: int | None = None) -> PassItems:
+        """Return this process's items of a new iteration over some data; `length` may limit a party's."""
+        clock = self.script.clock
         cursor, clock.cursor = clock.cursor, []
         if self._own is not None and not self._own.counts_steps(data):
-            return self._own.begin(data)
+            return self._own.begin(data, length)
         if (first := find_first_count(data)) is not None:
             return Counts(first, find_length(data))
         if isinstance(data, Begun) and keeps_position(data.iterable):
             if cursor:
                 clock.passes -= 1
-                self.loop._transport.log(f"the loader is taken to continue after item {cursor[0]}, as it was saved")
+                self.processes.log(f"the loader is taken to continue after item {cursor[0]}, as it was saved")
             return Items(data, passes.place, clock.passes, cursor, on_take=self._save_cursor)
         items = Items(data, passes.place, clock.passes)
         if items.shares_first:
-            self._script.same_batch_remedy = ""
+            self.script.same_batch_remedy = ""
         return items
 
     def _save_cursor(self, cursor: list[int]) -> None:
-        self._script.clock.cursor = cursor
+        self.script.clock.cursor = cursor
 
     def _look_at_script(self, passes: Passes, has_counts: bool) -> BodyWatch | None:
         """Follow the schedulers and bars among the script's variables, and return the watch of its `for` statement."""
@@ -449,10 +464,10 @@ class Work:
         around = {id(read_names(each).get("self")) for each in frames[:-1]}
         passes.bars.follow(each for each in values if is_bar(each) and id(each) not in around)
         if not self._objects.has_schedulers:
-            found = (each for each in values if is_scheduler(each, self._script.optimizers))
+            found = (each for each in values if is_scheduler(each, self.script.optimizers))
             passes.calls.add(each for each in found if not self._is_stretched(each))
         passes.draws.loop = find_loop(frames[-1])
         place = (frames[-1].f_code, frames[-1].f_lineno)
         if place not in self._watches:
-            self._watches[place] = BodyWatch(self._script, self.weight, passes.calls, has_counts, self.has_own_data)
+            self._watches[place] = BodyWatch(self.script, self.weight, passes.calls, has_counts, self.has_own_data)
         return self._watches[place]

@@ -23,9 +23,9 @@ from quorate.core._torch_internals import (
     redirect_loading,
     restart_loading,
 )
+from quorate.loops._source import search
 from quorate.loops._work.loaders import keeps_position
 from quorate.loops._work.progress import ByIterator, Progress, advance
-from quorate.loops.script import _search
 from quorate.loops.script._clock import Clock
 
 _LOADERS: WeakValueDictionary[int, DataLoader[Any]] = WeakValueDictionary()  # by the id of their sampler
@@ -92,7 +92,7 @@ def _find_loader(iterator: Any) -> DataLoader[Any]:
     """Return the loader of an iterator, or one like it if the script has kept none."""
     key = id(get_index_sampler(iterator))
     if key not in _LOADERS:
-        found = _search.find_loaders([iterator])
+        found = search.find_loaders([iterator])
         if not found:
             return rebuild_loader(iterator)
         _LOADERS[key] = found[0]

@@ -34,7 +34,7 @@ from quorate.exchange.collectives.auto import overlapping
 from quorate.exchange.encoding import _cpu_kernels
 from quorate.exchange.encoding._segments import copy_segments
 from quorate.exchange.exchange import Exchange, Weights
-from quorate.loops.ddp.grad_scalers import has_grad_scaler
+from quorate.loops.ddp._grad_scalers import has_grad_scaler
 from quorate.loops.group._bucket_queue import BucketQueue
 
 _FIRST = 1 << 20  # bytes of the bucket that is complete first, as in torch's DDP

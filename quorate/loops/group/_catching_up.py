@@ -6,15 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from quorate.core.layout import copy_to_buffer
+from quorate.loops._source import search
 from quorate.loops.group._attendance import Meeting
-from quorate.loops.group._equal_optimizers import equalize_optimizer
 from quorate.loops.group._loads import LoadAdoption
+from quorate.loops.group._optimizer_loop import OptimizerLoop
 from quorate.loops.group._outside_state import BufferSync
-from quorate.loops.group.optimizer_loop import OptimizerLoop
-from quorate.loops.group.replicated_model import ReplicatedModel
-from quorate.loops.script import _search
+from quorate.loops.group._replicated_model import ReplicatedModel
+from quorate.loops.script._sharding import get_local
 from quorate.loops.script._watched import WatchedScript
-from quorate.loops.script.sharding import get_local
 
 
 class CatchingUp:
@@ -40,17 +39,17 @@ class CatchingUp:
         self._drop_loaded_weights(loop)
         for each in self._loops:
             each.training.rates.is_absent = True
-        loop.training.sits_out = True
-        loop.exchange_nothing(loop._was_scaled)
+        loop.training.laggards.sits_out = True
+        loop.exchange_nothing(loop.record.is_scaled)
         loop.finish_step()
-        loop.training.sits_out = False
+        loop.training.laggards.sits_out = False
         self._buffers.catch_up()
 
     def _drop_loaded_weights(self, loop: OptimizerLoop) -> None:
         """Undo the load of a script that has stopped early, and restored its best model, since the others train on."""
         if self._loads.find_changed(loop):
             self._loads.reset(loop)
-            common = loop._find_common_model()
+            common = loop.find_common_model()
             if common is not None:
                 for name, parameter in loop.trained.items():
                     copy_to_buffer(get_local(parameter), common[name])
@@ -65,25 +64,25 @@ class CatchingUp:
         self._model.outside.unify(source=leader)
         for number, loop in enumerate(self._loops):
             fewest = min(each.steps[number] for each in meeting.arrivals.values())
-            if loop._last_averaged_step > fewest:  # after local steps, the next average does this
+            if loop.record.last_averaged > fewest:  # after local steps, the next average does this
                 self._copy_updates(loop, leader)
 
     def _copy_updates(self, loop: OptimizerLoop, leader: int) -> None:
         replicas = self._model.replicas
-        replicas.broadcast([get_local(each) for each in (loop.trained | loop.find_statistics()).values()], leader)
-        equalize_optimizer(loop.training.layers, replicas, loop.training.written_keys, averages=False, first=leader)
+        replicas.broadcast(loop.list_tensors(), leader)
+        loop.training.optimizers.equalize(replicas, averages=False, first=leader)
         loop.copy_from_model(statistics=True)
         self._script.writes[self._loops.index(loop)].forget()
         self._copy_scales(leader)
-        if loop._find_common_model() is not None:  # the program has gone on to local steps, from unequal models
-            self._loads._restart(loop)
+        if loop.find_common_model() is not None:  # the program has gone on to local steps, from unequal models
+            self._loads.restart(loop)
 
     def _copy_scales(self, leader: int) -> None:
         """Give all gradient scalers the leader's scale, since scaled gradients are averaged."""
         everyone = self._model.everyone
-        if not any(everyone.gather_json(any(each._was_scaled for each in self._loops))):
+        if not any(everyone.gather_json(any(each.record.is_scaled for each in self._loops))):
             return
-        scalers = _search.find_scalers()
+        scalers = search.find_scalers()
         states: list[dict[str, Any]] = everyone.gather_json([each.state_dict() for each in scalers])[leader]
         for scaler, state in zip(scalers, states, strict=False):
             scaler.load_state_dict(state)

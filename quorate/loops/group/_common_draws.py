@@ -11,7 +11,7 @@ from contextlib import ExitStack
 import torch
 
 from quorate.core.global_generators import _torch_generators, seed_temporarily
-from quorate.loops.group.replicas import Replicas
+from quorate.loops._node.replicas import Replicas
 
 
 class CommonDraws:

@@ -12,10 +12,10 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from quorate.loops.group.replicas import Replicas
-from quorate.loops.script._added_momentum import drop_waiting_steps
+from quorate.loops._node.replicas import Replicas
+from quorate.loops._step.added_momentum import drop_waiting_steps
 from quorate.loops.script._pieces import allocate, describe_type
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script._sharding import get_local, is_sharded
 from quorate.training._miniature import list_parameters
 
 _DEEPEST = 6  # levels of containers within a state
@@ -67,6 +67,28 @@ class _Part:
 
 def _list_types(description: dict[str, Any]) -> dict[str, Any]:
     return {path: kind for path, (kind, _) in description["tensors"].items()}
+
+
+class EqualOptimizers:
+    """An optimizer, after those that wrap it, and the keys of its parameter groups that are state, not settings."""
+
+    def __init__(self, layers: Sequence[Optimizer]) -> None:
+        self.layers = layers
+        self._written: set[str] = set()
+        self._groups: list[dict[str, Any]] = []
+
+    def begin_update(self) -> None:
+        """Remember the parameter groups."""
+        self._groups = [dict(each) for each in self.layers[-1].param_groups]
+
+    def end_update(self) -> None:
+        """Note the keys that the update has changed."""
+        for group, before in zip(self.layers[-1].param_groups, self._groups, strict=False):
+            self._written.update(key for key, each in group.items() if before.get(key) is not each)
+
+    def equalize(self, replicas: Replicas, averages: bool = True, first: int = 0) -> None:
+        """See `equalize_optimizer`."""
+        equalize_optimizer(self.layers, replicas, self._written, averages, first)
 
 
 def equalize_optimizer(

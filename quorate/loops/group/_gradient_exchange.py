@@ -36,9 +36,9 @@ from quorate.exchange._value_checks import skip_value_checks
 from quorate.exchange.codecs import State
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.exchange import Exchange, Weights
+from quorate.loops._step.gradients_view import GradientsView, Marks
 from quorate.loops.group._backward_forecast import BackwardForecast
 from quorate.loops.group._bucket_queue import BucketQueue
-from quorate.loops.group._gradients_view import GradientsView, Marks
 from quorate.loops.group._pair_sums import PairSums
 
 _FIRST_SHARE = 0.5  # of the buckets, sent early before the link has been timed

@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from torch import Tensor, nn
+from torch import nn
 
 from quorate.core.errors import QuorateError
 from quorate.exchange.codecs.identity import Identity
-from quorate.loops.group._outside_state import BufferSync, Slot, is_statistic
-from quorate.loops.group.loop_state import warn
-from quorate.loops.group.optimizer_loop import OptimizerLoop
-from quorate.loops.group.program_adapter import ProgramState
-from quorate.loops.group.replicas import Replicas
-from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops._node.replicas import Replicas
+from quorate.loops.group._loop_state import warn
+from quorate.loops.group._optimizer_loop import OptimizerLoop
+from quorate.loops.group._outside_state import BufferSync
+from quorate.loops.group._program_adapter import ProgramState
+from quorate.loops.group._replicated_model import ReplicatedModel
+from quorate.loops.script._sharding import get_local
+from quorate.loops.script._slots import Slot, is_statistic
 from quorate.loops.script._watched import WatchedScript
-from quorate.loops.script.sharding import get_local
 
 
 def has_memory(loop: OptimizerLoop) -> bool:
@@ -79,7 +80,9 @@ class LoadAdoption:
 
     def protect_writes(self, loop: OptimizerLoop) -> None:
         """Count writes before the next step as loads if the program would shorten them; all processes call this."""
-        shortens = loop.training.stretch != 1 or loop.training.adapts_rate  # which is equal on all processes
+        shortens = (
+            loop.training.factors.stretch != 1 or loop.training.factors.adapts_rate
+        )  # which is equal on all processes
         if shortens and self.find_changed(loop) is None:
             self._script.loads.watch_all(self._loops.index(loop))
 
@@ -102,7 +105,7 @@ class LoadAdoption:
         if loop.has_new_parameters():
             self.reset(loop)
             self._warn_of_restart(loop, f"more parameters are trained from step {loop.steps + 1} on")
-            self._restart(loop)
+            self.restart(loop)
 
     def _unify_untrained(self) -> None:
         """Give all workers rank 0's values of the untrained parameters that any has loaded; all must call this."""
@@ -161,7 +164,7 @@ class LoadAdoption:
         if _remembers_parameters(loop):
             if warns:
                 self._warn_of_restart(loop, f"weights were loaded after step {loop.steps}")
-            self._restart(loop)
+            self.restart(loop)
 
     def _warn_of_restart(self, loop: OptimizerLoop, cause: str) -> None:
         loses_nothing = loop.traits.steps_locally and loop.traits.saves_messages  # its codec has no state
@@ -172,11 +175,10 @@ class LoadAdoption:
                 " and outer momentum and the residuals of the codec start from zero",
             )
 
-    def _restart(self, loop: OptimizerLoop) -> None:
+    def restart(self, loop: OptimizerLoop) -> None:
         """Start the program again from the workers' average, with any parameters that have become trainable."""
         replicas: Replicas = self._model.replicas
-        known: list[Tensor] = [get_local(each) for each in (loop.trained | loop.find_statistics()).values()]
-        replicas.average(replicas.find_different(known), find_share(self._loops[0], replicas))
+        replicas.average(replicas.find_different(loop.list_tensors()), find_share(self._loops[0], replicas))
         replicas.broadcast(
             [get_local(each) for name, each in loop.find_parameters().items() if name not in loop.trained]
         )

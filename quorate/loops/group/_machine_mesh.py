@@ -8,9 +8,9 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from quorate.core.errors import QuorateError
 from quorate.engines.processes._machine_node import Machines
-from quorate.loops.group._machines import find_machines
-from quorate.loops.group.joining import join_processes
-from quorate.loops.group.replicas import Replicas
+from quorate.loops._node.machines import find_machines
+from quorate.loops._node.replicas import Replicas
+from quorate.loops.group._joining import join_processes
 
 
 def list_machines(device: torch.device, timeout: float | None = None) -> Machines:

@@ -22,65 +22,24 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core._torch_internals import count_writes, get_storage_id
-from quorate.loops.group.loop_state import warn
-from quorate.loops.group.optimizer_loop import OptimizerLoop
-from quorate.loops.group.replicas import Replicas
+from quorate.loops._node.replicas import Replicas
+from quorate.loops.group._loop_state import warn
+from quorate.loops.group._optimizer_loop import OptimizerLoop
 from quorate.loops.script._checksums import compute_checksums
 from quorate.loops.script._hooks import Hook
-from quorate.loops.script._pieces import allocate, describe_type
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script._pieces import describe_type
+from quorate.loops.script._sharding import get_local, is_sharded
+from quorate.loops.script._slots import STATISTICS, Slot, is_statistic
 
 OPEN_LOOPS: list[OptimizerLoop] = []
 """The loops of all contexts that this process is in; several contexts may train parts of one model."""
 
-_STATISTICS = ("running_mean", "running_var")
 _SMALL = 1 << 16  # entries of buffers that are cheap to read or to save, whether they have changed or not
 _FIRST_AUDITS = 2  # synchronisations at the start at which all buffers are read
 _AUDIT_PERIOD = 32  # synchronisations after which they are read again
 
 Fingerprint = list[Any]
 """The type and the checksum of a tensor, as JSON values; both are None for a buffer that is None."""
-
-
-def is_statistic(name: str, buffer: Tensor | None) -> bool:
-    """Return whether a buffer is a running statistic, such as BatchNorm's."""
-    has_name = name.rpartition(".")[2] in _STATISTICS
-    return has_name and buffer is not None and buffer.is_floating_point()
-
-
-class Slot(NamedTuple):
-    """The place of a buffer or parameter in its module, which may bind another tensor to it at any time."""
-
-    module: nn.Module
-    key: str
-
-    @property
-    def tensor(self) -> Tensor | None:
-        """The tensor that is bound now."""
-        return getattr(self.module, self.key, None)
-
-    @property
-    def is_buffer(self) -> bool:
-        """Whether the slot is a buffer's."""
-        return self.key in self.module._buffers
-
-    @property
-    def is_resizable(self) -> bool:
-        """Whether the slot may get another shape. A buffer outside the `state_dict` is a cache that fits its inputs."""
-        return self.is_buffer and self.key not in getattr(self.module, "_non_persistent_buffers_set", ())
-
-    def make_writable(self, description: Any, device: torch.device) -> Tensor:
-        """Return the slot's local tensor, after binding a new one unless it can be written and has this type."""
-        tensor = self.tensor
-        if tensor is None:
-            tensor = allocate(description, device)
-        elif describe_type(get_local(tensor)) != description:
-            tensor = allocate(description, tensor.device)
-        elif self.is_buffer and (tensor.is_inference() or 0 in tensor.stride()):
-            tensor = tensor.clone(memory_format=torch.contiguous_format)
-        if tensor is not self.tensor:
-            setattr(self.module, self.key, tensor)
-        return get_local(tensor)
 
 
 def _take_fingerprints(slots: Mapping[str, Slot]) -> dict[str, Fingerprint]:
@@ -322,7 +281,7 @@ class BufferSync:
 
     def after_step(self, loop: OptimizerLoop, has_synchronised: bool) -> None:
         """Broadcast the buffers if the program has synchronised."""
-        if not has_synchronised or not self._has_buffers or self.is_paused or loop.training.followers:
+        if not has_synchronised or not self._has_buffers or self.is_paused or loop.training.laggards.followers:
             return
         # A comparison would wait behind the fragments in transit, so buffers that seem constant get audits only.
         seem_constant = self._steps >= _FIRST_AUDITS and not self._may_change
@@ -425,7 +384,7 @@ class BufferSync:
 def _is_whole_buffer(slot: Slot) -> bool:
     """Return whether a slot is neither a shard, nor the unused place of a running statistic."""
     if slot.tensor is None:
-        return slot.key not in _STATISTICS
+        return slot.key not in STATISTICS
     return not is_sharded(slot.tensor)
 
 

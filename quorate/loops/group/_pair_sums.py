@@ -15,7 +15,7 @@ from quorate.core.layout import Layout
 from quorate.engines.processes.coroutines import Work
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange._buckets import Buckets
-from quorate.loops.group._gradients_view import GradientsView, Marks
+from quorate.loops._step.gradients_view import GradientsView, Marks
 
 # A process writes bucket k + 1 before it reads bucket k. Having received bucket k - 1 by then, it knows that the other
 # process has read bucket k - 3.

@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
-from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from quorate.core.messages import Message
-from quorate.loops._losses.watch import LossWatch
-from quorate.loops._parties import codes
-from quorate.loops._parties.batch_norm import CommonBatchNorm
+from quorate.loops._node.replicas import Replicas
 from quorate.loops._parties.metrics import NO_ROWS, OWN_MODELS
-from quorate.loops._parties.party import ALIKE, SHARING, Party, describe_traffic, describe_uncorrected_norm
-from quorate.loops._parties.shared_gradients import SharedGradients
 from quorate.loops._parties.sums import OwnMetrics, Pooled, Summed
 from quorate.loops._parties.tallies import add_tallies
-from quorate.loops.group._gradients_view import GradientsView, Marks
-from quorate.loops.group.optimizer_loop import OptimizerLoop
-from quorate.loops.group.replicas import Replicas
-from quorate.loops.script._boost import RateFactors
+from quorate.loops._step import codes
 
 _HOST = torch.device("cpu")
 
@@ -111,80 +102,3 @@ class GroupSums:
         total = node.all_reduce(values.clone()).wait()
         values.zero_()
         return Summed(node.size, sums[1:], total)
-
-
-class GroupSharing:
-    """Gives "auto" the exchange of shared gradients, for each optimizer of a loop."""
-
-    def __init__(self, party: Party, model: nn.Module, loops: Sequence[OptimizerLoop], watch: LossWatch | None) -> None:
-        self._watch = watch
-        self._party = party
-        self._model = model
-        self._loops = loops
-        self._hooks = ExitStack()
-        self._norms: CommonBatchNorm | None = None
-        self._shared: dict[int, tuple[GradientsView, SharedGradients]] = {}
-
-    def offer(self) -> None:
-        """Tell the programs, before they start."""
-        for number, loop in enumerate(self._loops):
-            loop._share = partial(self._exchange, number)
-            loop.training.can_share_gradients = True
-            loop.training.shares_gradients = self._party.own is not None
-        if self._party.own is not None:
-            self._correct_norms()
-
-    def _correct_norms(self) -> CommonBatchNorm:
-        if self._norms is None:
-            self._norms = CommonBatchNorm(self._model, self._hooks)
-            for name in self._norms.uncorrected[:1]:
-                self._party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
-        return self._norms
-
-    def _exchange(self, number: int, is_scaled: bool) -> None:
-        loop = self._loops[number]
-        view = loop._gradients
-        if number not in self._shared or self._shared[number][0] is not view:  # the program has started again
-            norms = None if number else self._correct_norms()
-            layout = loop.layout.parameters
-            shared = SharedGradients(self._party, number, loop.optimizer, view, layout, norms, self._watch)
-            self._shared[number] = (view, shared)
-            self._party.is_behind = self._is_absent
-            size = describe_traffic(2 * layout.numel)
-            if self._party.wants_exact:
-                size = describe_traffic(2 * layout.numel, bits=32)
-            self._party.log(SHARING.format(size=size))
-        self._average_statistics(number)
-        self._shared[number][1].exchange(loop.steps - 1, is_scaled)
-        loop.training.are_data_alike = self._shared[number][1].are_alike
-
-    def _is_absent(self) -> bool:
-        return self._loops[0].training.rates.is_absent
-
-    def _average_statistics(self, number: int) -> None:
-        """Give all processes the weighted mean of their running statistics' changes."""
-        loop = self._loops[number]
-        if not loop.layout.buffers:
-            return
-        place = slice(loop.layout.parameters.numel, loop.layout.numel)
-        layout = loop.layout.between(place.start, place.stop)
-        view = loop._gradients
-        change = view.read_update(place, layout, view.old_statistics.clone(), Marks.NOWHERE)
-        mean = loop._replicas.all_reduce(change, self._party.weight / loop._replicas.size).wait()
-        view.write_aggregate(place, layout, mean, Marks.NOWHERE)
-
-    def take_factors(self, number: int) -> RateFactors | None:
-        """Return the factors of an update; None unless its gradients are shared ones."""
-        if self._loops[number]._has_shared:
-            return self._shared[number][1].get_factors()
-        if self._shared.pop(number, None) is not None:
-            loop = self._loops[number]
-            self._party.log(f"step {loop.training.outlook.earlier_steps + loop.steps}: {ALIKE}")
-        if not number:
-            self.close()
-        return None
-
-    def close(self) -> None:
-        """Give the layers of BatchNorm their own statistics again."""
-        self._hooks.close()
-        self._norms = None

@@ -14,10 +14,10 @@ from typing import Any
 from torch import nn
 
 from quorate.core.library_files import is_library_file
-from quorate.loops.group.replicas import Replicas
+from quorate.loops._node.replicas import Replicas
+from quorate.loops._source.reachable import read_locals
 from quorate.loops.script._averages import AverageWatch
-from quorate.loops.script._reachable import read_locals
-from quorate.loops.script.sharding import get_local
+from quorate.loops.script._sharding import get_local
 
 
 def _list_variables() -> Iterator[tuple[str, Any]]:

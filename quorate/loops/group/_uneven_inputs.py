@@ -18,13 +18,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from quorate.core._torch_internals import is_joining, list_joinables, set_joining, throws_on_early_termination
 from quorate.core.errors import QuorateError
+from quorate.loops.group._optimizer_loop import OptimizerLoop
 from quorate.loops.group._outside_state import BufferSync
-from quorate.loops.group.optimizer_loop import OptimizerLoop
-from quorate.loops.group.program_adapter import UNLIMITED
-from quorate.loops.group.replicated_model import ReplicatedModel
+from quorate.loops.group._program_adapter import UNLIMITED
+from quorate.loops.group._replicated_model import ReplicatedModel
 from quorate.loops.script._hooks import replace_attributes
+from quorate.loops.script._sharding import get_local
 from quorate.loops.script._writes import Writes
-from quorate.loops.script.sharding import get_local
 
 
 class Event(IntEnum):
@@ -133,8 +133,10 @@ class UnevenInputs:
         change(replace_attributes(self, _wrapper=wrapper, _has_joined=False, _is_announced=False))
         change(replace_attributes(self._buffers, source=0, is_paused=self._traits.equal_replicas))
         for number, loop in enumerate(self._loops):
-            after_step = [*loop.after_step, partial(self._after_step, loop)]
-            change(replace_attributes(loop, announce=partial(self._announce_step, number), after_step=after_step))
+            after_step = [*loop.events.after_step, partial(self._after_step, loop)]
+            change(
+                replace_attributes(loop.events, announce=partial(self._announce_step, number), after_step=after_step)
+            )
             change(replace_attributes(loop.training, weights=loop.training.weights, is_uneven=False))
 
     def close(self) -> None:
@@ -253,7 +255,7 @@ class UnevenInputs:
             everyone.broadcast(trained, self._active[-1])
             self._model.outside.unify(source=self._active[-1])
             for loop in self._loops if len(self._active) < self._size else ():
-                loop._comparison_due = UNLIMITED  # as with DDP, the optimizers of those that have joined lack steps
+                loop.equal.due = UNLIMITED  # as with DDP, the optimizers of those that have joined lack steps
         elif len(self._active) < self._size:
             weights = self._loops[0].training.weights
             self._model.average(None if weights is None else weights[everyone.node.rank])

@@ -17,7 +17,7 @@ from quorate.core.errors import QuorateError
 from quorate.core.torchrun import under_torchrun
 from quorate.engines.processes.node import ProcessNode
 from quorate.engines.processes.same_on_all import require_same
-from quorate.loops.group.random_streams import use_generator_of_rank_zero
+from quorate.loops._node.random_streams import use_generator_of_rank_zero
 from quorate.loops.group.training_loop import DistributedLoop
 
 _KEPT = (

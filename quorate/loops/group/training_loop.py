@@ -14,16 +14,17 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
 from quorate.exchange.exchange import Exchange
+from quorate.loops._loop import Loop
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._script_warnings import warn_in_script
+from quorate.loops._step.step import Step
 from quorate.loops.group._loads import find_share
+from quorate.loops.group._loop_checkpoints import LoopCheckpoints
+from quorate.loops.group._loop_state import warn
 from quorate.loops.group._meetings import Meetings
+from quorate.loops.group._optimizer_loop import Program
 from quorate.loops.group._transport import GroupTransport
-from quorate.loops.group.loop_checkpoints import LoopCheckpoints
-from quorate.loops.group.loop_state import warn
-from quorate.loops.group.optimizer_loop import Program
 from quorate.loops.script._clock import CLOCK_KEY
-from quorate.loops.script._loop import Loop
 from quorate.loops.script._watched import WatchedScript
 
 
@@ -107,16 +108,12 @@ class DistributedLoop(Loop):
         self._model = self._group.model
         self._loops = self._group.loops
         self._meetings = Meetings(node, str(self._group.number))
+        self._open(Step(script, self._group))
         for number, loop in enumerate(self._loops):
-            loop.on_step_end = partial(self._skip_update, number)
-        self._open(script, self._group)
+            loop.events.after_skipped_update = partial(self._skip_update, number)
 
     def _skip_update(self, number: int) -> None:
-        """Count the step as the other workers do, who may have made their update."""
-        gain = self._loops[number]._gain
-        if gain is not None:
-            self._script.clock.set_gain(number, gain)
-        super()._skip_update(number)
+        self._step.skip_update(number, self._loops[number].record.gain)
 
     @property
     def steps(self) -> int:
@@ -165,7 +162,7 @@ class DistributedLoop(Loop):
         Only `streaming_sgd`, and `diloco` with `finish_rounds`, compress this average. The program's own
         synchronisations stay at their steps.
         """
-        if not self._has_ended and not self._group.synchronize():
+        if not self._has_ended and not self._group.passes.synchronize():
             self._warn_of_absence("`loop.synchronize()`", "has no effect")
 
     def _warn_of_absence(self, what: str, effect: str) -> None:
@@ -182,7 +179,7 @@ class DistributedLoop(Loop):
             raise QuorateError("the loop has ended", "call `loop.average_copy` within the `with`")
         copy = _as_module(model)
         with self._script.between_passes.suspend():
-            all_call = self._group.meet("`loop.average_copy()`")
+            all_call = self._group.passes.meet("`loop.average_copy()`")
         if all_call:
             self._model.outside.unify_copy(copy, find_share(self._loops[0], self._model.replicas))
         else:
@@ -215,8 +212,8 @@ class DistributedLoop(Loop):
             return
         with ExitStack() as stack:
             stack.enter_context(self._script.between_passes.suspend())
-            with self._group.time_communication():
-                all_call = self._group.meet(what)
+            with self._group.passes.time_communication():
+                all_call = self._group.passes.meet(what)
                 if all_call:
                     stack.enter_context(self._model.show_average(self._group.weight))
                 if all_call and gathers_states:
@@ -228,9 +225,9 @@ class DistributedLoop(Loop):
 
     def _note_shown_mean(self) -> AbstractContextManager[None]:
         """Return the context in which the script sees the workers' mean, with which most programs would end."""
-        self._group.has_shown_mean = True
-        offers = [each.training for each in self._loops if each.training.average is not None]
-        return self._script.uses.show_common(lacks_steps=not all(each.average_is_mean for each in offers))
+        self._group.common.has_shown_mean = True
+        offers = [each.training.average for each in self._loops if each.training.average is not None]
+        return self._script.uses.show_common(lacks_steps=not all(each.is_mean for each in offers))
 
     def _save_on_any(self, with_state: bool = True) -> AbstractContextManager[None]:
         """Return `checkpoint` or `averaged` if all processes call this, and otherwise `common`."""
@@ -248,8 +245,8 @@ class DistributedLoop(Loop):
         if not was_alone:
             warn(
                 self._model.everyone,
-                f"not all processes save after step {self._group.get_step()}, so the file has their last common model,"
-                " and does not resume exactly; for the present average, save on all processes",
+                f"not all processes save after step {self._group.processes.get_step()}, so the file has their last"
+                " common model, and does not resume exactly; for the present average, save on all processes",
             )
         return self.common()
 
@@ -275,7 +272,7 @@ class DistributedLoop(Loop):
         if self._has_ended:
             raise QuorateError("the loop has ended", "call `loop.load_state_dict` within the `with`")
         with self._script.between_passes.suspend():
-            if not self._group.meet("`loop.load_state_dict()`"):
+            if not self._group.passes.meet("`loop.load_state_dict()`"):
                 raise QuorateError(
                     "all processes must call `loop.load_state_dict()`", "call it outside `if rank == 0:`"
                 )

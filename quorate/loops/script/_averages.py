@@ -18,8 +18,8 @@ from torch.optim import Optimizer
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import DataLoader, Dataset
 
-from quorate.loops.script._reachable import read_attributes
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops._source.reachable import read_attributes
+from quorate.loops.script._sharding import get_local, is_sharded
 
 _MOST_ENTRIES = 4096  # of a container that may have a tensor for each parameter
 _FEW_ENTRIES = 16  # of one that may have other objects, such as callbacks

@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 
 from quorate.core.layout import Layout
 from quorate.loops.script._model_views import TensorsView
-from quorate.loops.script.sharding import get_local
+from quorate.loops.script._sharding import get_local
 from quorate.training._optimizer_trial import Compensation
 
 
@@ -37,7 +37,7 @@ class CompensationView(TensorsView):
 
     def _get_source(self, position: int) -> Tensor:
         entry = self._get_target(position)
-        return self.template[: self._layout.places[position][1].numel()] if entry is None else entry
+        return self.template[: self.flat_layout.places[position][1].numel()] if entry is None else entry
 
     def _apply_signs(self, place: slice, values: Tensor) -> Tensor:
         pieces = self.find_pieces(place)

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from quorate.core._torch_internals import count_writes, get_storage_id
 from quorate.loops.script._checksums import compute_checksum, compute_checksums
 from quorate.loops.script._hooks import LoadHook
+from quorate.loops.script._sharding import get_local, is_sharded
 from quorate.loops.script._shown_model import ShownModel
-from quorate.loops.script.sharding import get_local, is_sharded
 
 
 @dataclass

@@ -10,7 +10,7 @@ from torch import nn
 from quorate.core._library_versions import is_older
 from quorate.core.errors import QuorateError
 from quorate.engines.processes.node import ProcessNode
-from quorate.loops.script.sharding import _list_sharded_modules, is_sharded, reshard
+from quorate.loops.script._sharding import _list_sharded_modules, is_sharded, reshard
 
 _HINT = (
     "shard within each node only: mesh = init_device_mesh(device, (nodes, processes),"

@@ -13,7 +13,7 @@ from quorate.core._torch_internals import copy_each
 from quorate.core.layout import Layout
 from quorate.core.missing_gradients import mark
 from quorate.loops.script._pieces import find_views
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script._sharding import get_local, is_sharded
 
 _LONG = 1 << 14  # entries from which a piece is worth a call of its own
 
@@ -38,7 +38,7 @@ class TensorsView(FlatView):
         super().__init__(make_template(layout.numel, layout.dtype, parameters[0].device))
         self.parameters = parameters
         self._has_several_devices = len({each.device for each in parameters}) > 1
-        self._layout = layout
+        self.flat_layout = layout
         self._get_buffer = get_buffer
         self._pieces: dict[tuple[int, int], list[Piece]] = {}
 
@@ -55,7 +55,7 @@ class TensorsView(FlatView):
         key = (place.start, place.stop)
         if key not in self._pieces:
             self._pieces[key] = []
-            for position, (_, shape, offset) in enumerate(self._layout.places):
+            for position, (_, shape, offset) in enumerate(self.flat_layout.places):
                 start = max(0, place.start - offset)
                 stop = min(shape.numel(), place.stop - offset)
                 if start < stop:
@@ -73,7 +73,7 @@ class TensorsView(FlatView):
             if piece.position < len(self.parameters):
                 tensor = get(piece.position)
             else:
-                tensor = get_local(self._get_buffer(self._layout.places[piece.position][0]))
+                tensor = get_local(self._get_buffer(self.flat_layout.places[piece.position][0]))
             if tensor is None:
                 pairs.append((None, part))
             else:
@@ -105,7 +105,7 @@ class TensorsView(FlatView):
         """Return a copy of the entries `[:stop:stride]`, which must be those of parameters; missing ones are 0."""
         parts = []
         for piece in self.find_pieces(slice(0, stop)):
-            first = -self._layout.places[piece.position][2] % stride
+            first = -self.flat_layout.places[piece.position][2] % stride
             count = len(range(first, piece.stop, stride))
             tensor = self._get_source(piece.position) if count else None
             if tensor is not None:  # by one operator for each, since a GPU's host runs this in every step
@@ -172,7 +172,7 @@ class ParametersView(TensorsView):
         self, place: slice, flat: Tensor, get: Callable[[int], Tensor | None], views: dict[str, Any] | None
     ) -> list[tuple[Tensor | None, Tensor]]:
         """Return the result of `_pair`, from a cache unless a parameter has got other memory, or has been frozen."""
-        if views is None or place.stop > self._layout.parameters.numel or self._is_sharded:
+        if views is None or place.stop > self.flat_layout.parameters.numel or self._is_sharded:
             return self._pair(place, flat, get)
         parameters = {each.position: self.parameters[each.position] for each in self.find_pieces(place)}
         key = [(each.data_ptr(), each.stride(), self._is_written(position)) for position, each in parameters.items()]
@@ -201,5 +201,5 @@ class ParametersView(TensorsView):
             if position < len(self.parameters) and stop - start >= _LONG:
                 tensor = self._get_target(position)
                 if tensor is not None and tensor.is_contiguous():
-                    found.append((self._layout.places[position][2] + start, tensor.view(-1)[start:stop]))
+                    found.append((self.flat_layout.places[position][2] + start, tensor.view(-1)[start:stop]))
         return found

@@ -8,7 +8,7 @@ from typing import Any
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.loops.script import _search
+from quorate.loops._source import search
 from quorate.loops.script._seeds import OwnGenerator
 
 _INNER_SAMPLERS = ("base_dataloader", "batch_sampler", "sampler")  # the first is Accelerate's
@@ -56,18 +56,18 @@ class ScriptObjects:
     def list_schedulers(self, optimizers: Sequence[Optimizer]) -> list[Any]:
         """Return the schedulers, without the wrappers of Accelerate."""
         if self._schedulers is None:
-            return _search.find_schedulers(optimizers)
+            return search.find_schedulers(optimizers)
         return [getattr(each, "scheduler", each) for each in self._schedulers]
 
     def list_samplers(self) -> list[Any]:
         """Return the samplers, and any given generator."""
         if self._samplers is None:
-            return _search.find_samplers()
+            return search.find_samplers()
         nested = {id(part): part for each in self._samplers for part in _list_nested_samplers(each)}
         return [each for each in nested.values() if isinstance(each, OwnGenerator) or hasattr(each, "__dict__")]
 
     def list_scalers(self) -> list[Any]:
         """Return the gradient scalers that are enabled."""
         if self._scalers is None:
-            return _search.find_scalers()
+            return search.find_scalers()
         return [each for each in self._scalers if each.is_enabled()]

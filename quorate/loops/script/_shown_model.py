@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from quorate.core._torch_internals import sum_magnitudes_of_each
 from quorate.core.layout import copy_to_buffer
 from quorate.loops.script._checksums import compute_checksum
-from quorate.loops.script.sharding import get_local, reshard
+from quorate.loops.script._sharding import get_local, reshard
 
 
 class ShownModel:

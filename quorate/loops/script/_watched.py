@@ -13,20 +13,21 @@ from torch import Tensor, nn
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.loops._parties.same_model import tell_of_outside_parameters
-from quorate.loops.script import _distributed_checkpoints, _search
-from quorate.loops.script._added_momentum import drop_waiting_steps
+from quorate.loops._source import search
+from quorate.loops._step.added_momentum import drop_waiting_steps
+from quorate.loops._step.gradients import Gradients
+from quorate.loops._step.transport import Transport
+from quorate.loops.script import _distributed_checkpoints
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock
 from quorate.loops.script._compensation import CompensationView
 from quorate.loops.script._hooks import hide_from_copies
 from quorate.loops.script._loads import Loads
 from quorate.loops.script._own_model_uses import OwnModelUses
+from quorate.loops.script._same_batches import _SPLIT_BATCHES, FirstBatch
 from quorate.loops.script._same_data import is_split, summarize_contents
 from quorate.loops.script._shown_model import ShownModel
-from quorate.loops.script._transport import Transport
-from quorate.loops.script._writes import Writes
-from quorate.loops.script.same_batches import _SPLIT_BATCHES, FirstBatch
-from quorate.loops.script.wrappers import (
+from quorate.loops.script._wrappers import (
     _list_layers,
     _list_noisy_optimizers,
     _list_unoptimized,
@@ -34,6 +35,7 @@ from quorate.loops.script.wrappers import (
     unwrap_model,
     unwrap_optimizers,
 )
+from quorate.loops.script._writes import Writes
 from quorate.training._optimizer_trial import Behaviour, try_optimizer
 from quorate.training._step_response import StepResponse, observe_steps
 
@@ -67,7 +69,7 @@ class WatchedScript:
         self.between_passes = BetweenPasses()
         self.loads = Loads(self.shown, len(self.optimizers), self._get_trained)
         self.writes = [Writes(partial(self._get_trained, number)) for number in range(len(self.optimizers))]
-        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.warn(text))
+        self.uses = OwnModelUses(self.has_own_model, lambda text: self._transport.processes.warn(text))
         self.uses.measure_weights = lambda: [each.measure() for each in self.writes]
         self.clock = Clock()
         self.may_repeat_data = False
@@ -112,14 +114,14 @@ class WatchedScript:
         found = [(optimizer, each.compensation) for optimizer, each in pairs if each.compensation is not None]
         return CompensationView(layout, parameters, found) if found else None
 
-    def watch(self, transport: Transport, stack: ExitStack) -> None:
+    def watch(self, transport: Transport, gradients: Gradients, stack: ExitStack) -> None:
         """Start a transport, and register the hooks on the model; closing `stack` removes them."""
         self._transport = transport
         self.loads.watch(self.model, stack)
         self.first_batch = FirstBatch(self.model, lambda wrapper: None)
         stack.callback(self.first_batch.close)
         self._keep_clock(stack)
-        transport.start(stack)
+        transport.start(gradients, stack)
         tell_of_outside_parameters(self.model, self.optimizers, transport.party)
         stack.enter_context(hide_from_copies(self.model.modules(), self.uses.note_copy))
         if transport.steps_locally:
@@ -158,14 +160,14 @@ class WatchedScript:
         """Return a checksum of the data of each loader that this process passes over whole, without `split_work`."""
         if not self.may_repeat_data:
             return []
-        loaders = [each for each in _search.find_loaders() if not is_split(each)]
+        loaders = [each for each in search.find_loaders() if not is_split(each)]
         # An iterable data set may choose its part in any way.
         indexed = [each for each in loaders if not isinstance(each.dataset, torch.utils.data.IterableDataset)]
         return sorted(summarize_contents((each.dataset, each.sampler)) for each in indexed)
 
     def tell_of_repeated_data(self, condition: str) -> None:
         """Say that the passes multiply."""
-        self._transport.log(
+        self._transport.processes.log(
             f"{condition}, the passes over them multiply: the script ends no sooner, and may overfit; iterate over"
             " `quorate.split_work(loader)` within the `with`"
         )
@@ -173,23 +175,23 @@ class WatchedScript:
     def _warn_of_optimizers(self) -> None:
         for optimizer, behaviour in zip(self.optimizers, self.behaviours, strict=True):
             if behaviour.rounds_randomly and self._transport.extrapolates:
-                self._transport.warn(
+                self._transport.processes.warn(
                     f"the optimizer `{type(optimizer).__name__}` rounds stochastically, and outer momentum magnifies"
                     ' that noise, so the model may be worse than one machine\'s; use "auto" or "local_sgd"'
                 )
             if behaviour.failure:
-                self._transport.warn(
+                self._transport.processes.warn(
                     f"a trial of the optimizer `{type(optimizer).__name__}` has failed ({behaviour.failure}), so it is"
                     " assumed to continue from averaged weights; if it keeps a copy of the weights, such as master"
                     ' weights, use "synchronous_sgd" in a process group'
                 )
 
     def _get_trained(self, optimizer: int) -> Mapping[str, Tensor]:
-        return self._transport.get_trained(optimizer)
+        return self._transport.common.get_trained(optimizer)
 
     def has_own_model(self) -> bool:
         """Return whether the model differs from the workers' common one now."""
-        return not self.shown.is_active and self._transport.has_own_model()
+        return not self.shown.is_active and self._transport.common.has_own_model()
 
     def note_condition(self, is_met: bool) -> None:
         """Set `meets_condition`, at a moment when the weights are those of the last step."""
@@ -220,7 +222,7 @@ class WatchedScript:
             return
         self._has_stepped = True
         for name in _list_unoptimized(self.model, self.optimizers)[:1]:
-            self._transport.warn(
+            self._transport.processes.warn(
                 f"no optimizer of the loop has the parameter `{name}`, so its gradient is not exchanged; pass a"
                 " list of all optimizers, or freeze it by `requires_grad_(False)`; if its layer is meant to be"
                 " personal, pass only the shared part as `model`"

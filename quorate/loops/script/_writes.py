@@ -10,7 +10,7 @@ from torch import Tensor
 
 from quorate.core._torch_internals import count_writes, sum_magnitudes_of_each
 from quorate.loops._script_warnings import warn_in_script
-from quorate.loops.script.sharding import get_local, is_sharded
+from quorate.loops.script._sharding import get_local, is_sharded
 
 _STEPS_BETWEEN_READS = 64  # of a result on a GPU, for which the host must wait
 

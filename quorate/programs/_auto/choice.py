@@ -51,7 +51,7 @@ class Chooser(Policy):
     async def check(self, before: Choice) -> Choice:
         """Begin with a few timed steps; later, adapt the limits to the drift, and choose the next strategy."""
         script = self.training.script
-        if script is not None and script.shares_gradients:
+        if script is not None and script.data.shares_gradients:
             return await self._share_gradients(script, before)
         if not before.way.until:
             return await self._begin(before)
@@ -70,7 +70,7 @@ class Chooser(Policy):
             self.node.crew.has_verdict |= drift.systematic is not None
         if script is not None and limits.skew and not before.limits.skew and not before.way.is_synchronous:
             script.report(f"{name_next_step(script, self.node.done)}: {describe_skew(limits.skew)}")
-        if script is not None and limits.skew and script.can_share_gradients and script.has_clock:
+        if script is not None and limits.skew and script.data.can_share_gradients and script.has_clock:
             return await self._share_gradients(script, replace(before, limits=limits))
         # The growth of gradients, which would show too high a rate, is unknown.
         limits = replace(limits, boost=before.limits.boost)
@@ -80,14 +80,14 @@ class Chooser(Policy):
         """Leave the exchange to the script, until it finds that the workers' data are alike."""
         done = self.node.done
         way = Way(until=done + _SHARED if done < _JUDGED else self.steps, reason=DIFFERENT_DATA)
-        script.shares_gradients = True
+        script.data.shares_gradients = True
         if not before.way.is_synchronous:
             await self.node.change_to(way)
         if self.node.crew is not None:
             self.node.crew.dismiss()
-        if not script.are_data_alike or before.limits.skew or self.undoes_merges:
+        if not script.data.are_data_alike or before.limits.skew or self.undoes_merges:
             return Choice(way, before.limits)
-        script.shares_gradients = False
+        script.data.shares_gradients = False
         await self.node.change_to(way)  # from whose model local steps begin
         return await self._begin(Choice(Way(), before.limits))
 

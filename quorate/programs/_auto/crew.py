@@ -79,7 +79,7 @@ class Crew:
         """Let all workers lead, since they no longer stream."""
         self.roster = None
         self.is_check_due = False
-        self._script.followers = {}
+        self._script.laggards.followers = {}
 
     async def plan(
         self, way: Way, before: Way, timings: Timings, workers: Workers, exchange: Exchange, done: int, is_free: bool
@@ -98,19 +98,19 @@ class Crew:
             roster = await self._find_roster(seconds, timings, workers, exchange)
         self.roster = roster if roster is not None and roster.followers else None
         # A follower's data count less, and its few steps would not show that they differ.
-        self.awaits_verdict = self.roster is not None and not (self._script.has_same_data or self.has_verdict)
+        self.awaits_verdict = self.roster is not None and not (self._script.data.has_same_data or self.has_verdict)
         if self.awaits_verdict:
             self.roster = None
             self._planned_obstacle = None
             self._tell(
                 "roster", "all workers wait for the slowest one until it is clear that their data are alike", done
             )
-        self._script.followers = {}
+        self._script.laggards.followers = {}
         if self.roster is not None:
             forecast = self.roster.forecast
             way = Way.from_rounds(forecast.rounds, self._node.size, forecast.link.is_coarse)
             way = replace(way, seconds=forecast.seconds)
-            self._script.followers = {rank: each.speed for rank, each in self.roster.followers.items()}
+            self._script.laggards.followers = {rank: each.speed for rank, each in self.roster.followers.items()}
         if text := describe_rare_averages(way.period):
             self._tell("rare", text)
         has_changed = leaders != (self.roster and self.roster.leaders)
@@ -136,8 +136,8 @@ class Crew:
         if not (is_limited or are_unequal or self.roster):
             return None
         script = self._script
-        obstacle = script.why_all_lead() or script.why_all_step
-        own = [bool(script.why_all_lead()), bool(obstacle)]
+        obstacle = script.laggards.why_all_lead() or script.laggards.why_all_step
+        own = [bool(script.laggards.why_all_lead()), bool(obstacle)]
         all_lead, all_step = map(any, zip(*await _gather_rows(self._node, self._training, own), strict=True))
         if are_unequal:
             self._planned_obstacle = obstacle
@@ -157,7 +157,7 @@ class Crew:
         return plan_roster(list(map(Machine, seconds, slowdowns)), links, workers, IN_GROUP)
 
     def _name(self, workers: list[int]) -> str:
-        kind = "node" if self._script.has_nodes else "rank"
+        kind = "node" if self._script.nodes.has_nodes else "rank"
         return f"{kind}{'s' * (len(workers) > 1)} {format_ranks(workers)}"
 
     def _describe_roster(self) -> str:
@@ -184,7 +184,7 @@ class Crew:
     def watch(self, averager: StreamAverager, done: int, seconds: float, interval: int) -> None:
         """Note a step that has taken this worker `seconds`, and ask for a check if the plan no longer holds."""
         step_seconds, round_seconds = self._planned
-        if not self._script.sits_out:
+        if not self._script.laggards.sits_out:
             self._step_seconds.append(seconds)
         if done % interval == 0 and not isinstance(averager, FollowerAverager):
             taken = self._node.now() - self._round_began
@@ -198,9 +198,11 @@ class Crew:
             if len(self._step_seconds) == _TIMED:
                 averager.wants_check |= differ_clearly(self.step_seconds, step_seconds, _CHANGED)
         if self._planned_obstacle is not None:
-            averager.wants_check |= self._planned_obstacle != (self._script.why_all_lead() or self._script.why_all_step)
+            averager.wants_check |= self._planned_obstacle != (
+                self._script.laggards.why_all_lead() or self._script.laggards.why_all_step
+            )
         elif self.roster is not None:
-            averager.wants_check |= bool(self._script.why_all_lead())
+            averager.wants_check |= bool(self._script.laggards.why_all_lead())
         self.is_check_due = averager.is_check_due
         if averager.decision.has_exploded:
             self._tell("explosion", explosions.ADVICE, done)

@@ -107,7 +107,7 @@ class LoopReport:
     def _print_status(self, way: Way, done: int) -> None:
         """Say what the workers do and how long it takes, unless only settings have changed."""
         script = self._script
-        training = _describe_training(way, self._node.size, script.has_nodes)
+        training = _describe_training(way, self._node.size, script.nodes.has_nodes)
         is_restored = 0 < done == self._resumed_at  # its times are those of other machines, or of another day
         if is_restored:
             training = _RESUMED

@@ -175,7 +175,7 @@ class Policy(ABC):
             adaptive_rate=adaptive_rate,
             lookahead=optimizer._tolerance.lookahead if adaptive_rate or optimizer.adaptive else 0.0,
             has_clock=script is not None and script.has_clock,
-            processes=fmean(script.processes) if script is not None and script.processes else 1,
+            processes=fmean(script.nodes.processes) if script is not None and script.nodes.processes else 1,
         )
 
     def _limit_period(self, period: int) -> int:
@@ -209,7 +209,7 @@ class Policy(ABC):
         """
         drift = follow_first_shard(self.training, drift)
         script = self.training.script
-        if script is not None and script.has_same_data and drift.systematic is not None:
+        if script is not None and script.data.has_same_data and drift.systematic is not None:
             return replace(drift, systematic=0.0)
         return drift
 

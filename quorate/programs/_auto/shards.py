@@ -19,7 +19,7 @@ def follow_first_shard(training: Training, value: T) -> T:
     if training.script is None:
         return value
     if not is_dataclass(value) or isinstance(value, type):
-        first: T = training.script.gather_shards(value)[0]
+        first: T = training.script.nodes.gather_shards(value)[0]
         return first
-    fields: list[Any] = training.script.gather_shards(astuple(value))[0]
+    fields: list[Any] = training.script.nodes.gather_shards(astuple(value))[0]
     return type(value)(*(tuple(each) if isinstance(each, list) else each for each in fields))

@@ -30,6 +30,7 @@ from quorate.programs._scaling.optimizers import (
 )
 from quorate.training._outlook import Outlook
 from quorate.training._rate_tolerance import Memory, Tolerance
+from quorate.training._script import Data, Laggards, Nodes, Stream
 from quorate.training.lr_schedules import LearningRate
 from quorate.training.optimizer import Optimizer, _Factors
 from quorate.training.training import Training
@@ -70,10 +71,7 @@ class SimulatedScript:
     has_clock = True
     follows_stream = False
     is_uneven = False
-    why_all_step = ""
     program_seconds = 0.0
-    processes = ()
-    has_nodes = False
 
     def __init__(
         self, training: Training, optimizer: Optimizer, learning_rate: LearningRate, steps: int, max_gain: float | None
@@ -87,21 +85,13 @@ class SimulatedScript:
         self.clock = WorkClock()
         self.max_gain = max_gain
         self.undoes_merges = optimizer._tolerance.undoes_merges
-        self.has_same_data = training.any_data
-        self.can_share_gradients = False
-        self.shares_gradients = False
-        self.are_data_alike = False
+        self.stream = Stream()
+        self.laggards = Laggards(why_all_step="")
+        self.data = Data(has_same_data=training.any_data)
+        self.nodes = Nodes()
         self.rates = _EqualRates()
         self.outlook = Outlook()
-        self.streams = False
-        self.followers: Mapping[int, float] = {}
-        self.is_behind: Callable[[], bool] = bool
-        self.why_all_lead: Callable[[], str] = str
         self.announce_exchange: Callable[..., None] = lambda *_: None
-        self.gather_shards: Callable[[Any], list[Any]] = lambda value: [value]
-        self.sits_out = False
-        self.cycle = 0
-        self.average_cost = 0.0
         self.average: Callable[[], Coroutine[Any, Any, None]] | None = None
         self.set_factors(1.0)
 
@@ -148,7 +138,7 @@ class SimulatedScript:
         return _ScriptUpdate(self)
 
     def make_step(self, parameters: Tensor, gradient: Tensor, state: Tree) -> tuple[Tensor, Tree]:
-        """Update parameters (d,) in place, as `quorate.loops.script._boost` does for a real script."""
+        """Update parameters (d,) in place, as `quorate.loops._step.boost` does for a real script."""
         clock = self.clock
         update = self._update.at(clock.time)
         own = update.state_at_step(branch(state, "own"), clock.time)
@@ -171,7 +161,7 @@ class SimulatedScript:
         """Take the gain of a step, and leave it to the others if they have finished it."""
         self.average = None
         self.clock.gain = round_gain(self.boost) if self._adapts_rate else 1.0
-        self.sits_out = rank in self.followers and self.is_behind()
+        self.laggards.sits_out = rank in self.laggards.followers and self.laggards.is_behind()
 
     def end_step(self) -> None:
         """Count a step, and skip those that it has saved; a script always runs its last iteration."""
@@ -190,7 +180,7 @@ class _ScriptUpdate:
         return self
 
     def __call__(self, parameters: Tensor, gradient: Tensor, state: Tree, *_: float) -> tuple[Tensor, Tree]:
-        if self._script.sits_out:
+        if self._script.laggards.sits_out:
             return parameters, state
         return self._script.make_step(parameters, gradient, state)
 
@@ -227,7 +217,7 @@ class _ScriptNode:
                 await script.average()
             raise _Ended
         script.begin_step(self._node.rank)
-        if script.sits_out:
+        if script.laggards.sits_out:
             return nan, torch.zeros_like(parameters)
         return await self._node.compute(self._training.gradient, parameters, *args, samples=samples)
 

@@ -262,7 +262,7 @@ class FollowerAverager(_RosterAverager):
         self._everyone.count_call()  # by their counts, the workers tell who waits for whom
         assert self._script is not None
         self._own_rates = None
-        if not self._script.sits_out:  # otherwise it may not have set its rates
+        if not self._script.laggards.sits_out:  # otherwise it may not have set its rates
             self._own_rates = self._script.rates.write()
 
     async def receive(self, fragment: int, sent: int, step: int) -> None:

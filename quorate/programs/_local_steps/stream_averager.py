@@ -167,7 +167,7 @@ class StreamAverager:
         """Return the round of the whole model, so that the processes with its shards have one rate and one clock."""
         if self._script is None:
             return measured, rate
-        shards = self._script.gather_shards([measured.agreement, measured.square, rate, self.is_check_due])
+        shards = self._script.nodes.gather_shards([measured.agreement, measured.square, rate, self.is_check_due])
         if len(shards) == 1:
             return measured, rate
         agreements, squares, rates, are_checks_due = zip(*shards, strict=True)

@@ -84,7 +84,7 @@ def test_samplers_with_different_seeds_keep_different_ones():
 
 def test_a_latecomer_may_repeat_samples_unless_all_loaders_shuffle_and_a_pass_is_over(monkeypatch):
     def may_repeat(step, *loaders):
-        monkeypatch.setattr(draws._search, "find_loaders", lambda: loaders)
+        monkeypatch.setattr(draws.search, "find_loaders", lambda: loaders)
         return draws.may_repeat_samples(step)
 
     shuffled = DataLoader(DATA, 10, shuffle=True)

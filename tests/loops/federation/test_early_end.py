@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader
 
 import quorate
 from quorate.core.errors import QuorateWarning
-from quorate.loops.script import _search
+from quorate.loops._source import search
 from quorate.programs._rounds.messages import PARAMETERS
 
 MASKED = {"secure_aggregation": True, "workers": 3}
@@ -110,7 +110,7 @@ def test_the_last_worker_is_not_told_that_the_run_goes_on(world):
 
 
 def test_a_worker_with_a_longer_loader_reaches_its_end_with_the_model_of_the_run(world, monkeypatch):
-    monkeypatch.setattr(_search, "find_loaders", lambda: [world.current.loader])
+    monkeypatch.setattr(search, "find_loaders", lambda: [world.current.loader])
     for number, batches in enumerate((5, 30)):
         world.start(train, number, batches=batches, epochs=3, workers=2, program="local_sgd", period=5)
     (short, long), warned = run(world)

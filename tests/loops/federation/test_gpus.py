@@ -40,7 +40,7 @@ def train(machine, device, count=6, before_step=lambda model, loop, step: None, 
             with emulated_gpu.record_work() as work:
                 take_step(model, optimizer, make_batch(machine.number, step))
             works.append([each for each in work.launches if "/quorate/" in each])
-        kept = loop._server._worker.averager.common["parameters"].device.type
+        kept = loop._server.processes.worker.averager.common["parameters"].device.type
     return model.cpu().state_dict(), works, kept
 
 
@@ -105,7 +105,7 @@ def test_a_wrong_copy_on_a_gpu_is_replaced_before_the_end(world):
 
     def damage(model, loop, step):
         if step == 2:
-            loop._server._worker.averager.common["parameters"][0] += 1e-3
+            loop._server.processes.worker.averager.common["parameters"][0] += 1e-3
         fetched.append(count_models(world.machines[0]))
 
     world.start(train, 0, device="cuda", count=7, before_step=damage, **STREAM | {"workers": 1})

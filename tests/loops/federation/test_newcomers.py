@@ -19,7 +19,7 @@ from quorate.core.prng import Rand
 from quorate.loops._federation.wire import Rejected
 from quorate.loops._federation.worker import draws
 from quorate.loops._federation.worker.preemption import Preemption
-from quorate.loops.script import _search
+from quorate.loops._source import search
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._seeds import list_seeds
 from quorate.programs._rounds.member import Member
@@ -109,7 +109,7 @@ def test_a_worker_whose_share_was_given_away_does_not_repeat_it(world):
     ],
 )
 def test_a_replacement_without_split_work_is_told_that_it_may_repeat_samples(world, monkeypatch, loaders, warns):
-    monkeypatch.setattr(_search, "find_loaders", lambda: loaders)
+    monkeypatch.setattr(search, "find_loaders", lambda: loaders)
     for number in range(2):
         world.start(count_up, number, at=number, program="local_sgd", period=2, count=6, steps=12)
     with warnings.catch_warnings(record=True) as caught:

@@ -41,7 +41,9 @@ from tests.loops.federation.server.stand_ins import AUDITED, MASKED, change, mak
         ({"name": "streaming_sgd", "fragments": 5000}, "at most 1024"),
         ({"name": "auto", "codec": ["momentum", "int8"]}, "needs a state"),
         ({"name": "atuo"}, 'did you mean "auto"'),
-        ({"name": "synchronous_sgd"}, "can't run 'synchronous_sgd'"),
+        ({"name": "gossip"}, "can't run 'gossip'"),
+        ({"name": "synchronous_sgd", "period": 4}, "no setting `period`"),
+        ({"name": "synchronous_sgd", "aggregator": "median"}, "shared gradients don't have"),
     ],
 )
 def test_wrong_settings_are_refused(given, says):

@@ -21,10 +21,10 @@ from quorate.core.trees import map_tree
 from quorate.loops._federation.parties.server import make_server
 from quorate.loops._federation.revisions import NEWEST
 from quorate.loops._federation.setup import to_worker
-from quorate.loops._federation.worker import draws, transport
+from quorate.loops._federation.worker import connection, draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._log import RECEIVERS
-from quorate.loops.script import _search
+from quorate.loops._source import search
 from quorate.privacy.secure_aggregation._vaults import identity
 from quorate.programs._rounds.messages import Arrival, Packet, Question, Reply, State, Upload, Welcome
 
@@ -232,10 +232,11 @@ class World:
         monkeypatch.setattr(
             transport, "read_invitation", lambda *_: Invitation(self.current.wait_for_identity(), False)
         )
-        monkeypatch.setattr(transport, "GrpcLink", self._open_link)
-        monkeypatch.setattr(transport, "print_event", lambda text: self.current.log(text))
+        monkeypatch.setattr(connection, "GrpcLink", self._open_link)
+        for module in (transport, connection):
+            monkeypatch.setattr(module, "print_event", lambda text: self.current.log(text))
         # Searching the heap of a test process would take most of the time, and the workers share their generators.
-        monkeypatch.setattr(_search, "_list_instances", lambda base: self.schedulers * (base is LRScheduler))
+        monkeypatch.setattr(search, "_list_instances", lambda base: self.schedulers * (base is LRScheduler))
         monkeypatch.setattr(draws, "reseed_generators", lambda _: None)
 
     def start(self, function, number, at=0.0, rate=1e9, latency=0.001, **kwargs):

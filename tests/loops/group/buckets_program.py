@@ -24,8 +24,8 @@ from quorate.exchange import _buckets
 from quorate.exchange.codecs.identity import Identity
 from quorate.exchange.codecs.sign import Sign
 from quorate.exchange.exchange import Exchange
+from quorate.loops._node.replicas import Replicas
 from quorate.loops.group import _gradient_exchange
-from quorate.loops.group.replicas import Replicas
 from quorate.programs.diloco import diloco
 from quorate.programs.local_sgd import local_sgd
 from quorate.training.optimizer import Optimizer

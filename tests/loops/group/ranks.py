@@ -19,10 +19,11 @@ from quorate.core.global_generators import seed_all_temporarily
 from quorate.engines.processes.coroutines import completed_work, drive
 from quorate.exchange.codec_candidates import build_candidate
 from quorate.exchange.exchange import Exchange
-from quorate.loops.group import replicated_model
-from quorate.loops.group.replicas import Replicas
+from quorate.loops._node.replicas import Replicas
+from quorate.loops._source import search
+from quorate.loops.group import _replicated_model
 from quorate.loops.group.training_loop import DistributedLoop
-from quorate.loops.script import _search, _watched
+from quorate.loops.script import _watched
 from quorate.programs.local_sgd import local_sgd
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training._optimizer_trial import Behaviour
@@ -154,8 +155,8 @@ def run_ranks(script, size=2):
         turns.wake_next(rank)
 
     with pytest.MonkeyPatch.context() as patch, seed_all_temporarily(0):
-        patch.setattr(replicated_model, "require_same_model", lambda model: None)
-        patch.setattr(_search, "_list_instances", lambda base: [])
+        patch.setattr(_replicated_model, "require_same_model", lambda model: None)
+        patch.setattr(search, "_list_instances", lambda base: [])
         patch.setattr(_watched, "try_optimizer", lambda optimizer: getattr(optimizer, "behaviour", Behaviour()))
         for name in ("__enter__", "__exit__", "notify_join_context"):  # one rank may restore what another has patched
             patch.setattr(Join, name, vars(Join)[name])
@@ -195,6 +196,7 @@ class Worker:
 
     def open(self, program=synchronous_sgd, optimizers=None, **settings):
         loop = DistributedLoop(self.model, optimizers or self.optimizer, program, self.node, **settings)
+        self.loop = loop
         self.script = loop._script
         self.transport = loop._group
         self.training = self.transport.loops[0].training

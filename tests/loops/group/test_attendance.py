@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from quorate.core.errors import QuorateError, QuorateWarning
+from quorate.loops._work.pauses import Pauses
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from tests.loops.group.ranks import ROUNDED, Point, average_every, make_program, run_workers
 
@@ -122,9 +123,9 @@ def test_unequal_steps_are_refused_within_another_loop():
 
 
 def run_pass(loop, worker, steps, is_regular=True):
-    loop._begin_pass()
+    Pauses(loop._step).begin_pass()
     worker.step(steps)
-    loop._end_pass(is_regular, seed=None)
+    Pauses(loop._step).end_pass(is_regular, seed=None)
 
 
 @pytest.mark.parametrize(
@@ -169,11 +170,11 @@ def test_an_average_follows_a_pass_if_it_costs_at_most_three_percent_of_the_step
         found = []
         with worker.open(average_every(1000), exchange=ROUNDED) as loop:
             for _ in range(2):
-                loop._begin_pass()
+                Pauses(loop._step).begin_pass()
                 worker.step(5)
                 worker.training.offer_average(average, is_mean=True)
-                worker.training.average_cost = cost
-                loop._end_pass(True, seed=None)
+                worker.training.stream.average_cost = cost
+                Pauses(loop._step).end_pass(True, seed=None)
                 if worker.transport.loops[0].is_averaged:
                     found.append(10 * loop.steps)
         return found
@@ -205,9 +206,9 @@ def test_a_step_between_passes_continues_from_the_own_model_and_random_numbers()
         expected = torch.rand(1)
         torch.manual_seed(worker.rank)
         with worker.open(average_every(8), exchange=ROUNDED) as loop:
-            loop._begin_pass()
+            Pauses(loop._step).begin_pass()
             worker.step(2)
-            loop._end_pass(True, seed=7)
+            Pauses(loop._step).end_pass(True, seed=7)
             drawn = torch.rand(1).item()
             with loop.averaged():
                 assert worker.x == 4

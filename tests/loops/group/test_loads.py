@@ -155,7 +155,7 @@ def test_an_unfrozen_parameter_starts_from_rank_0_and_a_frozen_one_stays_known()
             worker.model.x.requires_grad_(False)
             worker.model.y.fill_(10 + worker.rank).requires_grad_(True)
             worker.step()
-            assert list(worker.transport.get_trained(0)) == ["x", "y"]
+            assert list(worker.transport.common.get_trained(0)) == ["x", "y"]
             return worker.x, worker.y
 
     with pytest.warns(QuorateWarning, match="more parameters are trained from step 2 on"):

@@ -34,7 +34,7 @@ def test_a_random_optimizer_makes_equal_steps_and_the_script_keeps_its_own_numbe
         with worker.open():
             worker.step(2)
             assert torch.initial_seed() == worker.rank
-            assert worker.training.written_keys == {"count", "noise"}
+            assert worker.training.optimizers._written == {"count", "noise"}
             return worker.x
 
     first, second = run_workers(script, optimizer=Noisy)
@@ -66,7 +66,7 @@ def test_equal_replicas_are_compared_less_and_less_often(monkeypatch):
                 worker.step(13)
 
     compared = []
-    monkeypatch.setattr("quorate.loops.group.optimizer_loop._STEPS_BETWEEN_COMPARISONS", 5)
+    monkeypatch.setattr("quorate.loops.group._equal_replicas._STEPS_BETWEEN_COMPARISONS", 5)
     run_workers(script, 1)
     assert compared == [2, 4, 8, 13]
 
@@ -105,12 +105,12 @@ def test_rates_are_not_compared_while_some_workers_follow_but_right_afterwards()
     def script(worker):
         with worker.open(make_program()):
             worker.step()
-            worker.training.followers = {1: 0.5}
+            worker.training.laggards.followers = {1: 0.5}
             worker.optimizer.param_groups[0]["lr"] += worker.rank / 16
             calls = worker.node.calls
             worker.step(2)
             assert worker.node.calls == calls
-            worker.training.followers = {}
+            worker.training.laggards.followers = {}
             worker.step()
             return worker.x, worker.training.largest_lr
 
@@ -120,10 +120,10 @@ def test_rates_are_not_compared_while_some_workers_follow_but_right_afterwards()
 def test_all_learn_of_different_rates_that_only_a_follower_has_seen():
     def script(worker):
         with worker.open(make_program()):
-            worker.training.followers = {1: 0.5}
+            worker.training.laggards.followers = {1: 0.5}
             worker.step()
             worker.training.rates.have_differed = worker.rank == 1
-            worker.training.followers = {}
+            worker.training.laggards.followers = {}
             worker.step()
             return worker.training.rates.have_differed
 

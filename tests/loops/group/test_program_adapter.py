@@ -11,10 +11,15 @@ def test_a_new_program_begins_without_the_factors_and_followers_of_the_last():
         with worker.open(make_program()):
             training = worker.training
             training.set_factors(2.0, 3.0, adapts_rate=True)
-            training.followers = {1: 0.5}
-            assert (training.boost, training.stretch, training.adapts_rate) == (2, 3, True)
+            training.laggards.followers = {1: 0.5}
+            assert (*training.factors,) == (2, 3, True)
             training.begin(training.layout, training.initial())
-            assert (training.boost, training.stretch, training.adapts_rate, training.followers) == (1, 1, False, {})
+            assert (*training.factors, training.laggards.followers) == (
+                1,
+                1,
+                False,
+                {},
+            )
 
     run_workers(script, 1)
 
@@ -26,7 +31,7 @@ def test_a_program_can_average_the_optimizers():
         with worker.open(make_program()):
             worker.step()
             drive(worker.training.average_optimizer(worker.node))
-            worker.training.written_keys.add("distance")
+            worker.training.optimizers._written.add("distance")
             drive(worker.training.average_optimizer(worker.node))
         state = worker.optimizer.state[worker.model.x]
         return state["exp_avg"].item(), state["exp_avg_sq"].item(), group["distance"]

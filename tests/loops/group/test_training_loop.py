@@ -104,7 +104,7 @@ def test_the_checkpoint_of_rank_0_has_the_average_and_resumes_each_workers_own_m
             worker.step()
             with getattr(loop, context)():
                 saved[worker.rank] = (worker.x, loop.state_dict())
-            assert worker.transport.has_shown_mean
+            assert worker.transport.common.has_shown_mean
         average, state = saved[0]
         resumed = Worker(worker.node)
         resumed.load(x=average, y=average)

@@ -16,10 +16,10 @@ from quorate.core._flat_views import materialize, write_slice
 from quorate.core._torch_internals import set_joining
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.prng import Rand
-from quorate.loops.group import _collectives, _transport
-from quorate.loops.group._gradient_gain import GradientGain
+from quorate.loops._step.gain import AveragedGain
+from quorate.loops.group import _collectives, _ddp_wrappers, _processes, _transport
 from quorate.loops.group._outside_state import OPEN_LOOPS
-from quorate.loops.group.program_adapter import LoopTraining
+from quorate.loops.group._program_adapter import LoopTraining
 from quorate.programs._scaling import constants
 from quorate.programs.synchronous_sgd import synchronous_sgd
 from quorate.training._optimizer_trial import Behaviour, Compensation
@@ -56,7 +56,7 @@ def test_buffers_get_the_values_of_rank_0_when_all_workers_synchronise(followers
         worker.model.register_buffer("table", torch.zeros(1))
         seen = []
         with worker.open(average_every(2)):
-            worker.training.followers = followers
+            worker.training.laggards.followers = followers
             for _ in range(2):
                 worker.model.table += 1 + worker.rank
                 worker.step()
@@ -75,7 +75,7 @@ def test_workers_average_after_the_last_step_by_the_clock(skipped):
             worker.script.clock.skip(skipped, 0.0)
             for _ in range(3):
                 worker.step()
-                seen.append((worker.x, worker.transport.has_own_model()))
+                seen.append((worker.x, worker.transport.common.has_own_model()))
         return seen
 
     assert run_workers(script) == [[(1, True), (4, False), (5, True)], [(3, True), (4, False), (7, True)]]
@@ -143,12 +143,12 @@ def test_each_optimizer_has_its_own_seed_and_name(capsys):
         with worker.open(make_program(), optimizers, seed=7) as loop:
             first, second = (each.training for each in worker.transport.loops)
             assert (first.rand, second.rand) == (Rand(7), Rand(8))
-            assert list(worker.transport.get_trained(1)) == ["y"]
+            assert list(worker.transport.common.get_trained(1)) == ["y"]
             second.report("streams")
             worker.backward()
             optimizers[1].step()
             assert (worker.x, worker.y, loop.steps) == (0, 1, 1)
-            assert worker.transport.has_own_model()
+            assert worker.transport.common.has_own_model()
 
     run_workers(script, 1)
     assert capsys.readouterr().err == "optimizer 2, streams\n"
@@ -204,7 +204,7 @@ def test_synchronize_within_averaged_is_undone_with_it():
             with loop.averaged():
                 loop.synchronize()
                 assert worker.x == 2
-            return worker.x, worker.transport.has_own_model()
+            return worker.x, worker.transport.common.has_own_model()
 
     assert run_workers(script) == [(1, True), (3, True)]
 
@@ -284,11 +284,11 @@ def test_a_clock_gives_the_workers_one_seed_and_different_random_numbers(capsys)
         torch.default_generator.manual_seed(2**32 + 500)
         with worker.open(make_program(chooses_strategy=True), seed=30):
             worker.script.has_same_data = True
-            place = worker.transport.begin_clock()
+            place = worker.loop._step.begin_clock()
             assert place[:3] == (worker.rank, 2, 500 + 30)
             assert worker.training.has_clock
-            assert worker.training.has_same_data
-            worker.training.followers = {1: 0.25}
+            assert worker.training.data.has_same_data
+            worker.training.laggards.followers = {1: 0.25}
             assert place.get_speeds() == {1: 0.25}
             within = torch.rand(()).item()
         return within, torch.rand(()).item()
@@ -307,7 +307,7 @@ def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, se
         with worker.open(program, optimizers):
             for loop in worker.transport.loops[:adapting]:
                 loop.training.set_factors(1.0, adapts_rate=True)
-            worker.transport.begin_clock()
+            worker.loop._step.begin_clock()
             worker.script.clock.is_running = True
             optimizers[1].step()
 
@@ -321,7 +321,7 @@ def test_a_clock_warns_unless_the_gain_of_each_optimizer_is_measured(program, se
 def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, monkeypatch, is_running):
     def script(worker):
         with worker.open():
-            worker.transport.begin_clock()
+            worker.loop._step.begin_clock()
             worker.script.clock.is_running = is_running
             (worker.model.x, worker.model.y)[worker.rank].sum().backward()
             worker.optimizer.step()
@@ -337,12 +337,12 @@ def test_averaged_gradients_raise_the_rate_while_the_clock_runs(capsys, monkeypa
 def test_local_steps_do_not_get_the_gain_of_averaged_gradients(monkeypatch):
     def script(worker):
         with worker.open(make_program(chooses_strategy=True)):
-            worker.transport.begin_clock()
+            worker.loop._step.begin_clock()
             worker.script.clock.is_running = True
             worker.step()
         return worker.x
 
-    monkeypatch.setattr(GradientGain, "apply", lambda self, factors: factors._replace(boost=2.0))
+    monkeypatch.setattr(AveragedGain, "decide", lambda self: (2.0, 2.0))
     assert run_workers(script, 1, WITH_MOMENTUM) == [1]
 
 
@@ -354,15 +354,15 @@ def test_the_program_learns_why_no_worker_may_fall_behind(cause):
         if cause == "several optimizers":
             optimizers = [WITH_MOMENTUM([each]) for each in worker.model.parameters()]
         with worker.open(make_program(chooses_strategy=True), optimizers) as loop:
-            worker.transport.begin_clock()
-            worker.training.why_all_lead()
+            worker.loop._step.begin_clock()
+            worker.training.laggards.why_all_lead()
             if cause == "weights":
                 loop.set_batch_sizes([3])
             if cause == "join()":
                 Wrapper(worker.model, joins=True)
             if cause == "buffers":
                 worker.model.table += 1
-            return worker.training.why_all_lead()
+            return worker.training.laggards.why_all_lead()
 
     (reason,) = run_workers(script, 1, WITH_MOMENTUM)
     assert cause in reason
@@ -373,10 +373,10 @@ def test_only_followers_can_be_behind_and_their_models_do_not_count():
     def script(worker):
         with worker.open(make_program()):
             worker.step()
-            worker.training.followers = {1: 0.5}
-            assert not worker.transport.is_behind()
-            worker.training.is_behind = lambda: True
-            assert worker.transport.is_behind() == (worker.rank == 1)
+            worker.training.laggards.followers = {1: 0.5}
+            assert not worker.transport.passes.is_behind()
+            worker.training.laggards.is_behind = lambda: True
+            assert worker.transport.passes.is_behind() == (worker.rank == 1)
             worker.model.x.detach().square_()
         return worker.x
 
@@ -386,10 +386,10 @@ def test_only_followers_can_be_behind_and_their_models_do_not_count():
 def test_sitting_out_passes_a_step_without_an_update():
     def script(worker):
         seen = []
-        with worker.open(make_program(lambda training, _: seen.append(training.sits_out))) as loop:
-            worker.transport.note_obstacle("it logs")
-            assert worker.training.why_all_step == "it logs"
-            worker.transport.sit_out()
+        with worker.open(make_program(lambda training, _: seen.append(training.laggards.sits_out))) as loop:
+            worker.transport.passes.note_obstacle("it logs")
+            assert worker.training.laggards.why_all_step == "it logs"
+            worker.transport.passes.sit_out()
             worker.step()
             return seen, worker.x, loop.steps, worker.script.clock.time
 
@@ -400,18 +400,18 @@ def test_only_the_scripts_collectives_are_counted_and_only_in_a_stream(monkeypat
     def script(worker):
         monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
         with worker.open(make_program(chooses_strategy=True)) as loop:
-            worker.transport.begin_clock()
-            assert worker.transport.count_collectives() is None
-            worker.training.streams = True
-            before = worker.transport.count_collectives()
+            worker.loop._step.begin_clock()
+            assert worker.transport.passes.count_collectives() is None
+            worker.training.stream.is_on = True
+            before = worker.transport.passes.count_collectives()
             worker.step()
-            assert worker.transport.count_collectives() == before
+            assert worker.transport.passes.count_collectives() == before
             worker.node.all_reduce(torch.ones(1))
             loop.synchronize()
-            assert worker.transport.count_collectives() == before + 2
+            assert worker.transport.passes.count_collectives() == before + 2
             monkeypatch.setattr(_collectives, "count_collectives", lambda _: None)
             worker.step()
-            assert worker.transport.count_collectives() is None
+            assert worker.transport.passes.count_collectives() is None
 
     run_workers(script, 1, WITH_MOMENTUM)
 
@@ -421,15 +421,15 @@ def test_the_collectives_of_a_second_optimizer_are_not_the_scripts(monkeypatch):
         monkeypatch.setattr(_collectives, "count_collectives", lambda _: worker.node.calls)
         optimizers = [torch.optim.SGD([each], lr=1.0, momentum=0.9) for each in worker.model.parameters()]
         with worker.open(make_program(chooses_strategy=True), optimizers):
-            worker.transport.begin_clock()
-            worker.training.streams = True
-            counted = worker.transport.count_collectives()
+            worker.loop._step.begin_clock()
+            worker.training.stream.is_on = True
+            counted = worker.transport.passes.count_collectives()
             made = worker.node.calls
             worker.backward()
             for each in optimizers:
                 each.step()
             assert worker.node.calls > made
-            assert worker.transport.count_collectives() == counted
+            assert worker.transport.passes.count_collectives() == counted
 
     run_workers(script, 1)
 
@@ -438,10 +438,10 @@ def test_own_time_is_that_since_the_start_outside_all_programs(monkeypatch):
     def script(worker):
         with worker.open(optimizers=worker.make_two_optimizers()):
             clock.monotonic = lambda: 110.0
-            return worker.transport.now(), worker.transport.read_own_seconds()
+            return worker.transport.processes.now(), worker.transport.processes.read_own_seconds()
 
     clock = SimpleNamespace(monotonic=lambda: 100.0)
-    monkeypatch.setattr(_transport, "time", clock)
+    monkeypatch.setattr(_processes, "time", clock)
     monkeypatch.setattr(LoopTraining, "program_seconds", 1.5)
     assert run_workers(script, 1) == [(10, 7)]
 
@@ -475,7 +475,7 @@ def test_only_wrappers_of_the_model_are_silenced_and_only_within_the_loop(monkey
     def script(worker):
         plain_enter = Join.__enter__
         earlier = Wrapper(worker.model)
-        monkeypatch.setattr(_transport, "find_ddp_wrappers", lambda model: [earlier])
+        monkeypatch.setattr(_ddp_wrappers, "find_ddp_wrappers", lambda model: [earlier])
         with worker.open():
             wrappers = [earlier, Wrapper(nn.Sequential(worker.model, Point())), Wrapper(Point())]
             assert list_averaging(wrappers) == [False, False, True]
@@ -580,7 +580,7 @@ def test_a_sharded_model_needs_a_suitable_program_and_equal_shares(monkeypatch):
             loop.set_batch_sizes([3])
             assert (loop.shares, worker.training.weights) == ([1], None)
             with loop._save_on_any():
-                assert worker.transport.has_shown_mean
+                assert worker.transport.common.has_shown_mean
 
     def shard(*arguments, plain=_transport.ReplicatedModel):
         model = plain(*arguments)

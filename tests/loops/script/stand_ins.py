@@ -9,7 +9,8 @@ import torch
 from torch import nn
 
 from quorate.loops._parties.party import Party
-from quorate.loops.script._boost import RateFactors
+from quorate.loops._step.boost import RateFactors
+from quorate.loops._step.transport import Proposal
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._optimizer_trial import Behaviour
 
@@ -29,6 +30,8 @@ class RecordingTransport:
     """Records what a loop tells it. All weights of its common model are 7."""
 
     script: Any
+    has_server: bool = False
+    is_over: bool = False
     steps_locally: bool = True
     reads_gradients: bool = False
     exchanges_gradients: bool = False
@@ -42,12 +45,19 @@ class RecordingTransport:
     warnings: list[str] = field(default_factory=list)
     lines: list[str] = field(default_factory=list)
 
-    def start(self, stack):
+    def __post_init__(self):
+        self.processes = self
+        self.common = self
+
+    def exchange(self, optimizer, is_scaled):
+        pass
+
+    def start(self, gradients, stack):
         stack.callback(self.events.append, "close")
 
     def before_update(self, optimizer):
         self.events.append(f"before {optimizer}")
-        return self.factors
+        return Proposal(self.factors)
 
     def after_update(self, optimizer):
         self.events.append(f"after {optimizer}")

@@ -9,7 +9,8 @@ from torch.utils.data import ChainDataset, DataLoader, DistributedSampler
 
 from quorate.core.errors import QuorateError, QuorateWarning
 from quorate.core.layout import Layout
-from quorate.loops.script import _search, _watched
+from quorate.loops._source import search
+from quorate.loops.script import _watched
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._optimizer_trial import Behaviour, Compensation
 from tests.loops.script.stand_ins import DPOptimizer, RecordingTransport, Wrapper, make_script
@@ -19,7 +20,7 @@ from tests.loops.script.stand_ins import DPOptimizer, RecordingTransport, Wrappe
 def watch(script, **settings):
     transport = RecordingTransport(script, **settings)
     with ExitStack() as stack:
-        script.watch(transport, stack)
+        script.watch(transport, None, stack)
         yield transport
 
 
@@ -122,7 +123,7 @@ def test_the_data_are_described_by_the_whole_indexed_loaders_in_any_order(monkey
     script = make_script()
 
     def describe(*loaders):
-        monkeypatch.setattr(_search, "find_loaders", lambda: loaders)
+        monkeypatch.setattr(search, "find_loaders", lambda: loaders)
         return script.describe_data()
 
     first = DataLoader([1, 2], sampler=[0])

@@ -13,22 +13,25 @@ from unittest import mock
 import torch
 
 from quorate.loops._parties.party import Party
+from quorate.loops._step.transport import InStep, PassEnds, Processes, Transport
 from quorate.loops._work.work import Work
 from quorate.loops.script._between_passes import BetweenPasses
 from quorate.loops.script._clock import Clock, Place, Share
 from quorate.loops.script._own_model_uses import OwnModelUses
-from quorate.loops.script._transport import InStep, Transport
 
 
-class Link(Transport):
+class Link(Transport, Processes, PassEnds):
     """A transport that records its messages, and whose times the test sets."""
 
-    steps_locally = reads_gradients = extrapolates = False
+    steps_locally = reads_gradients = extrapolates = has_server = is_over = False
+    processes = passes = None
     workers = 4
     shards = 1
     party = Party(None, None, None, print, print)
 
     def __init__(self, clock):
+        self.processes = self
+        self.passes = self
         self.clock = clock
         self.place = Place(0, 4, seed=0)
         self.seconds = 0.0
@@ -37,9 +40,6 @@ class Link(Transport):
         self.lines = []
         self.sent = []
         self.uneven = 0
-
-    def begin_clock(self):
-        return self.place
 
     def gather_replicas(self, value):
         return self.gather(value)
@@ -88,33 +88,38 @@ class SlowLink(Link, InStep):
 
 
 class Worker:
-    """Stands for a `Loop`. Each step is worth `gain` steps, and takes 2 seconds, and 1 more for the exchange."""
+    """Stands for a `Loop`, its `Step` and its `Pauses`.
 
-    _has_server = False
+    Each step is worth `gain` steps, and takes 2 seconds, and 1 more for the exchange.
+    """
+
     is_over = False
 
     def __init__(self, gain=4, link=Link, optimizer=None, model=None):
         self.gain = gain
         self.clock = Clock()
-        self.link = self._transport = link(self.clock)
+        self.link = self.transport = link(self.clock)
         self.optimizer = optimizer or torch.optim.SGD([torch.zeros(1)], lr=1.0)
         self.model = model or torch.nn.Linear(1, 1)
-        self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
+        self.script = self._script = SimpleNamespace(clock=self.clock, optimizers=[self.optimizer], model=self.model)
         self._script.has_own_model = self._script.note_condition = bool
         self._script.between_passes = BetweenPasses()
         self._script.uses = OwnModelUses(bool, self.link.warn)
         self._script.has_same_data = False
-        self._script.describe_lost_clock = str
         self.is_adapted = False
         self.ends = []
 
-    def _begin_pass(self):
+    def begin_clock(self):
+        self.clock.is_used = True
+        return self.link.place
+
+    def begin_pass(self):
         pass
 
-    def _end_pass(self, is_regular, seed):
+    def end_pass(self, is_regular, seed):
         self.ends.append(is_regular)
 
-    def _leave_pass(self, seed):
+    def leave_pass(self, seed):
         self.ends.append("left")
 
     def _adapt_to_framework(self):
@@ -130,7 +135,8 @@ class Worker:
     def open(self, schedulers=(), steps=None, knows_torchrun=False):
         """Stand for `quorate.distributed`."""
         objects = SimpleNamespace(list_schedulers=lambda _: schedulers, has_schedulers=bool(schedulers))
-        work = Work(self, objects, steps, knows_torchrun)
+        with mock.patch("quorate.loops._work.work.Pauses", lambda step: step):
+            work = Work(self, self, objects, steps, knows_torchrun)
         with work.open(), self.optimizer.register_step_post_hook(self.step):
             yield work
 

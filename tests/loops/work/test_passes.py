@@ -21,7 +21,7 @@ PLAIN = LoopSource([], is_read=True)
 
 @pytest.fixture(autouse=True)
 def without_hidden_collectives(monkeypatch):
-    monkeypatch.setattr("quorate.loops._work.hidden_collectives.CallWatch.find_suspect", lambda _: "")
+    monkeypatch.setattr("quorate.loops._source.hidden_collectives.CallWatch.find_suspect", lambda _: "")
 
 
 class Script(Worker):
@@ -31,7 +31,7 @@ class Script(Worker):
         if schedulers:
             self.optimizer.step()
         self.weight = Weight()
-        self.passes = Passes(self._script, self.link, self.schedulers, length, self.weight)
+        self.passes = Passes(self._script, self.link, self.begin_clock(), self.schedulers, length, self.weight)
         self.skips = []
 
     def iterate(self, count, *stops, start=0, batches=1, steps=1, **found):

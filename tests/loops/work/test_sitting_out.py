@@ -29,7 +29,7 @@ class Watch:
 class Process:
     def __init__(self):
         self.link = SlowLink(Clock())
-        self.sitting_out = SittingOut(self.link)
+        self.sitting_out = SittingOut(self.link, self.link.log)
         self.sitting_out.watch = self.watch = Watch()
 
     def iterate(self, is_ordinary=True, collectives=0, source=PLAIN, steps=1, observed=""):

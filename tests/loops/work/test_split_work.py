@@ -162,16 +162,16 @@ def test_each_pass_has_another_turn_and_only_the_first_compares_the_workers():
         items = quorate.split_work(list("abcdefgh"))
         assert [train(worker, items)[:2] for _ in range(2)] == [["a", "e"], ["b", "f"]]
     assert len(worker.link.sent) == 1
-    worker._on_finish(worker.link.own_seconds, 4)
+    worker.on_finish(worker.link.own_seconds)
     assert "did the work of 16" in worker.link.lines[0]
 
 
 def test_a_worker_that_joins_a_finished_run_claims_no_time_and_no_speed_up():
     worker = Worker()
-    worker.is_over = True
+    worker.link.is_over = True
     with worker.open():
         assert len(train(worker, quorate.split_work(list(range(200))))) > 32
-    worker._on_finish(worker.link.own_seconds, 4)
+    worker.on_finish(worker.link.own_seconds)
     assert worker.link.lines == []
 
 
@@ -321,7 +321,7 @@ def test_only_a_federation_warns_of_an_early_call_and_only_once():
     found = []
     for has_server in (False, True, True):
         worker = Worker()
-        worker._has_server = has_server
+        worker.link.has_server = has_server
         with worker.open():
             found.append(["script.py:1" in each for each in worker.link.warnings])
     assert found == [[], [True], []]
@@ -476,7 +476,7 @@ def test_a_schedule_that_is_longer_or_shorter_by_the_number_of_processes_is_warn
             worker.optimizer.step()
             scheduler.step()
     before = scheduler.state_dict()
-    worker._on_finish(worker.link.own_seconds, 4)
+    worker.on_finish(worker.link.own_seconds)
     assert [f" {min(40, length)} of " in each for each in worker.link.warnings] == [True] * warns
     assert scheduler.state_dict() == before
 

@@ -37,7 +37,7 @@ def require_work_of_one_machine(script, run, settings):
 
 
 def case_a_frameworks_resumed_epoch_repeats_no_batch(folder):
-    run = Noise(join(), 40)
+    run = Noise(join(), 100)
     counters = SimpleNamespace(get_step=lambda: run.made, list_intervals=list, skip=lambda batches, steps: None)
     loader = DataLoader(torch.arange(40), shuffle=True)
     seen = []

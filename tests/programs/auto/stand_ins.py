@@ -8,7 +8,7 @@ from quorate.core.prng import Rand
 from quorate.engines.processes.coroutines import completed_work
 from quorate.exchange._named_buckets import bucket_layout
 from quorate.exchange.exchange import Exchange
-from quorate.loops.group.program_adapter import LoopTraining
+from quorate.loops.group._program_adapter import LoopTraining
 from quorate.programs._auto.handover import HandoverNode
 from quorate.programs._auto.ways import Way
 from quorate.training._step_response import StepResponse
@@ -72,7 +72,10 @@ class Script(LoopTraining):
         self.report = self.lines.append
         if has_clock:
             self.response = StepResponse(newest_shares=(0.11,), momentum=0.9)
-        vars(self).update(attributes)
+        self.set_factors(attributes.pop("boost", 1.0))
+        for name, value in attributes.items():
+            parts = (self.stream, self.laggards, self.data, self.nodes)
+            vars(next((each for each in parts if hasattr(each, name)), self))[name] = value
 
 
 class Recipe(Script):

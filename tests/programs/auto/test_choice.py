@@ -74,7 +74,7 @@ def test_a_loop_may_stream_at_once_with_a_clock_or_behind_a_larger_stream():
         (Script(torch.optim.SGD, has_clock=True), FREE),
         (Script(response=StepResponse("sets its own learning rate")), Limits()),
         (Script(has_clock=True, undoes_merges=True), Limits()),
-        (Script(entries=128, all_of_loop=[Script(streams=True)]), FREE),
+        (Script(entries=128, all_of_loop=[Script(is_on=True)]), FREE),
     ):
         assert check(make_policy(Chooser, training), Choice(Way(), Limits(), UNTIMED)) == (limits, True)
 
@@ -171,7 +171,7 @@ def test_on_a_fast_link_only_a_loop_with_a_clock_streams(trials):
     assert (way.codec, way.period, is_free) == ("dense", 1, None)
     way, is_free = pick(Limits(period=4), 0.01, has_clock=True)
     assert (way.codec, way.period, way.reason, is_free) == ("int2", 2, NO_REASON, True)
-    pick(Limits(period=32), 0.01, all_of_loop=[Script(entries=2 * ENTRIES, streams=True)])
+    pick(Limits(period=32), 0.01, all_of_loop=[Script(entries=2 * ENTRIES, is_on=True)])
     # The longest period is the root of a worker's steps, in a run of 1000 steps or twice those so far.
     assert [each[1:] for each in trials] == [(32, 0, 1536, 1000), (1, 0, 100, 1000), (16, 0, 100, 1000)]
 
@@ -196,7 +196,7 @@ def test_a_clock_on_different_data_leaves_the_exchange_to_its_script_and_names_t
     chooser.node.change_to = Answers(None)
     chooser._measure_drift = Answers((Drift(0.5), 1.0, SKEWED))
     assert drive(chooser.check(Choice(replace(STREAM, until=100), FREE, TIMED))).way.is_synchronous
-    assert script.shares_gradients
+    assert script.data.shares_gradients
     assert "`samples=len(dataset)`" in script.lines[0]
 
 
@@ -219,6 +219,6 @@ def test_gpus_learn_only_from_a_planned_stream_and_with_its_codec():
 
 def test_a_corrected_stream_needs_a_skew_a_clock_and_an_optimizer_that_bears_it():
     assert not pick(Limits(), 8.0, has_clock=True)[0].streams
-    assert not pick(SKEWED, 8.0, all_of_loop=[Script(entries=2 * ENTRIES, streams=True)])[0].streams
+    assert not pick(SKEWED, 8.0, all_of_loop=[Script(entries=2 * ENTRIES, is_on=True)])[0].streams
     way, _ = pick(replace(SKEWED, period=4), 8.0, has_clock=True, undoes_merges=True)
     assert (way.streams, way.reason) == (False, OWN_WEIGHTS)

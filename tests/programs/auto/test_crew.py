@@ -62,14 +62,14 @@ class Member:
 def test_a_slow_worker_follows_until_it_is_as_fast_as_the_others(links):
     member = Member()
     assert member.plan(way=replace(STREAM, seconds=4.0)) == replace(STREAM, period=2, collective=SCATTERED)
-    assert member.script.followers == {2: 0.25}
+    assert member.script.laggards.followers == {2: 0.25}
     assert member.crew.get_averager_type() is LeaderAverager
     assert not links.calls
     member.done = 20
     member.plan((1.0, 1.0, 5.0))
     assert member.plan(EQUAL) == STREAM
     assert len(links.calls) == 2
-    assert member.script.followers == {}
+    assert member.script.laggards.followers == {}
     assert member.crew.get_averager_type() is StreamAverager
     first, second = member.script.lines
     assert first.startswith(
@@ -104,13 +104,13 @@ def test_workers_with_their_own_data_follow_only_after_a_verdict():
     assert not member.crew.awaits_verdict
     assert member.plan() == STREAM
     assert member.crew.awaits_verdict
-    member.script.why_all_step = "it logs"
+    member.script.laggards.why_all_step = "it logs"
     assert member.run(1) is None
-    member.script.why_all_step = ""
+    member.script.laggards.why_all_step = ""
     member.crew.has_verdict = True
     member.plan((4.0, 1.0, 5.0))
     assert not member.crew.awaits_verdict
-    assert member.script.followers == {0: 0.25, 2: 0.2}
+    assert member.script.laggards.followers == {0: 0.25, 2: 0.2}
     waiting, following = member.script.lines
     assert "wait for the slowest one until" in waiting
     assert "wait for ranks 0" in following
@@ -132,7 +132,7 @@ def test_an_obstacle_keeps_all_in_step_and_its_end_causes_a_check(obstacle, slow
         assert member.plan((1.0, 1.0, slowest)) == STREAM
     assert member.script.lines == ["all workers wait for the slower rank 2, since it logs"] * is_told
     assert member.run(1) is None
-    vars(member.script).update(why_all_step="", why_all_lead=str)
+    vars(member.script.laggards).update(why_all_step="", why_all_lead=str)
     assert member.run(1) == 2
     member.plan(EQUAL)
     assert member.run(1) is None
@@ -144,16 +144,16 @@ def test_a_thin_link_follows_if_all_must_step_but_not_if_all_must_lead(monkeypat
     member = Member()
     member.node.of_last = lambda own: torch.tensor(of_peer)
     assert member.plan(way=replace(STREAM, seconds=4.0), rate=0.0025).seconds == 4
-    assert member.script.followers == followers
+    assert member.script.laggards.followers == followers
 
 
 def test_followers_on_thin_links_are_reconsidered_only_when_all_must_lead(monkeypatch):
     monkeypatch.setattr(crew, "measure_each_link", Answers((Timings(EQUAL, 1.0, rate=10.0), [1.0, 1000.0, 1.0])))
     member = Member()
     assert member.plan(EQUAL, rate=0.01).period == 2
-    member.script.why_all_step = "it logs"
+    member.script.laggards.why_all_step = "it logs"
     assert member.run(5) is None
-    member.script.why_all_lead = lambda: "it has weights"
+    member.script.laggards.why_all_lead = lambda: "it has weights"
     assert member.run(1) == 6
 
 
@@ -227,7 +227,7 @@ def test_the_step_time_is_the_median_of_the_last_five_that_a_stream_has_made():
     for seconds in (9.0, 2.0, 30.0, 3.0, 1.0, 5.0):
         member.run(1, seconds, pace=2 * seconds)
     assert member.crew.recent_seconds == 6
-    member.script.sits_out = True
+    member.script.laggards.sits_out = True
     member.run(1, 50.0)
     member.plan(EQUAL)
     assert member.crew.step_seconds == 3

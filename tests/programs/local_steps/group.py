@@ -9,6 +9,7 @@ import torch
 
 from quorate.core.layout import Layout
 from quorate.core.prng import Rand
+from quorate.training._script import Laggards, Nodes
 
 
 def make_layout(entries, statistics=0, dtype=torch.float32):
@@ -62,10 +63,8 @@ class Rates:
 class Script:
     def __init__(self):
         self.rates = Rates()
-        self.sits_out = False
-
-    def gather_shards(self, value):
-        return [value]
+        self.laggards = Laggards()
+        self.nodes = Nodes()
 
 
 class Network:

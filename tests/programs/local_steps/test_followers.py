@@ -139,7 +139,7 @@ def test_a_follower_compares_its_rates_with_the_first_leaders_unless_it_sits_out
     for rank, script in enumerate(group.scripts):
         script.rates.values = [rank + 0.1, rank + 0.2]
     group.exchange()
-    group.scripts[2].sits_out = True
+    group.scripts[2].laggards.sits_out = True
     group.exchange()
     assert group.scripts[2].rates.comparisons == [([[0.1, 0.2], [2.1, 2.2]], 1)]
 

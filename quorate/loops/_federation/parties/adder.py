@@ -15,7 +15,7 @@ from quorate.loops._federation.masks.unmasking import Committee, Unmasking
 from quorate.loops._federation.masks.words import decode_numbers, describe_numbers
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.questions import Tensors, Waiting
-from quorate.loops._parties import codes
+from quorate.loops._step import codes
 from quorate.programs._rounds.coding import HOST, read_message
 from quorate.programs._rounds.messages import InvalidMessage, Term
 from quorate.programs._rounds.record import Observer

@@ -17,7 +17,8 @@ from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder, Received, Sum
 from quorate.loops._federation.parties.pooling import Archive, Attendance, Pooling
 from quorate.loops._federation.questions import Tensors, Waiting
-from quorate.loops._parties import codes, tallies
+from quorate.loops._parties import tallies
+from quorate.loops._step import codes
 from quorate.programs._rounds.member import Member
 from quorate.programs._rounds.messages import MOST_COUNTS, MOST_PARTS, MOST_VALUES, InvalidMessage, Packet, Term, Total
 from quorate.programs._rounds.method import Method

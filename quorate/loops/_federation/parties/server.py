@@ -11,7 +11,7 @@ from quorate.loops._federation.parties.adder import Adder
 from quorate.loops._federation.parties.meetings import Meetings
 from quorate.loops._federation.parties.pooling import Validation
 from quorate.loops._federation.parties.quorum import LostQuorum
-from quorate.loops._federation.parties.terms import describe_sharing
+from quorate.loops._federation.parties.terms import describe_terms
 from quorate.loops._federation.server.guarded import GuardedServer
 from quorate.loops._federation.setup import Setup
 from quorate.loops._parties.party import ALIKE
@@ -46,7 +46,7 @@ def make_server(
 ) -> Server:
     """Return the server that a run's settings need; see `Server`."""
     settings = setup.settings
-    if settings.program == "auto" or settings.own_data or settings.secure_aggregation or settings.audits:
+    if settings.rule == "auto" or settings.own_data or settings.secure_aggregation or settings.audits:
         return PartiesServer(setup, observer, now, training, saved)
     return Server(setup.make_method(), observer, now, training, saved)
 
@@ -64,7 +64,8 @@ class PartiesServer(GuardedServer):
         self._first_pause = 0
         self._meetings: Meetings | None = None
         self._is_ended_by_party = False
-        self._sharing = describe_sharing(setup)
+        self._sharing = describe_terms(setup)
+        self._always_shares = setup.settings.always_shares
         super().__init__(setup, observer, now, training, saved)
         method = self._method
         adder = Adder(method.layout.numel, self._unmasking if method.summed else None, observer)
@@ -89,7 +90,7 @@ class PartiesServer(GuardedServer):
         if not hello.patience:
             return
         self._lost_quorum.patience = hello.patience
-        if self._method.own_data:
+        if self._method.own_data or self._always_shares:
             self._parties.patience = hello.patience
             self._health.least_seconds = hello.patience
 
@@ -216,7 +217,7 @@ class PartiesServer(GuardedServer):
     # The pace.
 
     def _choose_first_pace(self) -> Pace:
-        if self._method.own_data and self._method.pace is None:
+        if self._always_shares or (self._method.own_data and self._method.pace is None):
             self._observer.log(self._sharing)
             return Pace(period=1, fragments=1, shares_gradients=True)
         return super()._choose_first_pace()
@@ -237,7 +238,7 @@ class PartiesServer(GuardedServer):
             return
         self._parties.note_round(self._now)
         self.record.pace = pace.model_copy(update={"boost": self._parties.gain})
-        are_alike = self._parties.are_alike and not pace.skew
+        are_alike = self._parties.are_alike and not pace.skew and not self._always_shares
         if may_change and (are_alike or not self._can_all_share):
             if are_alike:
                 self._observer.log(f"step {self.record.step}: {ALIKE}")

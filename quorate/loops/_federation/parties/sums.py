@@ -15,7 +15,7 @@ from quorate.loops._federation.masks.holder import Holder, add_masks
 from quorate.loops._federation.masks.words import encode_numbers
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.worker import PartyWorker
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 from quorate.loops._parties.sums import Summed
 from quorate.loops.script._clock import Clock
 from quorate.programs._rounds.coding import read_message

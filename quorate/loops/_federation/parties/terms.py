@@ -12,9 +12,9 @@ from torch import Tensor
 from quorate.core.digests import digest_of_json
 from quorate.core.messages import Message
 from quorate.loops._federation.setup import Settings, Setup
-from quorate.loops._parties import codes
-from quorate.loops._parties.party import SHARING, describe_traffic
-from quorate.loops.settings import _to_tables
+from quorate.loops._parties.party import describe_sharing
+from quorate.loops._settings import _to_tables
+from quorate.loops._step import codes
 from quorate.programs._rounds.coding import read_message
 from quorate.programs._rounds.messages import MOST_PARTS, Mean, Packet, Term
 
@@ -84,16 +84,15 @@ def wants_exact(settings: Settings) -> bool:
     return all(each.get("name") == "identity" for each in _to_tables(settings.codec))
 
 
-def describe_sharing(setup: Setup) -> str:
+def describe_terms(setup: Setup) -> str:
     """Return the line that announces shared gradients, with the size of a party's message."""
     settings = setup.settings
     entries = sum(prod(shape) for _, shape in setup.parameters)
-    size = describe_traffic(entries)
     if wants_exact(settings):
-        size = describe_traffic(entries, 64 if settings.secure_aggregation else 32)
-    elif settings.secure_aggregation:  # masked words can't be compressed
-        size = describe_traffic(entries, torch.iinfo(choose_word_type(settings.workers)).bits)
-    return SHARING.format(size=size)
+        return describe_sharing(entries, 64 if settings.secure_aggregation else 32)
+    if settings.secure_aggregation:  # masked words can't be compressed
+        return describe_sharing(entries, torch.iinfo(choose_word_type(settings.workers)).bits)
+    return describe_sharing(entries, None)
 
 
 def take_values(values: Tensor, spacing: float | None) -> Message:

@@ -18,7 +18,7 @@ from quorate.loops._federation.parties.fingerprints import compute_fingerprint
 from quorate.loops._federation.parties.sums import ServerSums
 from quorate.loops._federation.parties.worker import PartyWorker
 from quorate.loops._federation.worker.model_parts import ModelParts
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 from quorate.loops._parties import tallies
 from quorate.loops._parties.sums import OwnMetrics, Pooled
 from quorate.loops.script._held_saves import HeldSaves

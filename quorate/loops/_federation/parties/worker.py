@@ -14,6 +14,7 @@ class PartyWorker(PacedWorker):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self.method = self._method
         self.roll = 0
         """The number of the roll to which this worker belongs; 0 for none."""
         self.is_round_due = False

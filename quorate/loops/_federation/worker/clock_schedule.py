@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 
 from torch.optim import Optimizer
 
+from quorate.loops._step.shared_rates import are_near, describe_difference, queue_rates
 from quorate.loops.script._clock import Clock
-from quorate.loops.script._shared_rates import are_near, describe_difference, queue_rates
 from quorate.programs._rounds.messages import Schedule, State
 
 _BEHIND = 8  # steps of the run, from which on a worker counts as a latecomer

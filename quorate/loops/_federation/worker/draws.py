@@ -8,8 +8,8 @@ from typing import Any
 from torch.utils.data import DataLoader, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from quorate.core.prng import Rand
+from quorate.loops._source import search
 from quorate.loops._work.loaders import find_length
-from quorate.loops.script import _search
 from quorate.loops.script._generators import GENERATORS
 from quorate.loops.script._script_objects import _list_nested_samplers
 from quorate.loops.script._seeds import Seed, read_seed, write_seed
@@ -43,7 +43,7 @@ def reseed_samplers(seeds: Iterable[Seed], rand: Rand) -> None:
 
 def may_repeat_samples(step: int) -> bool:
     """Return whether a script that joins at a step, and has begun its data, may repeat more of them than by chance."""
-    loaders = _search.find_loaders()
+    loaders = search.find_loaders()
     return not loaders or not all(_shuffles(each) and len(each) <= step for each in loaders)
 
 

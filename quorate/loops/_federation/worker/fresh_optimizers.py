@@ -16,9 +16,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from quorate.core._host_copies import copy_to_host, mark_copies
-from quorate.loops.group.program_adapter import _is_adaptive
-from quorate.loops.script.sharding import is_sharded
-from quorate.training._rate_tolerance import find_memory
+from quorate.loops.script._sharding import is_sharded
+from quorate.training._rate_tolerance import find_memory, is_adaptive
 
 _WARM_UP = 10  # steps
 _MEASURED_EVERY = 16  # steps; a newcomer also measures each of its first ones
@@ -29,7 +28,7 @@ _SMALLEST, _LARGEST = 1e-60, 1e60  # mean squares that count
 
 def _divides_by_squares(optimizer: Optimizer) -> bool:
     """Return whether it is like Adam; those of other libraries are known by their settings."""
-    return _is_adaptive(optimizer) or optimizer.param_groups[0].keys() >= {"betas", "eps"}
+    return is_adaptive(optimizer) or optimizer.param_groups[0].keys() >= {"betas", "eps"}
 
 
 class FreshOptimizers:

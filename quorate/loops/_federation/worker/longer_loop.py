@@ -8,8 +8,8 @@ the run's model, as all workers do, and may run to its end.
 
 from __future__ import annotations
 
+from quorate.loops._source import search
 from quorate.loops._work.loaders import find_length
-from quorate.loops.script import _search
 
 _MARGIN = 1.05  # times the run's steps, up to which a loop is not worth a warning
 _FURTHER_STEPS = 2
@@ -23,7 +23,7 @@ class LongerLoop:
 
     def find_loader(self) -> None:
         """Look for that loader, during the first step."""
-        self._length = max((find_length(each) or 0 for each in _search.find_loaders()), default=0)
+        self._length = max((find_length(each) or 0 for each in search.find_loaders()), default=0)
 
     def count_passes(self, made: int) -> float:
         """Return a number that is proportional to the passes in some steps; 0 if it is unknown."""

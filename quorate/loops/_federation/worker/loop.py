@@ -12,10 +12,11 @@ from torch import nn
 
 from quorate.core.errors import QuorateError
 from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker.team import Team
 from quorate.loops._federation.worker.transport import ServerTransport
+from quorate.loops._loop import Loop
+from quorate.loops._node.team import Team
 from quorate.loops._parties.party import OwnData
-from quorate.loops.script._loop import Loop
+from quorate.loops._step.step import Step
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.loops.script._watched import WatchedScript
 
@@ -27,9 +28,8 @@ class FederatedLoop(Loop):
         timeout: The seconds without a server after which to give up.
         run: The name of the only run that it may join.
         offload: See `WorkerGpu`.
+        inner: The loop that averages the gradients of this worker's processes, if it has several whole models.
     """
-
-    _has_server = True
 
     def __init__(
         self,
@@ -44,6 +44,7 @@ class FederatedLoop(Loop):
         audited: Any = None,
         run: str | None = None,
         own: OwnData | None = None,
+        inner: Loop | None = None,
     ) -> None:
         script = WatchedScript(model, optimizer, sends_gradients=False)
         self._is_audited = audited is not None
@@ -51,13 +52,15 @@ class FederatedLoop(Loop):
         self._server = ServerTransport(
             script, settings, invitation, self._team, timeout, objects, offload, audited, run, own
         )
-        self._open(script, self._server, objects.list_scalers())
+        self._inner = inner
+        self._open(Step(script, self._server, objects.list_scalers()))
+        if inner is not None:
+            inner._step.gradients.outer = self._step.gradients
 
     @property
     def steps(self) -> int:
         """The global step: the number of steps that the run has done, with those that this worker has skipped."""
-        self._server.script_reads_steps = True
-        return self._read_clock(self._server.step)
+        return self._read_clock(self._server.processes.step)
 
     @property
     def is_over(self) -> bool:
@@ -72,7 +75,7 @@ class FederatedLoop(Loop):
     @property
     def shares(self) -> Sequence[int]:
         """How much of a batch each of this worker's processes should get, relative to the others."""
-        return [1] * self._team.size if self._team.loop is None else self._team.loop.shares
+        return [1] * self._team.size if self._inner is None else self._inner.shares
 
     def set_batch_sizes(self, sizes: Sequence[int]) -> None:
         """Weight this worker's processes by their numbers of samples, and the worker by their sum."""
@@ -82,20 +85,20 @@ class FederatedLoop(Loop):
                 "loop.set_batch_sizes([len(batch)])",
             )
         self._server.samples = int(sum(sizes))
-        if self._team.loop is not None:
-            self._team.loop.set_batch_sizes(sizes)
+        if self._inner is not None:
+            self._inner.set_batch_sizes(sizes)
 
     def exchange(self, is_scaled: bool = False) -> None:
         """Exchange the gradients between this worker's processes now; a single process has nothing to exchange."""
-        if self._team.loop is not None:
-            self._team.loop.exchange(is_scaled)
+        if self._inner is not None:
+            self._inner.exchange(is_scaled)
 
     def train(self) -> Iterator[Any]:
         """Make the steps of `audited` until the run ends, and yield what its function returns."""
         return self._server.train() if self._is_audited else super().train()
 
     def _adapt_to_framework(self) -> bool:
-        self._server.interrupts = False
+        self._server.leaving.interrupts = False
         return self._server.has_new_seeds
 
     @contextmanager
@@ -104,7 +107,7 @@ class FederatedLoop(Loop):
         if self._has_ended or self.is_over or self._script.shown.is_active:
             yield
             return
-        with self._script.uses.show_common(self._script.has_own_model()), self._server.show_on_all():
+        with self._script.uses.show_common(self._script.has_own_model()), self._server.common.show_on_all():
             yield
 
     def checkpoint(self) -> AbstractContextManager[None]:
@@ -117,8 +120,8 @@ class FederatedLoop(Loop):
 
     def begin_batch(self) -> None:
         """See `DistributedLoop.begin_batch`."""
-        if self._team.loop is not None:
-            self._team.loop.begin_batch()
+        if self._inner is not None:
+            self._inner.begin_batch()
 
     def synchronize(self) -> None:
         """Raise a `QuorateError`."""
@@ -146,7 +149,7 @@ class FederatedLoop(Loop):
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Unless an error occurred, finish the run; then disconnect."""
-        self._server.begin_exit(error)
-        has_ended = self._server.has_ended_loop(kind)
+        self._server.leaving.begin_exit(error)
+        has_ended = self._server.leaving.has_ended_loop(kind)
         super().__exit__(None if has_ended else kind, error, trace)
         return has_ended

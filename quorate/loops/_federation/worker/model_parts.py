@@ -17,18 +17,17 @@ from quorate.loops._federation.naming import describe_naming
 from quorate.loops._federation.optimizers import describe_optimizers
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops._federation.worker.sharded_parameters import ShardedParameters
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 from quorate.loops._parties.architecture import describe_architecture
-from quorate.loops.group._outside_state import Slot, is_statistic
-from quorate.loops.group.program_adapter import _is_adaptive
-from quorate.loops.script._added_momentum import drop_waiting_steps
+from quorate.loops._step.added_momentum import drop_waiting_steps
 from quorate.loops.script._checksums import hash_sums, sum_blocks
 from quorate.loops.script._model_views import ParametersView
 from quorate.loops.script._rate_changes import find_rate_changes
-from quorate.loops.script.sharding import get_local, is_sharded, reshard
-from quorate.loops.script.wrappers import _name_parameters
+from quorate.loops.script._sharding import get_local, is_sharded, reshard
+from quorate.loops.script._slots import Slot, is_statistic
+from quorate.loops.script._wrappers import _name_parameters
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
-from quorate.training._rate_tolerance import Tolerance, find_tolerance
+from quorate.training._rate_tolerance import Tolerance, find_tolerance, is_adaptive
 
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's
 
@@ -43,7 +42,7 @@ class ModelParts:
         settings: Settings,
         team: Team | None = None,
     ) -> None:
-        team = team or Team(None)
+        team = team or Team()
         reshard(model)
         self._model = model
         self._optimizers = optimizers
@@ -69,7 +68,7 @@ class ModelParts:
             statistics=tuple((name, tuple(each.shape)) for name, each in statistics.items()),
             buffer_bytes=sum(each.nbytes for each in buffers.values()),
             frozen=self.compute_frozen_checksum(),
-            is_adaptive=chooses and all(map(_is_adaptive, optimizers)),
+            is_adaptive=chooses and all(map(is_adaptive, optimizers)),
             lookahead=min(each.lookahead for each in tolerances),
             adaptive_rate=all(each.adaptive_rate for each in tolerances),
             has_fixed_length=any(find_tolerance(each).has_fixed_length for each in optimizers),

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 
 from quorate.core.errors import QuorateError
-from quorate.loops.script import _search
+from quorate.loops._source import search
 from quorate.loops.script._hooks import replace_methods
 from quorate.loops.script._watched import WatchedScript
 from quorate.training._miniature import list_parameters
@@ -60,7 +60,7 @@ class NoisySteps:
             # With the script's seed, the server could subtract the noise, and a restarted worker would repeat it.
             if not is_secure:
                 optimizer.generator = make_secret_generator(list_parameters(optimizer)[0].device)
-        for sampler in () if is_secure else (*samplers, *_search.find_samplers()):
+        for sampler in () if is_secure else (*samplers, *search.find_samplers()):
             if hasattr(sampler, "sample_rate") or isinstance(sampler, torch.utils.data.RandomSampler):
                 sampler.generator = make_secret_generator(torch.device("cpu"))
 

@@ -8,8 +8,9 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
+from quorate.loops._step.shared_rates import QueuedRates, queue_rates
+from quorate.loops._work.repeated_calls import RepeatedCalls
 from quorate.loops.script._schedulers import Schedulers, can_be_called, find_position
-from quorate.loops.script._shared_rates import QueuedRates, queue_rates
 from quorate.programs._rounds.messages import MOST_CALLS, Schedule
 
 _FIRST_STEPS = 3  # in which the host waits for rates on a GPU, since they tell how a latecomer sets them
@@ -48,8 +49,9 @@ class OwnSchedule:
         """Whether a scheduler has counted the last step."""
         self.has_moved_back = False
         """Whether the script has set a scheduler to an earlier place after the last step."""
-        self.calls_per_step = [0] * len(schedulers)
-        """For each scheduler, how often the script calls it in each step; 0 if it does so less often."""
+        self._list = schedulers
+        self._repeated = RepeatedCalls(schedulers)
+        self._repeated.begin_stride()
         self._first_made = made
         self.last = self._read(0, made, [0] * len(schedulers))
         self._previous = self.last
@@ -57,10 +59,13 @@ class OwnSchedule:
         self._unread: list[tuple[Record, Record]] = []  # consecutive records between which no scheduler has counted
         self.first_numbers = self.last.numbers
         self._positions = self._schedulers.get_positions()
-        self._last_calls: Sequence[int | None] = [None] * len(schedulers)  # between the last two steps
         self._last_increments: dict[str, int] = {}
         self._step_counters: dict[str, int] = {}  # the numbers that grow equally in each step, with that increment
-        self._skipped = 0  # steps for which no scheduler has been called yet
+
+    @property
+    def calls_per_step(self) -> list[int]:
+        """For each scheduler, how often the script calls it in each step; 0 if it does so less often."""
+        return [min(self._repeated.count_regular(each), MOST_CALLS) for each in self._list]
 
     def _read(self, step: int, made: int, calls: Sequence[int]) -> Record:
         rates = queue_rates(self._optimizers)
@@ -77,6 +82,7 @@ class OwnSchedule:
         """Note a change of the schedulers that is not the script's."""
         self.last = self._read(self.last.step, self.last.made, self.last.calls)
         self._positions = self._schedulers.get_positions()
+        self._repeated.begin_stride()
 
     def _note_jump(self) -> None:
         """Note a move to the run's place, which makes the previous record useless."""
@@ -84,7 +90,11 @@ class OwnSchedule:
         self._previous = self.last
 
     def observe(self, step: int, made: int, is_first: bool) -> bool:
-        """Record the schedule before a step; return whether the script has set its rates or its schedulers' place."""
+        """Record the schedule before a step, and call the schedulers for the steps that the worker has skipped.
+
+        Returns:
+            Whether the script has set its rates or its schedulers' place.
+        """
         before = self.last
         self._earlier = self._previous
         self._previous = before
@@ -95,12 +105,17 @@ class OwnSchedule:
         self.has_counted = max(increments.values(), default=0) > 0
         self.has_moved_back = min(new, default=0) < 0
         is_set = self._were_rates_set() or self.has_moved_back
+        self._positions = self._schedulers.get_positions()
         if not is_first:
-            self._count_calls(new)
+            self.last = self.last._replace(
+                calls=[old + max(0, each) for old, each in zip(before.calls, new, strict=True)]
+            )
             self._step_counters = dict(increments.items() & self._last_increments.items())
             self._last_increments = increments
-            self._skipped += max(0, step - before.step - 1)
-        self._positions = self._schedulers.get_positions()
+            self._repeated.end_stride(max(0, step - before.step - 1), is_ordinary=True)
+        if self._schedulers.get_positions() != self._positions:
+            self._note_move()
+        self._repeated.begin_stride()
         return is_set
 
     def _were_rates_set(self) -> bool:
@@ -111,23 +126,6 @@ class OwnSchedule:
             queue = pairs if self.known is self.last else self._unread
             queue.append((self._previous, self.last))
         return any(tuple(before.rates) != tuple(after.rates) for before, after in pairs)
-
-    def _count_calls(self, new: list[int]) -> None:
-        for number, (count, before) in enumerate(zip(new, self._last_calls, strict=True)):
-            if count == before:  # a scheduler that is called in each epoch has no calls for a skipped step
-                self.calls_per_step[number] = min(max(0, count), MOST_CALLS)
-        if not any(new) and new == self._last_calls:
-            self._skipped = 0
-        self._last_calls = new
-        calls = [before + max(0, count) for before, count in zip(self.last.calls, new, strict=True)]
-        self.last = self.last._replace(calls=calls)
-
-    def make_up_skipped_steps(self) -> None:
-        """Call the schedulers that the script calls in each step for those that the worker has skipped."""
-        if self._skipped and any(self.calls_per_step):
-            self._schedulers.call([self._skipped * each for each in self.calls_per_step])
-            self._skipped = 0
-            self._note_move()
 
     def take_over(self, common: Schedule, then: Record) -> None:
         """Continue from the run's schedulers and rates, and repeat the calls since their step, which `then` has."""
@@ -142,9 +140,8 @@ class OwnSchedule:
         for number, (before, after) in enumerate(zip(then.calls, self.last.calls, strict=True)):
             per_step = common.calls[number] if number < len(common.calls) else 0
             counts.append(per_step * since if per_step else after - before)
-            self.calls_per_step[number] = int(per_step) or self.calls_per_step[number]
+            self._repeated.expect(self._list[number], int(per_step))
         self._schedulers.call(counts)
-        self._skipped = 0
         self._note_jump()
 
     def catch_up(self, common: Schedule) -> None:
@@ -161,8 +158,8 @@ class OwnSchedule:
     def reach_position(self, common: Schedule) -> None:
         """Call the schedulers as often as the run's have been called, whose other numbers don't apply."""
         since = self.last.step - common.step
-        for number, calls in enumerate(common.calls[: len(self.calls_per_step)]):
-            self.calls_per_step[number] = int(calls)
+        for scheduler, calls in zip(self._list, common.calls, strict=False):
+            self._repeated.expect(scheduler, int(calls))
         pairs = enumerate(zip(self._positions, self.calls_per_step, strict=True))
         self._schedulers.call([find_position(common.numbers, at) + since * calls - own for at, (own, calls) in pairs])
         self._note_jump()

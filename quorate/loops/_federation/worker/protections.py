@@ -27,7 +27,7 @@ from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._federation.worker.model_parts import ModelParts
 from quorate.loops._parties.tallies import count_words
 from quorate.loops.script._watched import WatchedScript
-from quorate.loops.script.wrappers import _count_optimizer_steps, unwrap_model
+from quorate.loops.script._wrappers import _count_optimizer_steps, unwrap_model
 from quorate.privacy._public_errors import describe_publicly
 from quorate.privacy.secure_aggregation import Refused
 from quorate.privacy.secure_aggregation._vaults import identity

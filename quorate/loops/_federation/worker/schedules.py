@@ -17,8 +17,8 @@ from typing import Any
 from torch.optim import Optimizer
 
 from quorate.loops._federation.worker.own_schedule import OwnSchedule, Record
-from quorate.loops.script._shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
-from quorate.loops.script.wrappers import _count_optimizer_steps
+from quorate.loops._step.shared_rates import are_equal, are_near, describe_difference, follow_rates, read_rates
+from quorate.loops.script._wrappers import _count_optimizer_steps
 from quorate.programs._rounds.messages import Schedule
 
 _NEAR = 0.9  # the share of the steps from which a script counts as being at the same place of a schedule
@@ -121,7 +121,6 @@ class Schedules:
         is_set |= self._begins_elsewhere(made, common)
         self._is_undecided |= is_set and not self._is_by_hand  # it must compare again
         self._is_by_hand |= is_set or (common is not None and common.is_by_hand)
-        self.own.make_up_skipped_steps()
         self._records.append(self.own.last)
         if common is not None and (common != self._followed or self._is_undecided):
             self._follow(common)

@@ -19,7 +19,7 @@ from statistics import median
 import torch
 
 from quorate.loops._federation.worker.short_passes import ShortPasses
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 
 _LEAST_SECONDS = 30.0
 _SHARE = 0.05  # of the worker's time in the run

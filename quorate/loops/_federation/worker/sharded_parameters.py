@@ -17,9 +17,9 @@ from quorate.core._flat_views import FlatView, make_template
 from quorate.core.errors import QuorateError
 from quorate.core.layout import Layout
 from quorate.exchange._named_buckets import bucket_layout
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 from quorate.loops.script._model_views import ParametersView
-from quorate.loops.script.sharding import get_local
+from quorate.loops.script._sharding import get_local
 from quorate.programs._local_steps.worker import divide
 
 _PIECE = 1 << 21  # entries of a request

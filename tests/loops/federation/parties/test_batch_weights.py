@@ -16,7 +16,7 @@ from quorate.core.errors import QuorateWarning
 from quorate.loops._federation.parties import terms
 from quorate.loops._federation.parties.adder import Adder
 from quorate.loops._federation.revisions import REVISIONS
-from quorate.loops._parties import batch_weights
+from quorate.loops._step import batch_weights
 from quorate.programs._rounds.messages import Term
 from tests.loops.parties import joined
 from tests.loops.parties.joined import CASES, EXACT, Case, measure_error, train_joined, train_party

@@ -10,7 +10,7 @@ import torch
 
 import quorate
 from quorate.core.errors import QuorateError, QuorateWarning, RecipeError, RunError
-from quorate.loops._federation.parties.terms import describe_sharing
+from quorate.loops._federation.parties.terms import describe_terms
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.programs._rounds.messages import PARAMETERS, Term, Update
 from tests.loops.federation.parties.scripts import BATCH, solve, train
@@ -55,7 +55,7 @@ def test_the_announced_upload_has_16_bits_for_each_parameter_with_masks(masks, s
     settings = Settings(secure_aggregation=masks, workers=3)
     shapes = (("w", (1000, 1000)),)
     setup = Setup(settings=settings, dtype="float32", parameters=shapes, statistics=(), buffer_bytes=0, frozen=0)
-    assert describe_sharing(setup).endswith(f"upload of about {size}")
+    assert describe_terms(setup).endswith(f"upload of about {size}")
 
 
 @pytest.mark.integration

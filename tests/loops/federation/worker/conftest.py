@@ -3,7 +3,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.loops._log import RECEIVERS
-from quorate.loops.script import _search, _watched
+from quorate.loops._source import search
+from quorate.loops.script import _watched
 from quorate.training._optimizer_trial import Behaviour
 from tests.loops.federation.worker.stand_ins import Process
 
@@ -12,7 +13,7 @@ from tests.loops.federation.worker.stand_ins import Process
 def heap(monkeypatch):
     """Return the list of the objects that a search of the heap finds."""
     objects = []
-    monkeypatch.setattr(_search, "_list_instances", lambda base: [each for each in objects if isinstance(each, base)])
+    monkeypatch.setattr(search, "_list_instances", lambda base: [each for each in objects if isinstance(each, base)])
     return objects
 
 

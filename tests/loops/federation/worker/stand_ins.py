@@ -11,10 +11,10 @@ import torch
 from torch import nn
 
 from quorate.loops._federation.setup import Settings
-from quorate.loops._federation.worker import draws, transport
+from quorate.loops._federation.worker import connection, draws, transport
 from quorate.loops._federation.worker.invitation import Invitation
 from quorate.loops._federation.worker.loop import FederatedLoop
-from quorate.loops._federation.worker.team import Team
+from quorate.loops._node.team import Team
 from quorate.loops.script._script_objects import ScriptObjects
 from quorate.programs._rounds.messages import PARAMETERS, Pace, Welcome
 
@@ -106,6 +106,7 @@ class Rounds:
         self.ends_with_worker = True
 
     def open(self, method, link, worker, parts, model, describe, take_report, packer):
+        self.method = method
         self.worker = worker
         self.parts = parts
         self.common = model
@@ -160,15 +161,18 @@ class Group:
     """Stands for the `DistributedLoop` of one of two processes; the second one reads what the first one has sent."""
 
     shares = (3, 5)
+    weight = None
 
     def __init__(self, first=None):
         self.sent = deque() if first is None else first.sent
-        self._node = SimpleNamespace(rank=int(first is not None), size=2)
-        self._model = SimpleNamespace(everyone=self)
-        self._loops = []
+        self.node = SimpleNamespace(rank=int(first is not None), size=2)
+        self._step = SimpleNamespace(gradients=SimpleNamespace())
+
+    def follow_model(self):
+        pass
 
     def gather_json(self, value):
-        if self._node.rank:
+        if self.node.rank:
             return [json.loads(self.sent.popleft()), value]
         self.sent.append(json.dumps(value))
         return [value, value]
@@ -200,18 +204,20 @@ class Process:
     def join(self, group=None, scheduler=(), sampler=(), audited=None, **settings):
         patch = self._monkeypatch.setattr
         patch(transport, "read_invitation", lambda *_: Invitation(SimpleNamespace(name="fleet", number=0), True))
-        patch(transport, "GrpcLink", self.link.open)
-        patch(transport, "PartyWorker", self.rounds.open)
-        patch(transport, "Preemption", self.signal.open)
+        patch(connection, "GrpcLink", self.link.open)
+        patch(connection, "PartyWorker", self.rounds.open)
+        patch(connection, "Preemption", self.signal.open)
         patch(transport, "print_event", self.link.log)
+        patch(connection, "print_event", self.link.log)
         patch(draws, "reseed_generators", lambda rand: self.global_seeds.append(rand.seed))
         settings = Settings(**{"program": "local_sgd", "steps": 1000} | settings)
         objects = ScriptObjects(scheduler, sampler, ())
+        team = Team(group, group)
         self.loop = FederatedLoop(
-            self.model, self.optimizers, settings, "", Team(group), 45.0, objects, None, audited, "mine"
+            self.model, self.optimizers, settings, "", team, 45.0, objects, None, audited, "mine", None, group
         )
         self.cleanup = self.loop._cleanup
-        self.transport = self.loop._transport
+        self.transport = self.loop._step.transport
         self.script = self.loop._script
         return self
 

@@ -9,7 +9,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from quorate.loops._federation.worker import own_schedule
 from quorate.loops._federation.worker.own_schedule import OwnSchedule
 from quorate.loops._federation.worker.schedules import Schedules
-from quorate.loops.script._shared_rates import QueuedRates, read_rates
+from quorate.loops._step.shared_rates import QueuedRates, read_rates
 from quorate.programs._rounds.messages import Schedule
 
 
@@ -79,5 +79,5 @@ def test_the_rates_after_a_move_to_the_runs_place_are_known_at_once(optimizer, m
     ],
 )
 def test_a_negative_rate_is_looked_for_only_near_zero(optimizer, rates, steps, is_exhausted):
-    own = follow_scheduler(optimizer, [50, 50, 50, *rates].__getitem__, [*range(5), 4 + steps])
+    own = follow_scheduler(optimizer, lambda calls: [50, 50, 50, *rates][min(calls, 5)], [*range(5), 4 + steps])
     assert own.is_exhausted() == is_exhausted

@@ -18,8 +18,8 @@ from quorate.core.errors import QuorateError, QuorateWarning, RunError
 from quorate.loops._federation.worker import transport
 from quorate.loops._federation.worker.preemption import Preempted
 from quorate.loops._federation.worker.script_end import RunEnded
-from quorate.loops._federation.worker.team import Team
 from quorate.loops._log import RECEIVERS
+from quorate.loops._node.team import Team
 from quorate.loops.script import _watched
 from quorate.programs._rounds.averager import OtherRun
 from quorate.programs._rounds.messages import PARAMETERS, Cursor, Report, Schedule, compute_checksum, compute_crc
@@ -45,7 +45,7 @@ def use_two_optimizers(process):
 
 def join_with_clock(process, **settings):
     process.join(**settings)
-    return process.transport.begin_clock()
+    return process.loop._step.begin_clock()
 
 
 @pytest.fixture
@@ -111,15 +111,19 @@ def test_with_opacus_the_server_chooses_no_seed_and_gets_no_logged_value(make_pr
     assert not process.transport.has_new_seeds
     assert process.count_lines("only the noisy steps") == 1
     with pytest.raises(QuorateError, match="other batches than Opacus counts"):
-        process.transport.begin_clock()
+        process.loop._step.begin_clock()
     with pytest.raises(QuorateError, match="without Opacus's noise"):
         process.optimizers[0].original_optimizer.step()
 
 
-def test_an_optimizer_that_undoes_merges_is_refused(process, monkeypatch):
+@pytest.mark.parametrize(
+    ("step", "settings", "problem"),
+    [(0, {"aggregator": "median"}, "robust aggregator"), (9, {}, "can't follow the run from its model of step 9")],
+)
+def test_an_optimizer_that_undoes_merges_needs_all_shared_steps(make_process, monkeypatch, step, settings, problem):
     monkeypatch.setattr(_watched, "try_optimizer", lambda _: Behaviour(conflict="keeps master weights"))
-    with pytest.raises(QuorateError, match="keeps master weights"):
-        process.join()
+    with pytest.raises(QuorateError, match=f"keeps master weights.*{problem}"):
+        make_process(step=step).join(**settings)
 
 
 def test_merges_see_the_compensation_of_the_optimizer(process, monkeypatch):
@@ -161,7 +165,7 @@ def test_only_a_new_adam_in_a_running_training_warms_up(make_process, step, warm
 @pytest.mark.parametrize(("boost", "gain"), [(2.0, 2), (0.5, 1)])
 def test_an_update_gets_the_factors_of_the_pace(make_process, boost, gain):
     process = make_process(pace={"boost": boost, "stretch": 1.5}).join(workers=8)
-    assert process.transport.before_update(0) == (boost, 1.5, None, gain, (), 0.0, False)
+    assert process.transport.before_update(0).factors == (boost, 1.5, None, gain, (), 0.0, False)
 
 
 def test_each_optimizer_gets_its_own_part_of_the_runs_rates(make_process):
@@ -169,7 +173,7 @@ def test_each_optimizer_gets_its_own_part_of_the_runs_rates(make_process):
     use_two_optimizers(process).join().step()
     assert process.read_weights() == [0.125, 0.125, 0.25]
     assert process.rounds.updates[0]["rate"] == 0.25
-    assert [list(process.transport.get_trained(each)) for each in range(2)] == [["weight"], ["bias"]]
+    assert [list(process.transport.common.get_trained(each)) for each in range(2)] == [["weight"], ["bias"]]
 
 
 def test_an_update_describes_the_script(make_process):
@@ -221,7 +225,7 @@ def test_only_the_time_in_an_exchange_after_the_gpus_work_counts_as_waiting(proc
     process.link.time += 2
     assert process.link.time == 162.75
     assert process.rounds.take_report(False) == Report(steps=1, seconds=2.75, waited=0.25, values={"loss": 3.0})
-    assert (process.transport.now(), process.transport.read_own_seconds()) == (2.75, 12.5)
+    assert (process.transport.processes.now(), process.transport.processes.read_own_seconds()) == (2.75, 12.5)
 
 
 def test_the_gpu_takes_over_after_the_first_step_and_learns_of_each_step(process, monkeypatch):
@@ -263,7 +267,7 @@ def test_a_worker_says_what_happens_and_prints_no_settings_unasked(process):
 def test_auto_prints_each_new_pace_and_what_a_long_cycle_means_for_a_clock(process, has_clock):
     process.join(program="auto")
     if has_clock:
-        process.transport.begin_clock()
+        process.loop._step.begin_clock()
     process.step(pace={"boost": 2.0})
     process.step(pace={"period": 20})
     process.step()
@@ -310,7 +314,7 @@ def test_a_replacement_that_begins_its_data_anew_is_warned(make_process, heap, e
         use_adam(process).step()
     process.join()
     if excuse == "clock":
-        process.transport.begin_clock()
+        process.loop._step.begin_clock()
     if excuse == "reads steps":
         assert process.loop.steps == 9
     if excuse == "shuffles":
@@ -334,7 +338,7 @@ def test_whole_passes_over_data_that_are_not_private_get_one_note(process, check
 def test_a_checkpoint_of_the_workers_own_model_gets_a_warning_in_the_next_step(process, has_clock):
     process.join()
     if has_clock:
-        process.transport.begin_clock()
+        process.loop._step.begin_clock()
     process.step()
     process.model.state_dict()
     process.optimizers[0].state_dict()
@@ -477,8 +481,7 @@ def test_a_step_without_news_sends_no_tensors(process):
 
 @pytest.mark.filterwarnings("error:another process has begun")
 def test_a_restarted_party_may_begin_with_the_batch_of_its_predecessor(make_process):
-    process = make_process(step=9).join()
-    process.transport.party.own = Mock(rows=8)
+    process = make_process(step=9).join(own_data=True)
     process.step(same_batch=True)
 
 
@@ -488,7 +491,11 @@ def test_only_the_first_process_warns_and_prints(team):
         first.step(same_batch=True, pace={"skew": 0.5})
     second.link.lines.clear()
     second.step()
-    assert (second.link.lines, second.transport.now(), second.transport.read_own_seconds()) == ([], 0, 0)
+    assert (second.link.lines, second.transport.processes.now(), second.transport.processes.read_own_seconds()) == (
+        [],
+        0,
+        0,
+    )
 
 
 def test_averaged_shows_the_servers_model_on_all_processes_and_common_on_the_first(team):
@@ -564,14 +571,14 @@ def test_the_other_processes_are_kept_waiting_except_after_an_error(process):
     process.link.on_idle()
     assert len(group.sent) == 1
     process.signal.arrive()
-    process.transport.begin_exit(ValueError())
+    process.transport.leaving.begin_exit(ValueError())
     assert (len(group.sent), process.rounds.endings) == (1, ["leave"])
 
 
 def test_only_the_first_process_hands_in_steps(team):
     for each in team:
         each.signal.arrive()
-        each.transport.begin_exit(ValueError())
+        each.transport.leaving.begin_exit(ValueError())
     assert [each.rounds.endings for each in team] == [["leave"], []]
 
 
@@ -590,7 +597,7 @@ def test_loaded_weights_are_not_handed_in(process, is_over):
     process.join().step(ends_run=is_over)
     process.model.load_state_dict({"bias": torch.ones(1)}, strict=False)
     process.signal.arrive()
-    process.transport.begin_exit(ValueError())
+    process.transport.leaving.begin_exit(ValueError())
     assert not process.rounds.endings
     assert process.count_lines("can't hand in") == (not is_over)
 
@@ -635,7 +642,7 @@ def test_a_write_after_the_last_step_gets_a_warning(process):
 
 
 def test_a_worker_has_its_own_model_from_its_first_step_until_it_leaves(process):
-    has_own_model = process.join().transport.has_own_model
+    has_own_model = process.join().transport.common.has_own_model
     process.rounds.set_common([0.5, 0.5, 0.5])
     assert not has_own_model()
     process.step()
@@ -673,7 +680,7 @@ def test_an_endless_loop_is_left_two_steps_after_the_end_with_the_last_model(pro
 def test_a_framework_is_never_interrupted(process, has_clock):
     process.join(steps=1).loop._adapt_to_framework()
     if has_clock:
-        process.transport.begin_clock()
+        process.loop._step.begin_clock()
     for _ in range(5):
         process.step(ends_run=True)
     assert (process.read_weights(), process.rounds.endings) == ([0, 0, 0], [])
@@ -682,7 +689,7 @@ def test_a_framework_is_never_interrupted(process, has_clock):
 @pytest.mark.parametrize(("skipped", "interrupts"), [(1, True), (0, True), (1, False)])
 def test_a_worker_that_has_skipped_steps_ends_the_run_at_the_end_of_its_schedule(process, skipped, interrupts):
     scheduler = LambdaLR(process.optimizers[0], lambda step: 1 - 2 * step)
-    process.join(scheduler=scheduler).transport.interrupts = interrupts
+    process.join(scheduler=scheduler).transport.leaving.interrupts = interrupts
     process.step(skipped)
     scheduler.step()
     process.step()
@@ -700,13 +707,13 @@ def test_a_scheduler_stands_still_after_the_end(process):
 @pytest.mark.parametrize("calls_next", [False, True])
 def test_a_pass_that_is_cut_short_gets_one_warning(process, calls_next):
     process.join().step(skipped=999, ends_run=True)
-    assert not process.transport.has_ended_loop(StopIteration)
+    assert not process.transport.leaving.has_ended_loop(StopIteration)
     batches = iter(DataLoader(range(20)))
     with warns("left at `next" if calls_next else "1 passes over the training data were cut"), process.loop:
         for _ in batches:
             process.link.time += 1
             process.step()
-        assert not process.transport.has_ended_loop(ValueError)
+        assert not process.transport.leaving.has_ended_loop(ValueError)
         if calls_next:
             next(batches)
 
@@ -739,7 +746,7 @@ def test_a_worker_that_has_left_at_the_end_of_its_schedule_makes_no_further_step
 
 def test_after_the_end_a_script_may_load_weights(process):
     process.join().step(ends_run=True)
-    assert not process.transport.has_own_model()
+    assert not process.transport.common.has_own_model()
     process.model.load_state_dict({"bias": torch.ones(1)}, strict=False)
     process.step()
     process.model.load_state_dict({"bias": torch.ones(1)}, strict=False)

@@ -1,0 +1,1 @@
+"""Reads a running script's source, frames and heap, and changes nothing."""

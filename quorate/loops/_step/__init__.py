@@ -1,0 +1,1 @@
+"""All that happens between `backward()` and the update, for both transports."""

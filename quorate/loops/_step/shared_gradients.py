@@ -1,0 +1,288 @@
+"""Replaces one optimizer's gradients by the parties' mean; the package has the equations."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from math import inf, isfinite, sqrt
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from quorate.loops._losses.steps import StepLoss
+from quorate.loops._losses.watch import LossWatch
+from quorate.loops._parties.party import MORE_PASSES, Party
+from quorate.loops._parties.sums import Summed
+from quorate.loops._step import codes
+from quorate.loops._step.batch_norm import CommonBatchNorm
+from quorate.loops._step.batch_weights import BatchWeights
+from quorate.loops._step.boost import RateFactors
+from quorate.loops._step.gain import Agreement, choose_stride, find_unit, follow_squares
+from quorate.loops._step.gradients_view import GradientsView, Marks
+from quorate.loops._step.shared_rates import are_equal, describe_difference, follow_rates, read_rates
+
+_REMEMBERED = 16  # lengths of this party's gradients
+_FAR = 0.25  # the relative difference of two rates from which on a script is told, if it lasts
+_FAR_STEPS = 32
+_SETTLED_STEPS = 40  # after which the parties know whether they go on sharing
+_ROUNDED = "the shared gradients are rounded in spite of `codec`, since the server or a party has quorate 0.8"
+
+
+def _read_momentum(group: dict[str, Any]) -> float:
+    value = group["betas"][0] if isinstance(group.get("betas"), tuple | list) else group.get("momentum")
+    return float(value) if isinstance(value, float) else 0.0
+
+
+def _write_momentum(group: dict[str, Any], value: float) -> None:
+    if isinstance(group.get("betas"), tuple | list):
+        group["betas"] = (value, *group["betas"][1:])
+    else:
+        group["momentum"] = value
+
+
+class SharedGradients:
+    """The exchanges of one optimizer; all parties make the same calls.
+
+    Args:
+        number: That of the optimizer.
+        norms: The model's, if their statistics travel with this optimizer's gradients.
+        watch: That of the script's losses; None if each batch counts by its party's weight alone.
+    """
+
+    def __init__(
+        self,
+        party: Party,
+        number: int,
+        optimizer: Optimizer,
+        gradients: GradientsView,
+        norms: CommonBatchNorm | None,
+        watch: LossWatch | None = None,
+    ) -> None:
+        self._party = party
+        self._number = number
+        self._optimizer = optimizer
+        self.gradients = gradients
+        layout = gradients.flat_layout.parameters
+        self._layout = replace(layout, dtype=torch.promote_types(layout.dtype, torch.float32))
+        self._norms = norms
+        self._watch = watch
+        self._weights = BatchWeights(party, number)
+        self._is_exact = False
+        if norms is not None and watch is not None:
+            norms.get_factor = self._find_running_factor
+        self._sizes = [shape.numel() for _, shape, _ in layout.places]
+        self._residual = gradients.template.new_zeros(layout.numel, dtype=self._layout.dtype)
+        self._stride = choose_stride(layout.numel)
+        self._lengths: deque[float] = deque(maxlen=_REMEMBERED)
+        self._far_steps = 0
+        self._rates: tuple[Sequence[float], Sequence[float]] = ((), ())  # this party's, and the mean
+        self._has_clocks = False
+        self._has_noted_passes = False
+        self._has_noted_obstacle = False
+        self.has_update = False
+        """Whether the last exchange has given the optimizer any gradients."""
+        self.has_overflow = False
+        """Whether it has made them infinite instead, so that each party's `GradScaler` skips the step."""
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget all that the parties have computed alike, since one of them lacks it."""
+        self._squares: Tensor | None = None
+        self._unit = self._residual
+        self._steps = 0
+        self._mean_size = inf  # the root mean square of the last sum, over the root of the number of its terms
+        self._agreement = Agreement(self._party.weight, self._party.max_gain)
+        if self._norms is not None:
+            self._norms.restart()
+
+    @property
+    def are_alike(self) -> bool:
+        """Whether the parties have found that local steps would do, and gain more."""
+        return self._agreement.are_alike and self._has_clocks
+
+    def _find_running_factor(self) -> float:
+        assert self._watch is not None
+        loss = self._watch.peek(self._number)
+        return self._weights.compare(loss.density) * loss.correction
+
+    @torch.no_grad()
+    def exchange(self, step: int, is_scaled: bool, scale: float = 1.0, loss: StepLoss | None = None) -> None:
+        """Exchange the gradients of a step of the run.
+
+        Args:
+            is_scaled: Whether a `GradScaler` reads them; `scale` is its factor, if the parties' may differ.
+            loss: That of a party's processes together, which have averaged their gradients.
+        """
+        if loss is None:
+            loss = StepLoss() if self._watch is None else self._watch.take(self._number)
+        whole = slice(0, self._layout.numel)
+        own = self.gradients.read(whole, torch.empty_like(self._residual))
+        if loss.density == 0 and not self._party.keeps_steps:  # a mean over nothing may have a gradient of NaN
+            own.zero_()
+        if scale != loss.correction:
+            own.div_(scale / loss.correction)
+        is_fault = self._is_fault(own)
+        summed = Summed(1)
+        if self._squares is None:
+            summed = self._begin_roll(own, loss.density, is_fault, is_scaled)
+        self._tell_of_obstacle()
+        mean = None
+        if summed.parties:
+            summed, mean = self._find_mean(own, loss.density, step, is_fault, is_scaled)
+        elif self._norms is not None:
+            self._norms.follow(None)
+        self.has_update = mean is not None
+        self.has_overflow = summed.has_overflow
+        if self.has_update:
+            self._party.note_sum(summed.parties)
+        if mean is None:
+            mean = own.fill_(inf if summed.has_overflow else 0.0)
+        elif scale != 1:
+            mean.mul_(scale)
+        self.gradients.write_aggregate(whole, self._layout, mean, Marks.NOWHERE)
+        if summed.numbers is not None:
+            self.gradients.drop_unused([summed.numbers[-len(self._sizes) :] > 0])
+        self.gradients.finish_writing()
+        self.gradients.drop_dense_copies()
+
+    def _tell_of_obstacle(self) -> None:
+        """Say if batches can't count by their denominators; warn once these are seen to matter."""
+        obstacle = self._weights.obstacle
+        if not obstacle or self._watch is None:
+            return
+        if self._watch.has_varied:
+            self._party.warn(obstacle)
+        elif not self._has_noted_obstacle and not self._number:
+            self._party.log(obstacle)
+        self._has_noted_obstacle = True
+
+    def _is_fault(self, own: Tensor) -> bool:
+        """Return whether a gradient is not finite, or so far above the recent ones that it would ruin all models."""
+        length = float(torch.linalg.vector_norm(own))
+        if not isfinite(length):
+            return True
+        usual = max(self._lengths, default=0.0)
+        self._lengths.append(length)
+        return 0 < self._party.outlier_ratio**2 * usual < length
+
+    def _begin_roll(self, own: Tensor, density: float | None, is_fault: bool, is_scaled: bool) -> Summed:
+        """Begin with the mean size of each tensor's gradients, and agree on the weights and on the rounding."""
+        lengths = torch.stack([torch.linalg.vector_norm(each) for each in own.split(self._sizes)]).cpu().double()
+        sizes = lengths / lengths.new_tensor(self._sizes).clamp(min=1).sqrt()
+        summed = self._party.sums.add(f"sizes {self._number}", sizes, None, 0.0, is_fault, is_scaled)
+        if summed.numbers is None:
+            return summed
+        if summed.are_current and not summed.numbers.any():  # as if all batches have only padding; that gives no unit
+            return Summed(0)
+        if not self._weights.agree(density, summed.are_current):
+            return Summed(0)
+        if self._watch is not None:
+            self._watch.joins_micro_batches = self._weights.is_agreed
+        self._is_exact = self._party.wants_exact and summed.are_current
+        if self._party.wants_exact and not self._is_exact:
+            self._party.warn(_ROUNDED)
+        self._squares = torch.empty_like(own)
+        for part, size in zip(self._squares.split(self._sizes), summed.numbers.tolist(), strict=True):
+            part.fill_((size / summed.parties) ** 2)
+        self._unit = find_unit(self._squares, self._sizes)
+        return Summed(summed.parties)
+
+    def _find_mean(
+        self, own: Tensor, density: float | None, step: int, is_fault: bool, is_scaled: bool
+    ) -> tuple[Summed, Tensor | None]:
+        party = self._party
+        relative = self._weights.compare(density)
+        sample = own[:: self._stride].clone()
+        values = torch.add(self._residual, own, alpha=party.weight * relative).div_(self._unit)
+        # With very different data, a party's gradient is far larger than the mean, which its error must not drown.
+        size = min(codes.measure(values), self._mean_size)
+        spacing = None if self._is_exact else codes.choose_spacing(size, len(values))
+        parts = self._describe(relative)
+        summed = party.sums.add(f"gradients {self._number}", torch.cat(parts), values, spacing, is_fault, is_scaled)
+        if summed.numbers is None or summed.values is None:
+            if self._norms is not None:
+                self._norms.follow(None)
+            return summed, None
+        if not is_fault:
+            self._residual = values.mul_(self._unit)
+        (weights, clocks), excess, measurements, rates, statistics, _ = summed.numbers.split(list(map(len, parts)))
+        total_weight = self._weights.follow(float(weights), excess.tolist(), summed.parties)
+        self._mean_size = codes.measure(summed.values) / sqrt(summed.parties)
+        mean = summed.values.to(own).mul_(self._unit).div_(total_weight or inf)
+        self._steps += 1
+        assert self._squares is not None
+        follow_squares(self._squares, mean, self._steps + 1)
+        self._unit = find_unit(self._squares, self._sizes)
+        self._has_clocks = round(float(clocks)) == summed.parties
+        self._agreement.follow((measurements / summed.parties).tolist(), summed.parties, step)
+        of_mean = mean[:: self._stride]
+        normalises = party.normalises(self._number)
+        of_own = of_mean if is_fault else sample
+        self._agreement.measure(of_own, of_mean, self._unit[:: self._stride], normalises, relative)
+        self._follow_rates(rates.tolist())
+        if self._norms is not None:
+            self._norms.follow(statistics / weights)
+        return summed, mean
+
+    def _describe(self, relative: float) -> list[Tensor]:
+        """Return the parts of the exact numbers of a term."""
+        party = self._party
+        rates = read_rates([self._optimizer])
+        self._rates = (rates, rates)
+        schedule = [1.0, *rates, *map(_read_momentum, self._optimizer.param_groups)]
+        parts = [
+            [1.0 if party.sums.hides_weights else party.weight, float(party.bears_gain)],
+            self._weights.describe(relative),
+            self._agreement.describe(),
+            [0.0 if party.is_behind() else each for each in schedule],
+        ]
+        tensors = [torch.tensor(each, dtype=torch.float64, device="cpu") for each in parts]
+        statistics = tensors[0][:0] if self._norms is None else party.weight * self._norms.describe().double()
+        return [*tensors, statistics, self.gradients.list_computed().double()]
+
+    def _follow_rates(self, sums: Sequence[float]) -> None:
+        """Take the mean of the parties' learning rates, since equal gradients must make equal steps."""
+        if sums[0] < 0.5:
+            return
+        groups = self._optimizer.param_groups
+        means = [each / sums[0] for each in sums[1:]]
+        own = self._rates[0]
+        rates = means[: len(groups)]
+        self._rates = (own, rates)
+        if self._party.has_own_schedules:
+            for group, momentum in zip(groups, means[len(groups) :], strict=True):
+                if _read_momentum(group):
+                    _write_momentum(group, momentum)
+            return
+        is_far = not are_equal(own, rates, _FAR) and not self._party.is_behind()
+        self._far_steps = self._far_steps + 1 if is_far else 0
+        if self._far_steps == _FAR_STEPS:
+            its, common = describe_difference(own, rates)
+            self._party.warn(
+                f"this party trains at the mean of all parties' learning rates, {common}, though its script has set"
+                f" {its}. If that rate depends on the length of its loader, use `len(quorate.split_work(loader))`"
+                " within the `with`; if it depends on a metric, use the result of `quorate.pool_metrics`"
+            )
+
+    def get_factors(self) -> RateFactors:
+        """Return the factors of the update that follows an exchange."""
+        own, common = self._rates
+        now = read_rates([self._optimizer])
+        # A script may set its rates after it has read the gradients.
+        rates = common if now == tuple(own) else follow_rates(now, own, common)
+        if not self._has_clocks:
+            return RateFactors(rates=rates)
+        boost, gain = self._agreement.decide(self._party.normalises(self._number))
+        self._note_passes(gain)
+        return RateFactors(boost, rates=rates, gain=gain)
+
+    def _note_passes(self, gain: float) -> None:
+        """Say once how much more of the data the run takes than its clock counts."""
+        if self._number or self._has_noted_passes or self._steps < _SETTLED_STEPS:
+            return
+        self._has_noted_passes = True
+        parties = self._agreement.parties
+        self._party.log(MORE_PASSES.format(parties=parties, gain=gain, passes=parties / gain))
