@@ -238,7 +238,6 @@ DIFFERENCES = {
         "has become trainable",
     ),
     "calls `loop.synchronize()`": (make_script(after_step=lambda *given: given[2].synchronize()), "", "don't wait"),
-    "undoes merges": (with_optimizer(optimizers.MasterWeights), "average their gradients", "would undo each average"),
     "two optimizers": (
         make_script(make=lambda model: [torch.optim.SGD(model.parameters(), 0.02) for _ in range(2)]),
         "several optimizers have",
@@ -369,8 +368,9 @@ def case_wrappers_are_tried_and_end_with_one_model(folder):
         return model.state_dict()
 
     torch.testing.assert_close(*run_in_federation(partial(script, optimizers.Lookahead)), rtol=0, atol=0)
-    with pytest.raises(QuorateError, match="`Anchored` computes the weights"):
-        run_in_federation(partial(script, partial(optimizers.Anchored, period=1)))
+    with pytest.warns(QuorateWarning, match="`Anchored` computes the weights.*average their gradients"):
+        first, second = run_in_federation(partial(script, partial(optimizers.Anchored, period=1)))
+    torch.testing.assert_close(first, second, rtol=0, atol=0)
 
 
 def case_two_workers_with_kahan_summation_are_no_worse_than_one_machine(folder):
