@@ -43,7 +43,8 @@ class Host:
         self.final = copy.deepcopy(model.state_dict())
 
     def _note_rates(self, number, optimizer):
-        counter = (self.loop, "steps") if self.reads_steps else (getattr(self.loop, "_server", None), "step")
+        run = self.loop._server.processes if hasattr(self.loop, "_server") else None
+        counter = (self.loop, "steps") if self.reads_steps else (run, "step")
         step = getattr(*counter, self._made[number])
         self._made[number] += 1
         if self.loop is None or not self.loop.is_over:
