@@ -178,7 +178,6 @@ def test_programs_use_no_engine_clock_or_global_rng():
             ("exchange/topologies/", "training/sync_periods/", "tasks/partitions/"),
             ("quorate.engines", "quorate.programs", "quorate.exchange.exchange"),
         ),
-        ("loops/script/", ("quorate.loops.group", "quorate.loops._federation", "quorate.loops.ddp")),
         ("loops/_federation/worker/", ("quorate.loops._federation.server",)),
         ("tasks/", ("quorate.engines", "quorate.programs", "quorate.exchange.exchange", "quorate.training.training")),
         (
@@ -197,6 +196,50 @@ def test_programs_use_no_engine_clock_or_global_rng():
 )
 def test_imports_point_one_way(prefixes, forbidden):
     assert offenders(prefixes, forbidden) == []
+
+
+def test_the_transports_of_loops_are_apart_and_nothing_shared_imports_them():
+    group, federation = "quorate.loops.group", "quorate.loops._federation"
+    shared = ("script", "_source", "_losses", "_step", "_work", "_node", "_parties")
+    assert {Path(file).parts[1] for file in parse_package() if Path(file).match("loops/*/__init__.py")} == {
+        *shared,
+        *("group", "_federation", "ddp"),
+    }
+    assert offenders("loops/_federation/", (group,)) == []
+    assert offenders("loops/group/", (federation,)) == []
+    assert offenders(tuple(f"loops/{each}/" for each in shared), (group, federation, "quorate.loops.ddp")) == []
+
+
+@pytest.mark.parametrize("name", ["LocalGradients", "SharedGradients", "GainTrials", "StepMean", "Passes"])
+def test_a_part_of_the_step_is_made_in_one_place(name):
+    calls = [
+        file
+        for file, tree in parse_package().items()
+        if file.startswith(("loops/", "integrations/")) and name in names(tree)
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Call) and dotted(node.func) == name
+    ]
+    assert len([each for each in calls if not each.startswith("loops/ddp/")]) == 1, calls
+
+
+def list_attributes(kind: ast.ClassDef) -> set[str]:
+    """Return the names that a class assigns in its body, or to `self`."""
+    in_body = [each for each in kind.body if isinstance(each, ast.Assign | ast.AnnAssign)]
+    stored = [each for each in ast.walk(kind) if isinstance(getattr(each, "ctx", None), ast.Store)]
+    found = {each.attr for each in stored if isinstance(each, ast.Attribute) and dotted(each.value) == "self"}
+    return found | {each.id for line in in_body for each in ast.walk(line) if each in stored and hasattr(each, "id")}
+
+
+def test_no_class_of_loops_has_more_than_30_attributes():
+    sizes = {
+        (file, node.name): len(list_attributes(node))
+        for file, tree in parse_package().items()
+        if file.startswith("loops/")
+        for node in ast.walk(tree)
+        if isinstance(node, ast.ClassDef)
+    }
+    assert sizes["loops/_step/step.py", "Step"] > 5
+    assert {name: size for name, size in sizes.items() if size > 30} == {}
 
 
 def test_the_report_reads_folders_only():

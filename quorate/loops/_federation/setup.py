@@ -26,7 +26,6 @@ from quorate.exchange.exchange import Exchange
 from quorate.loops._federation.naming import Naming
 from quorate.loops._federation.optimizers import LONGEST_TEXT, MOST_SETTINGS, compare_optimizers, is_adam
 from quorate.loops._federation.trust_settings import EXAMPLES, FEWEST_SUMMED, choose_trust_defaults, require_valid_trust
-from quorate.loops._parties.architecture import PERSONAL, Architecture, compare_architectures, name_some
 from quorate.loops._parties.party import read_own_data
 from quorate.loops._protection_hints import suggest_protection
 from quorate.loops._settings import _build_codec, _build_part, _is_table, _to_table, _to_tables
@@ -45,6 +44,7 @@ from quorate.programs._rounds.method import (
 )
 from quorate.programs._status import describe_work, is_verbose
 from quorate.runs.recipe import builders
+from quorate.training._architecture.description import PERSONAL, Architecture, compare_architectures, name_some
 from quorate.training._rate_tolerance import Tolerance
 from quorate.training.outer_optimizers import OuterOptimizer
 

@@ -13,7 +13,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from quorate.core.errors import QuorateError
-from quorate.loops._parties.architecture import (
+from quorate.loops._parties.party import Party
+from quorate.loops.script._checksums import compute_checksums
+from quorate.loops.script._sharding import is_sharded
+from quorate.training._architecture.description import (
     PERSONAL,
     Architecture,
     compare_architectures,
@@ -21,9 +24,6 @@ from quorate.loops._parties.architecture import (
     describe_outside,
     name_some,
 )
-from quorate.loops._parties.party import Party
-from quorate.loops.script._checksums import compute_checksums
-from quorate.loops.script._sharding import is_sharded
 from quorate.training._miniature import list_parameters
 
 Gather = Callable[[Any], list[Any]]

@@ -1,4 +1,18 @@
-"""Replaces one optimizer's gradients by the parties' mean; the package has the equations."""
+"""Replaces one optimizer's gradients by the parties' mean.
+
+Local steps fail if the parties' data differ: each model runs towards its own data, and an optimizer such as Adam gives
+each party other scales. So "auto" lets the parties share their gradients. All of them then run the script's optimizer
+on the same mean, and hold the same model, as one machine with the pooled data and a larger batch would.
+
+    weight      r = a party's rows / the mean number of rows, times its batch's denominator for each row / the usual
+                one; 1 with `weighting="equal"`
+    unit        u = sqrt(v) + 0.1 * the mean of sqrt(v) over the tensor, with v <- 0.95 * v + 0.05 * mean^2
+    term        x = (r * gradient + residual) / u, rounded; what is left out becomes the next residual
+    mean        u * (the sum of the terms, rounded again) / the sum of r
+
+All parties compute the unit from the means, so it costs no bytes. It gives each entry an error in proportion to its
+usual size, which is what Adam needs. Each message has about 2.5 bits for each parameter.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from quorate.loops.script._meshes import find_replicas, require_fully_sharded
 from quorate.loops.script._sharding import get_local, is_sharded, reshard
 from quorate.loops.script._shown_model import ShownModel
 from quorate.loops.script._slots import is_statistic
-from quorate.loops.script._wrappers import _list_unoptimized, _require_own_optimizers
+from quorate.loops.script._wrappers import _require_own_optimizers
 from quorate.training._miniature import list_parameters
 
 
@@ -113,10 +113,6 @@ class ReplicatedModel:
     def _list_optimized(self) -> list[Tensor]:
         """Return the parameters of all optimizers."""
         return [each for optimizer in self._optimizers for each in list_parameters(optimizer)]
-
-    def find_unoptimized(self) -> list[str]:
-        """Return the names of the parameters that have a gradient, but no optimizer."""
-        return _list_unoptimized(self.module, self._optimizers)
 
     def broadcast(self) -> None:
         """Give all workers the parameters and buffers of rank 0."""

@@ -22,11 +22,6 @@ class BetweenPasses:
         """Whether the global generators have a common seed."""
         self._show: Callable[[], AbstractContextManager[None]] | None = None
 
-    @property
-    def shows_model(self) -> bool:
-        """Whether the model is the common one for this reason."""
-        return self._show is not None
-
     def show_model(self, show: Callable[[], AbstractContextManager[None]]) -> None:
         """Enter the context that a function returns."""
         self._model.enter_context(show())

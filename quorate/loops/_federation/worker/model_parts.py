@@ -18,7 +18,6 @@ from quorate.loops._federation.optimizers import describe_optimizers
 from quorate.loops._federation.setup import Settings, Setup
 from quorate.loops._federation.worker.sharded_parameters import ShardedParameters
 from quorate.loops._node.team import Team
-from quorate.loops._parties.architecture import describe_architecture
 from quorate.loops._step.added_momentum import drop_waiting_steps
 from quorate.loops.script._checksums import hash_sums, sum_blocks
 from quorate.loops.script._model_views import ParametersView
@@ -27,6 +26,7 @@ from quorate.loops.script._sharding import get_local, is_sharded, reshard
 from quorate.loops.script._slots import Slot, is_statistic
 from quorate.loops.script._wrappers import _name_parameters
 from quorate.programs._rounds.messages import BUFFERS, PARAMETERS, STATISTICS
+from quorate.training._architecture.description import describe_architecture
 from quorate.training._rate_tolerance import Tolerance, find_tolerance, is_adaptive
 
 _SAMPLED = 4096  # parameters by which a worker's model is told from the server's

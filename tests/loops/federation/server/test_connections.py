@@ -11,10 +11,10 @@ from quorate.engines.grpc import protocol
 from quorate.loops._federation import wire
 from quorate.loops._federation.server import connections, enrolment
 from quorate.loops._federation.server.run_identity import RunIdentity
-from quorate.loops._parties.architecture import describe_architecture
 from quorate.network.frames import frame
 from quorate.network.identity._shared_secrets import Enrolled
 from quorate.programs._rounds.messages import Call, Hello, Pace, Packet, Result, Schedule, Update, Upload
+from quorate.training._architecture.description import describe_architecture
 from tests.loops.federation.server.stand_ins import (
     AUDITED,
     AUDITOR,

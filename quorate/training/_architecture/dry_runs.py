@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 
 from quorate.core.library_files import is_library_file
-from quorate.loops._parties.placeholders import UNKNOWN, Flow, Placeholder, Recorder, Undescribable
+from quorate.training._architecture.placeholders import UNKNOWN, Flow, Placeholder, Recorder, Undescribable
 
 OUTPUT = ""
 """The name of the model's output among its layers."""

@@ -14,8 +14,8 @@ from pydantic import BaseModel, ConfigDict
 from torch import Tensor, nn
 
 from quorate.core.terminal import escape_line
-from quorate.loops._parties.dry_runs import OUTPUT, DryRunner, has_own_forward, has_parameters, is_layer
-from quorate.loops._parties.placeholders import ACTIVATION, DROPOUT, POOLING, UNKNOWN, UNNAMED, Flow
+from quorate.training._architecture.dry_runs import OUTPUT, DryRunner, has_own_forward, has_parameters, is_layer
+from quorate.training._architecture.placeholders import ACTIVATION, DROPOUT, POOLING, UNKNOWN, UNNAMED, Flow
 
 PERSONAL = "to keep a layer personal, leave it out of `model`, and give it a second optimizer that you don't pass"
 _SETTINGS = (
