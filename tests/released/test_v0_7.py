@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import runpy
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,7 +17,9 @@ import pytest
 import torch
 
 from quorate.cli.proof_arguments import read_claim
-from quorate.loops._federation.server.storage import STORE, read_run
+from quorate.engines.grpc.server_storage import ServerStore
+from quorate.loops._federation.server.storage import STORE, commit, load_run, read_run
+from quorate.loops._federation.worker.model_parts import _describe_arithmetic
 from quorate.proofs import verification
 from quorate.runs import run
 from quorate.statistics.results import read_study
@@ -170,6 +173,11 @@ def test_a_stopped_fleet_with_masks_is_resumed_to_the_model_of_0_7(script):
 @pytest.mark.processes
 @pytest.mark.usefixtures("forked_workers")
 def test_a_stopped_fleet_with_audits_is_resumed_and_keeps_its_cheat_excluded(script):
+    # Exact audits refuse a processor that rounds differently than the one that has begun the run.
+    with closing(ServerStore(Path("fleet_audited", STORE))) as store:
+        saved = load_run(store)
+        setup = saved.setup.model_copy(update={"arithmetic": _describe_arithmetic(torch.device("cpu"))})
+        commit(store, saved._replace(setup=setup))
     last = resume_fleet(script, "fleet_audited")
     require_close(last["model"], EXPECTED["fleets"]["fleet_audited"]["last"]["model"], 1e-5)
     assert read_run(Path("fleet_audited", STORE)).record.excluded == [3]
