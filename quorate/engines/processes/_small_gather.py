@@ -1,7 +1,8 @@
 """Gathers a few numbers of each rank, with few messages.
 
 gloo's all-gather passes 2 (n - 1) messages through each of n ranks, one after the other, and each costs about 500
-bytes. On a slow link, that decides how long a loop takes to begin and to end. Here a rank sends log2(n) messages.
+bytes and a round trip. On a slow link, that decides how long a loop takes to begin and to end. Here a rank sends up to
+seven messages at once, so eight ranks need one round trip, and 64 need two.
 
 Source: Bruck, Ho, Kipnis, Upfal and Weathersby, "Efficient algorithms for all-to-all communications in multiport
 message-passing systems", IEEE TPDS 1997.
@@ -18,6 +19,17 @@ from torch import Tensor
 from quorate.engines.processes.interruptible_wait import SENT_AT_ONCE
 
 _TAG = 0x51_0A7E  # unlike those of a script's own messages
+_RADIX = 8  # beyond this, the bytes of further messages take longer than a further round trip, at 1 Mbit/s and 20 ms
+
+
+def list_rounds(size: int) -> list[list[tuple[int, int]]]:
+    """Return for each round its messages, each as the distance of the two ranks and the number of its rows."""
+    rounds = []
+    known = 1
+    while known < size:
+        rounds.append([(far, min(known, size - far)) for far in range(known, min(size, _RADIX * known), known)])
+        known *= _RADIX
+    return rounds
 
 
 def is_small(own: Tensor, size: int) -> bool:
@@ -40,16 +52,15 @@ class SmallGather:
         self._rows[0] = own
 
     def wait(self) -> None:
-        """Exchange the messages; each doubles the rows that a rank knows."""
+        """Exchange the messages."""
         rank, size = self._group.rank(), self._group.size()
-        known = 1
-        while known < size:
-            count = min(known, size - known)
-            receiving = self._group.recv([self._rows[known : known + count]], (rank + known) % size, _TAG)
-            sending = self._group.send([self._rows[:count]], (rank - known) % size, _TAG)
-            receiving.wait(*self._limit)
-            sending.wait(*self._limit)
-            known += count
+        for messages in list_rounds(size):
+            calls = [
+                self._group.recv([self._rows[far : far + count]], (rank + far) % size, _TAG) for far, count in messages
+            ]
+            calls += [self._group.send([self._rows[:count]], (rank - far) % size, _TAG) for far, count in messages]
+            for each in calls:
+                each.wait(*self._limit)
 
     def result(self) -> Tensor:
         """Return the tensors (n, k), by rank."""

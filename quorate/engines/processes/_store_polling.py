@@ -32,6 +32,7 @@ class StoreGather:
         self._key = key
         self._poll = poll
         self._pause = 0.0
+        self._created = time.monotonic()
         store.append(key, f"{rank} {text}\n")  # type: ignore[attr-defined]
 
     def read(self) -> dict[int, str]:
@@ -40,5 +41,7 @@ class StoreGather:
         began = time.monotonic()
         # This changes nothing, since the key has another value. Unlike `get`, it takes a single round trip.
         lines = self._store.compare_set(self._key, "-", "-").decode().splitlines()
-        self._pause = pause_after_read(began, self._poll)
+        # A read is also slow behind a round that is about to end, so the pause is only a part of the wait so far.
+        waited = time.monotonic() - self._created
+        self._pause = min(pause_after_read(began, self._poll), max(self._poll, waited / _PAUSE_IN_READS))
         return {int(rank): text for rank, _, text in (each.partition(" ") for each in lines)}

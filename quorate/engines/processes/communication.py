@@ -30,7 +30,7 @@ from quorate.core.messages import Message, Ragged, as_ragged, size_in_bytes, val
 from quorate.core.node import MAX_FULL_MESH, Departed, Node
 from quorate.engines import PeerError, make_stop_error
 from quorate.engines.processes import one_machine
-from quorate.engines.processes._small_gather import SmallGather, is_small
+from quorate.engines.processes._small_gather import SmallGather, is_small, list_rounds
 from quorate.engines.processes._two_hops import TwoHops
 from quorate.engines.processes.coroutines import OrderedCompletion, Work, completed_work
 from quorate.engines.processes.gpus import GpuCollective, to_cpu, to_expected_devices, to_meta
@@ -421,7 +421,7 @@ class Communication:
             "all_gather",
             lambda: SmallGather(own, self._process_group(own.device) or dist.group.WORLD, timeout),
             SmallGather.result,
-            lambda _: self._trace_collective((self.size - 1) * own.nbytes, (self.size - 1).bit_length()),
+            lambda _: self._trace_collective((self.size - 1) * own.nbytes, sum(map(len, list_rounds(self.size)))),
             self._members,
         )
         return call.wait()

@@ -162,7 +162,8 @@ class Links:
             check()
             time.sleep(_SHORT_POLL)
         self._logged -= {each.name for each in members}
-        return [link for each in members for link in self._read_report(f"{key}/broken/{each.name}", each, members)]
+        reports = zip(self._store.multi_get(keys), members, strict=True)  # type: ignore[attr-defined]
+        return [link for report, each in reports for link in _parse_report(report, each, members)]
 
     def find_broken_links_to(self, members: Sequence[Endpoint]) -> list[BrokenLink]:
         """Test the connections between this newly joining worker and an epoch's members, and return the broken ones.
@@ -216,16 +217,8 @@ class Links:
             return {each.name: error for each, error in zip(targets, errors, strict=True) if error is not None}
 
     def _read_report(self, key: str, source: Endpoint, others: Sequence[Endpoint]) -> list[BrokenLink]:
-        """Read the broken links that a worker has reported in the store; a malformed report is ignored."""
-        if not self._store.check([key]):
-            return []
-        try:
-            errors = dict(json.loads(self._store.get(key)))
-        except (ValueError, TypeError):
-            return []
-        return [
-            BrokenLink(source, each, str(errors[each.name])[:_REASON_LENGTH]) for each in others if each.name in errors
-        ]
+        """Read the broken links that a worker has reported in the store, if it has."""
+        return _parse_report(self._store.get(key), source, others) if self._store.check([key]) else []
 
     def _serve(self) -> None:
         """Accept other workers' test connections, and test the connections to newcomers, until closed."""
@@ -233,7 +226,8 @@ class Links:
             while not self._stop.is_set():
                 with suppress(TimeoutError):
                     self._listening.accept()[0].close()
-                self._answer_newcomers()
+                if not self._stop.is_set():
+                    self._answer_newcomers()
 
     def _answer_newcomers(self) -> None:
         """Start a thread that tests the connection to each newcomer that has registered in the store."""
@@ -265,8 +259,18 @@ class Links:
     def close(self) -> None:
         """Stop listening."""
         self._stop.set()
+        _try_connect(self.own.address, _POLL_INTERVAL)  # which wakes the thread
         self._thread.join(timeout=_ANSWER_TIMEOUT)
         self._listening.close()
+
+
+def _parse_report(report: bytes, source: Endpoint, others: Sequence[Endpoint]) -> list[BrokenLink]:
+    """Return the broken links in a worker's report; a malformed one is ignored."""
+    try:
+        errors = dict(json.loads(report))
+    except (ValueError, TypeError):
+        return []
+    return [BrokenLink(source, each, str(errors[each.name])[:_REASON_LENGTH]) for each in others if each.name in errors]
 
 
 def _listen() -> socket.socket:

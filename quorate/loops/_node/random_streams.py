@@ -45,7 +45,8 @@ def separate_streams(node: ProcessNode) -> Iterator[None]:
 
 def _load_states_of_rank_zero(generators: Sequence[Generator], everyone: Replicas) -> None:
     states = [each.read() for each in generators]
-    everyone.broadcast(states)
+    for state in everyone.find_different(states):  # by a tree, since a ring takes a round trip for each process
+        everyone.node._broadcast(state).wait()
     for generator, state in zip(generators, states, strict=True):
         generator.write(state)
 

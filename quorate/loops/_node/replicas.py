@@ -16,7 +16,8 @@ from quorate.loops.script._checksums import compute_checksums
 from quorate.loops.script._pieces import allocate, cut_into_pieces, describe_type, read_piece, write_piece
 
 _MESSAGE = 1 << 21  # bytes
-_SHORT = 7  # bytes that fit into a positive int64
+_SHORT = 184  # bytes that travel with their length; a message costs more than that anyway
+_LENGTH = 8  # bytes
 _IN_FLIGHT = 2  # all-reduces at a time
 
 
@@ -53,12 +54,14 @@ class Replicas:
 
     def gather_bytes(self, data: bytes) -> list[bytes]:
         """All-gather byte strings of any length, and return each worker's bytes, by rank."""
-        lengths, starts = zip(*self.gather_numbers([len(data), int.from_bytes(data[:_SHORT], "little")]), strict=True)
-        if max(lengths) <= _SHORT:  # such as an empty list, which thus needs no second call
-            return [start.to_bytes(length, "little") for start, length in zip(starts, lengths, strict=True)]
-        own = torch.frombuffer(bytearray(data.ljust(max(lengths))), dtype=torch.uint8)
-        gathered = self.node._gather_numbers(own)
-        return [each[:length].numpy().tobytes() for each, length in zip(gathered, lengths, strict=True)]
+        rows = self._gather_padded(len(data).to_bytes(_LENGTH, "little") + data[:_SHORT], _LENGTH + _SHORT)
+        lengths = [int.from_bytes(each[:_LENGTH], "little") for each in rows]
+        rows = [each[_LENGTH:] for each in rows] if max(lengths) <= _SHORT else self._gather_padded(data, max(lengths))
+        return [each[:length] for each, length in zip(rows, lengths, strict=True)]
+
+    def _gather_padded(self, data: bytes, length: int) -> list[bytes]:
+        own = torch.frombuffer(bytearray(data.ljust(length)), dtype=torch.uint8)
+        return [each.numpy().tobytes() for each in self.node._gather_numbers(own)]
 
     def gather_json(self, value: Any) -> list[Any]:
         """All-gather a value that JSON can hold, and return each worker's value, by rank."""

@@ -11,7 +11,7 @@ from quorate.engines.processes._small_gather import SmallGather
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("size", [3, 4, 7])
+@pytest.mark.parametrize("size", [3, 8, 11])
 def test_each_rank_gets_all_rows_in_the_order_of_the_ranks(size, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
     store = dist.HashStore()

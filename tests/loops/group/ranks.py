@@ -97,6 +97,9 @@ class Rank:
     def all_gather(self, message, like=None):
         return completed_work(self._gather(tuple(each.clone() for each in message)))
 
+    def _broadcast(self, tensor):
+        return completed_work(tensor.copy_(self._gather(tensor.clone())[0]))
+
     def all_reduce(self, tensor, weight=1):
         first, *others = self._gather(tensor * weight)
         return completed_work(tensor.copy_(sum(others, first)))
