@@ -42,7 +42,7 @@ def require_connections(store: Store, rank: int, size: int, host: str, timeout: 
         while not store.check(keys):
             raise_on_timeout()
             time.sleep(_POLL)
-        members = [Endpoint(**json.loads(each)) for each in store.multi_get(keys)]  # type: ignore[attr-defined]
+        members = [Endpoint(**json.loads(each)) for each in store.multi_get(keys)]
         for attempt in range(_ATTEMPTS):
             if not (broken := links.find_broken_links(f"attempt-{attempt}", members, raise_on_timeout)):
                 break

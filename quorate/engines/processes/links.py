@@ -162,7 +162,7 @@ class Links:
             check()
             time.sleep(_SHORT_POLL)
         self._logged -= {each.name for each in members}
-        reports = zip(self._store.multi_get(keys), members, strict=True)  # type: ignore[attr-defined]
+        reports = zip(self._store.multi_get(keys), members, strict=True)
         return [link for report, each in reports for link in _parse_report(report, each, members)]
 
     def find_broken_links_to(self, members: Sequence[Endpoint]) -> list[BrokenLink]:

@@ -7,7 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from quorate.engines.processes._small_gather import SmallGather
+from quorate.engines.processes._small_gather import SmallGather, list_rounds
 
 
 @pytest.mark.integration
@@ -29,3 +29,10 @@ def test_each_rank_gets_all_rows_in_the_order_of_the_ranks(size, monkeypatch):
     with ThreadPoolExecutor(size) as pool:
         groups = list(pool.map(connect, range(size)))
         list(pool.map(gather, groups))
+
+
+@pytest.mark.parametrize(("size", "round_trips"), [(3, 1), (8, 1), (9, 2), (64, 2), (100, 3)])
+def test_a_rank_gets_each_other_row_once_in_few_round_trips(size, round_trips):
+    rounds = list_rounds(size)
+    assert len(rounds) == round_trips
+    assert [far + row for each in rounds for far, count in each for row in range(count)] == list(range(1, size))
