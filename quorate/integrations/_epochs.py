@@ -227,8 +227,9 @@ class Epochs:
         """Return the length that a party's loader would have with all parties' data; the first call is a collective."""
         return self._work.count_items(loader)
 
-    def set_length(self, steps: int) -> None:
-        """Tell the loop the steps that follow from that, before the first epoch."""
+    def set_length(self, steps: int, own_steps: int | None = None) -> None:
+        """Tell the loop the steps that follow from that, and from the party's own loader, before the first epoch."""
+        self._work.own_length = own_steps
         self._work.length = steps
 
     def can_split(self, loader: Any) -> bool:

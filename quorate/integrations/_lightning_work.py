@@ -26,6 +26,18 @@ def keep_training_loader_whole(trainer: Trainer) -> None:
     trainer._data_connector._prepare_dataloader = partial(_prepare_loader, trainer._data_connector)
 
 
+def allow_longer_epochs(trainer: Trainer) -> None:
+    """Keep Lightning from comparing `val_check_interval` with the length of a party's own loader."""
+    loop = trainer.fit_loop
+
+    def set_up_data() -> None:
+        with replace_attributes(trainer, check_val_every_n_epoch=None):
+            type(loop).setup_data(loop)
+
+    if isinstance(trainer.val_check_interval, int):
+        loop.setup_data = set_up_data
+
+
 def _prepare_loader(connector: Any, dataloader: Any, shuffle: bool, mode: RunningStage) -> Any:
     prepare = partial(type(connector)._prepare_dataloader, connector, dataloader, shuffle, mode)
     if mode != RunningStage.TRAINING:
@@ -61,9 +73,10 @@ def follow_clock(trainer: Trainer, stack: ExitStack) -> None:
     if is_automatic:
         epochs.set_clock()
     if epochs.has_own_data:
+        own_steps = trainer.estimated_stepping_batches
         _count_batches_of_parties(trainer, epochs)
-        if is_automatic and isfinite(trainer.estimated_stepping_batches):
-            epochs.set_length(int(trainer.estimated_stepping_batches))
+        if is_automatic and isfinite(own_steps):
+            epochs.set_length(int(trainer.estimated_stepping_batches), int(own_steps))
     epoch_loop = trainer.fit_loop.epoch_loop
     stack.enter_context(replace_attributes(epoch_loop, run=partial(_run_epoch, trainer, epochs, epoch_loop.run)))
 
@@ -76,6 +89,11 @@ def _count_batches_of_parties(trainer: Trainer, epochs: Epochs) -> None:
     trainer.fit_loop.max_batches = batches
     if isinstance(trainer.val_check_interval, float):
         trainer.val_check_batch = max(1, int(batches * trainer.val_check_interval))
+    elif trainer.check_val_every_n_epoch is not None and (trainer.val_check_batch or 0) > batches:
+        raise QuorateError(
+            f"`val_check_interval` is {trainer.val_check_batch}, but an epoch of all parties has {batches} batches",
+            "use a shorter one, or `check_val_every_n_epoch=None`",
+        )
 
 
 def _run_epoch(trainer: Trainer, epochs: Epochs, run: Callable[[Any], None], data_fetcher: Any) -> None:

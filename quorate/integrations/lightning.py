@@ -123,6 +123,8 @@ class QuorateStrategy(ShardingStrategy):
         self._offer_mesh(self._has_server)
         if self._follows_clock:
             _lightning_work.keep_training_loader_whole(self.lightning_module.trainer)
+        if self._follows_clock and self._is_party:
+            _lightning_work.allow_longer_epochs(self.lightning_module.trainer)
 
     def configure_ddp(self) -> None:
         """Give all workers the model of rank 0 when DDP would, but leave it unwrapped."""

@@ -24,6 +24,7 @@ EPOCHS, BATCH, RATE, WARM_UP = 3, 4, 0.1, 5
 SIZES = (16, 48)
 STEPS = EPOCHS * sum(SIZES) // BATCH
 EXACT = {"program": "synchronous_sgd", "max_gain": 1}
+QUIET = dict.fromkeys(("enable_progress_bar", "enable_model_summary", "enable_checkpointing", "logger"), False)
 ROWS = (split_scripts.ROWS[:20], split_scripts.ROWS[20:])
 
 
@@ -68,9 +69,8 @@ def train_plain(get_factor):
 def fit_lightning(party, output, **settings):
     model = Regression()
     strategy = QuorateStrategy(split_work=True, samples=SIZES[party], **EXACT, **settings)
-    quiet = {"enable_progress_bar": False, "enable_model_summary": False, "enable_checkpointing": False}
-    options = {"devices": 1 if settings else 2, "max_epochs": EPOCHS, "gradient_clip_val": 1.0, "logger": False}
-    trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, **options, **quiet)
+    options = {"devices": 1 if settings else 2, "max_epochs": EPOCHS, "gradient_clip_val": 1.0}
+    trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, **options, **QUIET)
     trainer.fit(model, DataLoader(make_rows(party), BATCH))
     assert trainer.global_step == STEPS
     return model.state_dict()
@@ -145,6 +145,36 @@ def case_lightning_has_the_events_of_the_pooled_script_in_fewer_steps(folder):
         assert own[:3] == expected[:3], (own, expected)
         assert own[3] == pytest.approx(expected[3], abs=5e-5), (own, expected)  # the rate, from 1e-3
     assert len(run.samples) < 0.85 * len(pooled.samples)
+
+
+class OneCycle(Regression):
+    def configure_optimizers(self):
+        optimizer = torch.optim.SGD(self.parameters(), RATE)
+        scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, RATE, self.trainer.estimated_stepping_batches)
+        self.rates = []
+        self.validations = []
+        return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
+
+    def training_step(self, batch, _):
+        self.rates.append(self.trainer.optimizers[0].param_groups[0]["lr"])
+        return super().training_step(batch, _)
+
+    def validation_step(self, *_):
+        self.validations.append(self.global_step)
+
+
+def case_lightning_limits_and_validates_the_run_over_all_data_and_not_a_partys_own(folder):
+    """The parties' own loaders give 32 and 96 steps, and an epoch over all data has 16."""
+    party = join()
+    model = OneCycle()
+    strategy = QuorateStrategy(split_work=True, samples=SIZES[party], **EXACT)
+    options = {"devices": 2, "max_epochs": 8, "max_steps": 64, "val_check_interval": 8, "num_sanity_val_steps": 0}
+    trainer = lightning.Trainer(accelerator="cpu", strategy=strategy, **options, **QUIET)
+    loader = DataLoader(make_rows(party), BATCH)
+    trainer.fit(model, loader, DataLoader(make_rows(0)[:2]))
+    assert model.validations == list(range(8, 65, 8))
+    assert model.rates.index(max(model.rates)) == pytest.approx(0.3 * 64, abs=3)
+    assert model.rates[-1] < 0.01 * RATE
 
 
 if __name__ == "__main__":

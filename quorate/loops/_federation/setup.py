@@ -147,6 +147,11 @@ class Settings(BaseModel):
         return self.program == "synchronous_sgd"
 
     @property
+    def stands_for_ddp(self) -> bool:
+        """Whether they do that without having said that their data differ."""
+        return self.always_shares and not self.own_data
+
+    @property
     def rule(self) -> str:
         """The one of `RULES` by which the server gets the model."""
         return "auto" if self.always_shares else self.program
@@ -154,7 +159,8 @@ class Settings(BaseModel):
     def describe_obstacle_to_sharing(self) -> str:
         """Return why the workers can't share their gradients; "" if they can."""
         if self.audits or is_robust(self.build_aggregator(1)):
-            return "a robust aggregator and `audits` judge each worker's own steps, which shared gradients don't have"
+            who = "an audit" if self.audits else "a robust aggregator"
+            return f"{who} judges each worker's own steps, which shared gradients don't have"
         return ""
 
     def share_always(self) -> Settings:

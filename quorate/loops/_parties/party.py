@@ -16,9 +16,9 @@ from quorate.training._step_response import StepResponse
 
 _MOST_ROWS = 10**12
 _SHARING = (
-    "the parties share their gradients in every step, as their data may differ. Each step waits for the slowest party,"
-    " and for its upload of about {size}"
+    "the parties share their gradients in every step, as their data may differ. Each step waits for the slowest party"
 )
+_AVERAGING = "the workers average their gradients in every step. Each step waits for the slowest worker"
 ALIKE = "the parties' data are alike, so they now take local steps, and no longer wait for each other"
 MORE_PASSES = (
     "a step now takes a batch of each of {parties} parties and does the work of {gain:.1f} steps, so the run takes"
@@ -33,6 +33,7 @@ _FEWER_PARTIES = (
     "the last {steps} steps had the gradients of only {present} of the {parties} parties, so the model may forget the"
     " others' data; with `pool_metrics`, the server keeps the best model of all parties in `best.safetensors`"
 )
+_FEWER_WORKERS = "the last {steps} steps had the gradients of only {present} of the {parties} workers; the run goes on"
 _FORGETTING_STEPS = 16  # a reconnection or a faulty batch takes fewer
 _BITS = 2.5  # of a usual message, for each parameter
 _LOCAL_STEPS = (
@@ -66,10 +67,11 @@ def read_own_data(samples: Any, weighting: Any) -> OwnData | None:
     return OwnData(int(samples), weighting == "samples")
 
 
-def describe_sharing(entries: int, bits: float | None) -> str:
+def describe_sharing(entries: int, bits: float | None, may_differ: bool = True) -> str:
     """Return the line that announces shared gradients, given the size of a party's message; None: rounded entries."""
     size = entries * (bits or _BITS) / 8
-    return _SHARING.format(size=f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB")
+    text = f"{size / 1e6:.3g} MB" if size >= 1e5 else f"{max(1, round(size / 1e3))} kB"
+    return f"{_SHARING if may_differ else _AVERAGING}, and for its upload of about {text}"
 
 
 def describe_uncorrected_norm(name: str, can_be_corrected: bool) -> str:
@@ -147,7 +149,8 @@ class Party:
         """Learn how many parties' gradients a step has had, and warn if some have been missing for long."""
         self._steps_with_fewer = self._steps_with_fewer + 1 if present < self.parties else 0
         if self._steps_with_fewer == _FORGETTING_STEPS:
-            self.warn(_FEWER_PARTIES.format(steps=_FORGETTING_STEPS, present=present, parties=self.parties))
+            text = _FEWER_WORKERS if self.own is None else _FEWER_PARTIES
+            self.warn(text.format(steps=_FORGETTING_STEPS, present=present, parties=self.parties))
 
     def are_equal(self, name: str, number: int) -> bool:
         """Return whether all parties have the same number; a server learns only their sum, and the answer."""

@@ -57,12 +57,13 @@ class Sharing:
                 self._party.warn(describe_uncorrected_norm(name, can_be_corrected=False))
         return self._norms
 
-    def begin(self, number: int) -> bool:
+    def begin(self, number: int, corrects_norms: bool = True) -> bool:
         """Share an optimizer's gradients from now on; return False if it does so already."""
         reads = self._reads[number]
         if number in self.shared and self.shared[number].gradients is reads.view:
             return False
-        norms = None if number else self.correct_norms()  # whose statistics travel with the first one's gradients
+        # The statistics travel with the first optimizer's gradients.
+        norms = self.correct_norms() if corrects_norms and not number else None
         self.shared[number] = SharedGradients(self._party, number, reads.optimizer, reads.view, norms, self._watch)
         return True
 

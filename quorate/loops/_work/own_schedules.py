@@ -57,6 +57,11 @@ def _scan(scheduler: Any) -> int:
     return 0
 
 
+def has_length(scheduler: Any, steps: int) -> bool:
+    """Return whether a scheduler seems to be built for a number of calls."""
+    return abs(find_length(scheduler) - steps) <= max(1, _MARGIN * steps)
+
+
 def is_multiple(calls: int, items: int) -> bool:
     """Return whether some calls are those of whole passes over some items, perhaps with gradient accumulation."""
     passes = {max(1, rounded) for each in _ACCUMULATIONS for rounded in (items // each, -(-items // each))}

@@ -24,7 +24,7 @@ from quorate.loops._work.data_check import Verdict, compare_data, require_no_ove
 from quorate.loops._work.items import Counts, Items, PassItems, is_sequence
 from quorate.loops._work.loaders import find_length, has_indices, keeps_position
 from quorate.loops._work.own_data import OwnPasses, count_epochs
-from quorate.loops._work.own_schedules import Stretched, follow_own_loaders
+from quorate.loops._work.own_schedules import Stretched, follow_own_loaders, has_length
 from quorate.loops._work.passes import Passes
 from quorate.loops._work.pauses import Pauses
 from quorate.loops._work.progress import Progress
@@ -131,6 +131,8 @@ class Work:
         self.script = step.script
         self._objects = objects
         self.length = length
+        self.own_length: int | None = None
+        """The steps that a framework has expected from a party's own loader."""
         self._knows_torchrun = knows_torchrun
         self._stack = ExitStack()
         self._has_compared = False
@@ -237,11 +239,12 @@ class Work:
         pooled = [self.length, epochs and epochs * items]
         self._stretched = follow_own_loaders(self._party, schedulers, own_items, own.has_equal_lengths, pooled)
         self._party.has_own_schedules = bool(self._stretched)
-        clock = self.script.clock
-        return [
-            Stretched(each, own_items / items, clock, self._stack) if self._is_stretched(each) else each
-            for each in schedulers
-        ]
+        return [self._stretch(each, own_items / items) if self._is_stretched(each) else each for each in schedulers]
+
+    def _stretch(self, scheduler: Any, share: float) -> Stretched:
+        if self.length and self.own_length and has_length(scheduler, self.own_length):
+            share = self.own_length / self.length  # either may be cut off by a limit of the steps
+        return Stretched(scheduler, share, self.script.clock, self._stack)
 
     def _is_stretched(self, scheduler: Any) -> bool:
         """Return whether a scheduler, or one that holds it, is stretched."""
@@ -407,8 +410,8 @@ class Work:
                 strides.add(pending)
                 made = clock.made
                 pending = 0
-        has_length = find_length(data.iterable if isinstance(data, Begun) else data) is not None
-        return has_length and len(strides) == 1 and not pending
+        is_finite = find_length(data.iterable if isinstance(data, Begun) else data) is not None
+        return is_finite and len(strides) == 1 and not pending
 
     def _check_schedule(self, before: Sequence[int], after: Sequence[int], steps: int) -> None:
         """Warn of a schedule that is one machine's, though each step has the batches of all processes.

@@ -8,6 +8,7 @@ from torch import nn
 import quorate
 from tests.integrations.launch import run_cases
 from tests.loops import optimizers
+from tests.loops.federation import machines
 from tests.loops.federation.machines import Federation, compute_loss, make_batch, require_same
 from tests.loops.federation.node_cases import start_node
 
@@ -53,6 +54,33 @@ def case_synchronous_sgd_clips_and_steps_with_the_mean_gradient(folder):
             states = [each.result() for node in nodes for each in node]
             assert "QuorateWarning" not in nodes[0][0].log, nodes[0][0].log
         compare(f"synchronous_sgd, secure_aggregation={masks}", states, torch.optim.AdamW, 3, 1e-4)
+
+
+def train_with_batch_norm(number, steps, **settings):
+    model, optimizer = machines.create(torch.float32)
+    with quorate.distributed(model, optimizer, steps=STEPS, workers=2, **settings):
+        for step in range(steps):
+            machines.take_step(model, optimizer, make_batch(number, step))
+        if steps < STEPS:
+            raise ValueError("this worker fails")
+    return dict(model.named_parameters())
+
+
+def case_batch_norm_sees_each_workers_batch_as_with_ddp(folder):
+    model, optimizer = machines.create(torch.float32)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        sum(compute_loss(model, make_batch(number, step)) / 2 for number in (0, 1)).backward()
+        optimizer.step()
+    with Federation(folder) as net:
+        workers = [net.join(train_with_batch_norm, each, steps=STEPS) for each in (0, 1)]
+        require_same([each.result() for each in workers], dict(model.named_parameters()), 1e-4)
+
+
+def case_a_worker_that_goes_on_alone_says_so(folder):
+    with Federation(folder) as net:
+        first, _ = (net.join(train_with_batch_norm, each, steps=(STEPS, 5)[each], timeout=3) for each in (0, 1))
+        assert "the gradients of only 1 of the 2 workers" in first.wait()
 
 
 def case_optimizers_that_undo_merges_make_the_steps_of_a_plain_loop(folder):

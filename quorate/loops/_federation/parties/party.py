@@ -47,6 +47,8 @@ class FederatedParty(ServerSums):
         self.party.keeps_steps = any(script.noisy_optimizers)
         self.party.outlier_ratio = settings.outlier_ratio or inf
         self.party.wants_exact = wants_exact(settings)
+        if settings.stands_for_ddp:
+            self.party.parties = settings.workers
         self.party.is_behind = self._is_behind
         self.report = self._describe_step
         self._has_begun_step = False
@@ -77,7 +79,7 @@ class FederatedParty(ServerSums):
             # Several processes first average their gradients, and Opacus adds its noise only in the step.
             if self._team.size == 1 and not self.party.keeps_steps:
                 reads.watch(trained.values(), fills_unused=True)
-            self.gradients.sharing.begin(number)
+            self.gradients.sharing.begin(number, corrects_norms=not setup.settings.stands_for_ddp)
         self.party.log(describe_terms(setup))
 
     def end_sharing(self) -> None:

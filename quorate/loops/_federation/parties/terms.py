@@ -88,11 +88,12 @@ def describe_terms(setup: Setup) -> str:
     """Return the line that announces shared gradients, with the size of a party's message."""
     settings = setup.settings
     entries = sum(prod(shape) for _, shape in setup.parameters)
+    bits = None
     if wants_exact(settings):
-        return describe_sharing(entries, 64 if settings.secure_aggregation else 32)
-    if settings.secure_aggregation:  # masked words can't be compressed
-        return describe_sharing(entries, torch.iinfo(choose_word_type(settings.workers)).bits)
-    return describe_sharing(entries, None)
+        bits = 64 if settings.secure_aggregation else 32
+    elif settings.secure_aggregation:  # masked words can't be compressed
+        bits = torch.iinfo(choose_word_type(settings.workers)).bits
+    return describe_sharing(entries, bits, may_differ=not settings.stands_for_ddp)
 
 
 def take_values(values: Tensor, spacing: float | None) -> Message:

@@ -8,6 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from torch import Tensor, nn
 
 from quorate.core.errors import QuorateError
+from quorate.loops._federation.parties.terms import wants_exact
 from quorate.loops._federation.parties.validator import Validator
 from quorate.loops._federation.worker.connection import Connection
 from quorate.loops._script_warnings import warn_in_script
@@ -52,9 +53,10 @@ class ServerModel:
     def check_last_weights(self) -> None:
         """Refuse loads, and warn of writes, before the last steps leave."""
         self.require_no_load()
+        settings = self._run.settings
         for number, writes in enumerate(self._script.writes):
             self._script.check_writes(number, is_last=True)
-            if writes.written:
+            if writes.written and not (settings.always_shares and wants_exact(settings)):
                 self._run.warn(
                     f"the script writes to `{min(writes.written)}`, but the server's last model is made of compressed"
                     " changes, so it has those values only roughly; write them again after the loop"

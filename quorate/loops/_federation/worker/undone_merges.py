@@ -14,8 +14,9 @@ from quorate.loops.script._watched import WatchedScript
 
 _IN_PLACE = "use an optimizer that updates the weights in place, such as AdamW with `torch.autocast`"
 _NEW_RUN = (
-    "start all workers together, with their number as `workers`. To continue a run, begin a new one whose workers load"
-    f" the server's `parameters.safetensors` before they make their optimizer; or {_IN_PLACE}"
+    "the run goes on without this worker. Start all workers together, with their number as `workers`. A new run may"
+    " begin from the server's `parameters.safetensors`, if they load that before they make their optimizer; its state"
+    f" and the schedule then begin anew. Or {_IN_PLACE}"
 )
 
 
