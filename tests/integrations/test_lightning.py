@@ -144,6 +144,7 @@ def test_a_group_reports_nothing_and_ends_with_averages(distributed):
 
 def test_a_trainer_stops_when_its_clock_has_reached_the_given_steps():
     trainer = make_trainer(FEDERATION | {"steps": 9})
+    trainer.callback_metrics = {}
     loop = trainer.strategy.loop = Worker()
     loop.is_over = loop.clock.is_used = True
     for time in (8, 9):

@@ -427,7 +427,7 @@ class Work:
     ) -> Any:
         """Yield this process's items, and return whether no process can have made more steps."""
         watch = self._look_at_script(passes, has_counts=start is not None)
-        items = progress.resume(partial(self.deal, passes, data))
+        items = progress.resume(partial(self._deal_to_script, passes, data))
         follows_iterator = self._has_read_iterator
         self._has_read_iterator = isinstance(data, Begun) and isinstance(data.iterable, Iterator)
         yield from passes.run(items, start, source, watch=watch)
@@ -436,14 +436,20 @@ class Work:
         self.script.clock.cursor = []
         return passes.is_regular
 
+    def _deal_to_script(self, passes: Passes, data: Any) -> PassItems:
+        """Return `deal`, unless the items are the counts of the run's steps."""
+        first = find_first_count(data)
+        if first is None or (self._own is not None and not self._own.counts_steps(data)):
+            return self.deal(passes, data)
+        self.script.clock.cursor = []
+        return Counts(first, find_length(data))
+
     def deal(self, passes: Passes, data: Any, length: int | None = None) -> PassItems:
         """Return this process's items of a new iteration over some data; `length` may limit a party's."""
         clock = self.script.clock
         cursor, clock.cursor = clock.cursor, []
-        if self._own is not None and not self._own.counts_steps(data):
+        if self._own is not None:
             return self._own.begin(data, length)
-        if (first := find_first_count(data)) is not None:
-            return Counts(first, find_length(data))
         if isinstance(data, Begun) and keeps_position(data.iterable):
             if cursor:
                 clock.passes -= 1
