@@ -403,7 +403,7 @@ def test_a_script_and_the_rounds_learn_what_has_been_chosen(monkeypatch, adaptiv
 
     monkeypatch.setattr(auto_module, "streaming_sgd", stream)
     made = training(size=2)
-    made.script = SimpleNamespace(set_factors=boosts.append)
+    made.script = SimpleNamespace(set_factors=boosts.append, stream=SimpleNamespace())
     node = SimpleNamespace(shared={}, rank=0, size=2, worker=SimpleNamespace(rank=0, size=2))
     chooser = SimpleNamespace(node=node, training=made, exchange=Exchange(), steps=20, find_boost=lambda choice: 1.3)
     way = Way(period=3, codec="int4", overlap=2, adaptive_rate=adaptive_rate)

@@ -29,6 +29,7 @@ from quorate.programs import make_plan
 from quorate.programs._local_steps.stream_averager import StreamAverager
 from quorate.programs._scaling.lateness import Effort
 from quorate.programs.streaming_sgd import streaming_sgd
+from quorate.training._script import Laggards, Nodes, Stream
 from quorate.training.optimizer import Optimizer
 from tests.programs.catalog import assert_same, bound
 from tests.programs.plain_streaming import (
@@ -288,14 +289,13 @@ class Chosen:
 class Script(SimpleNamespace):
     """Keeps what the program has last told a script."""
 
-    has_clock = is_uneven = sits_out = False
-    followers = processes = ()
+    has_clock = is_uneven = False
     max_gain = None
     boost = 1.3
     largest_lr = 0.02
 
-    def gather_shards(self, value):
-        return [value]
+    def __init__(self, **attributes):
+        super().__init__(**{"stream": Stream(), "laggards": Laggards(), "nodes": Nodes()} | attributes)
 
     def set_factors(self, boost, stretch, adapts_rate):
         self.factors = (boost, stretch, adapts_rate)
@@ -346,7 +346,7 @@ def test_the_crew_gets_the_time_of_each_step_of_a_script_with_a_clock():
 
 def test_a_script_with_followers_learns_whether_it_is_behind_and_a_skipped_step_is_not_timed():
     efforts = (Effort(), Effort(speed=0.5))
-    script = Script(has_clock=True, followers={1: 0.5}, sits_out=True)
+    script = Script(has_clock=True, laggards=Laggards({1: 0.5}, sits_out=True))
     roster = SimpleNamespace(list_efforts=lambda: efforts, spacing=1)
     node = run_chosen(script, {"roster": roster}, load_balancing=True, adaptive_rate=True)
     assert script.laggards.is_behind == node.averager.is_behind
