@@ -307,10 +307,11 @@ class Script(SimpleNamespace):
 def run_chosen(script=None, facts=(), **settings):
     """Return the first of two nodes after steps of 2 seconds."""
     defaults = {"optimizer": Optimizer("adam", {}), "steps": 1, "batch": 4, "fragments": 1, "overlap": 1}
+    other = copy.deepcopy(script)
 
     async def program(node):
         made = training(size=2)
-        made.script = copy.copy(script) if node.rank else script
+        made.script = other if node.rank else script
         chosen = Chosen(node, **dict(facts))
         await streaming_sgd(chosen, made, Exchange(Int4()), **defaults | settings)
         return chosen
