@@ -16,8 +16,8 @@ def case_optimizers_that_keep_merges_are_right_with_each_way(folder):
         assert set(verdicts.values()) == {"equal"}, (kind, verdicts)
 
 
-def case_optimizers_that_undo_merges_get_gradients_or_are_refused(folder):
-    expected = {"gradients": "equal", "federation": "refused"}
+def case_optimizers_that_undo_merges_get_gradients(folder):
+    expected = {"gradients": "equal", "federation": "equal"}
     for kind in optimizers.UNDOING:
         verdicts, plain = run_row(partial(kind, lr=0.03), width=16, steps=60)
         assert max(plain.values()) < 0.05, kind
