@@ -145,6 +145,11 @@ class TrainerWork:
         self._trainer = trainer
         self._skipped = 0  # the steps just before the present one
 
+    @property
+    def is_party(self) -> bool:
+        """Whether the length of an epoch depends on the other parties' data."""
+        return self._party is not None
+
     def attach(self) -> AbstractContextManager[None]:
         """Return the context in which to run `trainer.train`."""
         trainer = self._trainer

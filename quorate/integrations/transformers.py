@@ -102,7 +102,6 @@ def distribute(
     callback.start = partial(distributed, **arguments)
     callback._has_server = federation is not None
     callback._steps = settings.get("steps")
-    callback._counts_later = work is not None and settings.get("samples") is not None
     return trainer
 
 
@@ -243,7 +242,6 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._stack = trainer, ExitStack()
         self._has_server = False
         self._steps: int | None = None
-        self._counts_later = False  # whether the length of an epoch depends on the other parties
         self._work: TrainerWork | None = None
         self._loss: Any = None  # of the batches of the present step
         self.loop: Loop | None = None
@@ -253,7 +251,8 @@ class QuorateCallback(TrainerCallback):  # type: ignore[misc]
         """Start the program. The trainer has restored the model and the optimizer by now."""
         self._abort(RuntimeError("training restarts"))  # `auto_find_batch_size` begins again after an error
         trainer = self._trainer
-        steps = self._steps or (trainer.args.max_steps if self._counts_later else trainer.state.max_steps)
+        counts_later = self._work is not None and self._work.is_party  # with the other parties
+        steps = self._steps or (trainer.args.max_steps if counts_later else trainer.state.max_steps)
         length = {"steps": steps} if steps > 0 and (self._has_server or self._work) else {}
         context = self.start(trainer.model_wrapped, trainer.optimizer, scheduler=trainer.lr_scheduler, **length)
         loop: Any = self._stack.enter_context(context)

@@ -114,8 +114,8 @@ class Settings(BaseModel):
             values["codec"] = codec
         if program == "synchronous_sgd":
             values.setdefault("codec", "identity")
-            for name in sorted(_OF_RULES & values.keys()):
-                raise RecipeError(f'"{program}" has no setting `{name}`', "leave it out")
+            if foreign := _OF_RULES & values.keys():
+                raise RecipeError(f'"{program}" has no setting `{min(foreign)}`', "leave it out")
         for name, value in values.items():
             known = [each for each in (*cls.model_fields, "samples") if each not in _DERIVED]
             if name not in known:

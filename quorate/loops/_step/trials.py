@@ -25,11 +25,6 @@ class GainTrials:
         self.responses = responses
         self._direct_shares = [tuple(map(find_direct_share, each.newest_shares)) for each in responses]
 
-    @property
-    def bear_gain(self) -> bool:
-        """Whether the steps of all optimizers may be lengthened."""
-        return not any(each.obstacle for each in self.responses)
-
     def complete(self, number: int, factors: RateFactors) -> RateFactors:
         """Return the factors of a step whose gain is measured, with what suits an optimizer."""
         return factors._replace(direct_shares=self._direct_shares[number], keeps_betas=self.responses[number].warms_up)

@@ -55,7 +55,7 @@ class RunRates:
         }
         if self._trials is not None:
             fields["momentum"] = max(map(self._trials.find_momentum, range(len(optimizers))))
-            fields["bears_gain"] = self._trials.bear_gain
+            fields["bears_gain"] = self._party.bears_gain
             fields["has_fixed_length"] = all(each.has_fixed_length for each in self._trials.responses)
             fields["processes"] = self._run.team.stepping
             fields["warms_up"] = any(each.warms_up for each in self._trials.responses)
