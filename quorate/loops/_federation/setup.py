@@ -156,6 +156,11 @@ class Settings(BaseModel):
         """The one of `RULES` by which the server gets the model."""
         return "auto" if self.always_shares else self.program
 
+    @property
+    def may_share(self) -> bool:
+        """Whether the workers share their gradients in some steps, or in all."""
+        return self.rule == "auto"
+
     def describe_obstacle_to_sharing(self) -> str:
         """Return why the workers can't share their gradients; "" if they can."""
         if self.audits or is_robust(self.build_aggregator(1)):
@@ -183,7 +188,7 @@ class Settings(BaseModel):
         """
         if self.codec == "identity":
             return 32
-        return 16 if self.audits or (self.own_data and self.rule != "auto") else 8
+        return 16 if self.audits or (self.own_data and not self.may_share) else 8
 
     @property
     def pinned(self) -> frozenset[bytes] | None:
@@ -200,7 +205,7 @@ class Settings(BaseModel):
 
     def describe_training(self) -> str:
         """Return what the workers do, and for how long; the settings follow on request."""
-        if self.always_shares or (self.own_data and self.program == "auto"):
+        if self.always_shares or (self.own_data and self.may_share):
             exchange = "share their gradients through the server"
         elif self.streams:
             changes = "weight changes" if self.codec == "identity" else "compressed weight changes"

@@ -59,7 +59,7 @@ class FederatedParty(ServerSums):
         """Count the parties' rows; that is also done after the run's end, since the script's epochs depend on it."""
         connection = self._connection
         stack.callback(self.validator.close)
-        if connection.settings.rule == "auto":
+        if connection.settings.may_share:
             self.gradients.sharing.watch_losses(lambda: connection.is_sharing, stack)
         if self.party.own is not None:
             if connection.first_step:

@@ -46,7 +46,7 @@ def make_server(
 ) -> Server:
     """Return the server that a run's settings need; see `Server`."""
     settings = setup.settings
-    if settings.rule == "auto" or settings.own_data or settings.secure_aggregation or settings.audits:
+    if settings.may_share or settings.own_data or settings.secure_aggregation or settings.audits:
         return PartiesServer(setup, observer, now, training, saved)
     return Server(setup.make_method(), observer, now, training, saved)
 

@@ -81,7 +81,7 @@ class ServerTransport:
             parts.parameters.compensation = script.view_compensation(parts.setup.make_layout(), trained)
         self.extrapolates = settings.program == "diloco"
         self.exchanges_gradients = settings.always_shares
-        self.may_average = settings.rule == "auto"
+        self.may_average = settings.may_share
         self.processes = Connection(script, team, parts, lambda: self.leaving.end_script(), self._follow_news)
         self._gpu = WorkerGpu(parts.parameters.device, offload)
         self._protections = Protections(script, parts, audited, self.processes.warn)

@@ -26,7 +26,7 @@ class UndoneMerges:
     def __init__(self, script: WatchedScript, settings: Settings) -> None:
         self._model = script.model
         self._problem = script.describe_undone_merges()
-        self._given = settings.program
+        self._given = settings
         self.settings = settings
         """Those with which the worker joins."""
         if not self._problem:
@@ -46,10 +46,10 @@ class UndoneMerges:
                 f"{self._problem}, and the run begins with other weights than this worker's",
                 f"build the model with the same seed on all workers, or {_IN_PLACE}",
             )
-        if self._given not in ("auto", "synchronous_sgd"):
+        if not self._given.may_share:
             run.warn(
-                f"{self._problem}. In place of `{self._given}`, the workers therefore average their gradients in every"
-                f" step, which sends more; to avoid that, {_IN_PLACE}"
+                f"{self._problem}. In place of `{self._given.program}`, the workers therefore average their gradients"
+                f" in every step, which sends more; to avoid that, {_IN_PLACE}"
             )
 
     def require_all_steps(self, run: Connection) -> None:
