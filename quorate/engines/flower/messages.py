@@ -18,7 +18,7 @@ from quorate.core.messages import Message
 from quorate.network.frames import HEADER_BYTES, Count, Id, MalformedMessage, MessageHeader, Name, Numbers, Specs
 from quorate.network.serialization import byte_ranges, describe_mismatch, deserialize
 
-PROTOCOL = 1
+PROTOCOL = 2
 _HEADER, _TENSORS, _BYTES = "quorate", "quorate.tensors", "bytes"
 
 

@@ -14,7 +14,7 @@ from pydantic import Field
 from quorate.network.frames import MAX_CHUNK, MOST_NUMBERS, Count, Digest, Id, MessageHeader, Name, Numbers, Specs
 from quorate.tasks.data.description import Description
 
-PROTOCOL = 1
+PROTOCOL = 2
 METHOD = "Talk"
 SERVICE = "quorate.Federation"
 NO_REQUEST = "0" * 32
