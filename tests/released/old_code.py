@@ -1,4 +1,4 @@
-"""The code of a release, taken from the git history, for tests that start its workers and sites."""
+"""The package and the manual of the latest release, taken from the git history."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-COMMITS = {"0.6": "494afe18", "0.7": "4458655f", "0.8": "639988ad"}
+COMMITS = {"0.9": "bdd8d333"}
 
 
 def extract_release(release: str) -> Path:
-    """Return a folder with the package of a release. It is kept in `build/`, so that it is compiled only once."""
+    """Return a folder with the files of a release. It is kept in `build/`, so that it is compiled only once."""
     commit = COMMITS[release]
     folder = ROOT / "build" / "released" / commit
     if folder.exists():
@@ -25,7 +25,7 @@ def extract_release(release: str) -> Path:
     is_known = (ROOT / ".git").exists() and _run_git("cat-file", "-e", commit).returncode == 0
     if not is_known:
         pytest.skip(f"the git history lacks commit {commit}")
-    archive = _run_git("archive", commit, "quorate")
+    archive = _run_git("archive", commit, "quorate", "README.md", "docs", "examples", "recipes")
     archive.check_returncode()
     folder.parent.mkdir(parents=True, exist_ok=True)
     # Tests run in parallel, so the folder appears whole or not at all.
@@ -33,7 +33,8 @@ def extract_release(release: str) -> Path:
         extracted = Path(staging, commit)
         with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
             files.extractall(extracted)
-        compileall.compile_dir(extracted, quiet=1)  # processes don't write bytecode under PYTHONDONTWRITEBYTECODE
+        # Processes don't write bytecode under PYTHONDONTWRITEBYTECODE.
+        compileall.compile_dir(extracted / "quorate", quiet=1)
         try:
             extracted.rename(folder)
         except OSError:
